@@ -122,8 +122,13 @@ impl Health {
             "/healthz/leader-election" => ok(),
             "/registrationz" => registration(status()),
             path if path == self.metrics_path => {
-                let text = self.prober.metrics.encode(status().as_ref());
-                return response(StatusCode::OK, Metrics::CONTENT_TYPE, text);
+                let metrics = &self.prober.metrics;
+                if let Some(status) = status() {
+                    for state in State::ALL {
+                        metrics.set_registration_state(state.as_str(), state == status.state);
+                    }
+                }
+                return response(StatusCode::OK, Metrics::CONTENT_TYPE, metrics.encode());
             }
             _ => {
                 let text = "not found; try /healthz, /livez, /readyz or /registrationz".to_owned();

@@ -46,9 +46,11 @@
 //! Events are logged with [`tracing`](https://docs.rs/tracing). Install a subscriber to see them.
 
 mod agent;
+mod agent_options;
 mod capabilities;
 mod checks;
 mod client;
+mod error;
 mod health;
 mod info;
 mod metrics;
@@ -58,19 +60,22 @@ mod plugin;
 mod readiness;
 mod registration;
 mod service;
+mod signals;
 mod storage;
 
-pub use agent::{Agent, AgentOptions, RegisterWhen, parse_duration};
+pub use agent::Agent;
+pub use agent_options::{AgentOptions, RegisterWhen, parse_duration};
 pub use capabilities::{Service, VolumeExpansion};
 pub use checks::{Check, OnFailure};
 pub use client::{CallError, Client, code_name};
 pub use csi_proto as proto;
+pub use error::Error;
 pub use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
 pub use info::{InvalidValue, PluginInfo, PluginName, is_semver};
 pub use metrics::{Counted, Metrics};
 pub use mounts::{Mount, Mounts};
 pub use node::{check_label, check_node};
-pub use plugin::{Error, Options, Plugin};
+pub use plugin::{Options, Plugin};
 pub use readiness::{Readiness, ReadinessHandle};
 pub use registration::{State, Status};
 pub use storage::{ControllerCapability, NodeCapability};

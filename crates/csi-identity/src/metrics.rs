@@ -18,8 +18,6 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status as GrpcStatus};
 
-use crate::{State, Status};
-
 /// Upper bounds in seconds. These are the ones of csi-lib-utils, so that its dashboards fit.
 const OPERATION_BUCKETS: [f64; 13] =
     [0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 25.0, 50.0, 120.0, 300.0, 600.0];
@@ -100,15 +98,12 @@ impl Metrics {
         self.0.answering.get_or_create(&[]).set(answered.into());
     }
 
+    pub(crate) fn set_registration_state(&self, state: &str, is_current: bool) {
+        self.0.registration.get_or_create(&[("state", state.to_owned())]).set(is_current.into());
+    }
+
     /// All numbers in the text format of Prometheus.
-    pub(crate) fn encode(&self, registration: Option<&Status>) -> String {
-        if let Some(status) = registration {
-            for state in State::ALL {
-                let labels = [("state", state.to_string())];
-                let gauge = self.0.registration.get_or_create_owned(&labels);
-                gauge.set((state == status.state).into());
-            }
-        }
+    pub(crate) fn encode(&self) -> String {
         let mut text = String::new();
         prometheus_text::encode(&mut text, &self.0.registry).expect("a string takes any text");
         for write in &*lock(&self.0.more) {

@@ -1,6 +1,5 @@
 //! Build a plugin, bind its socket, run it.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,6 @@ use csi_proto::csi::v1::identity_server::IdentityServer;
 use csi_proto::csi::v1::node_server::{Node, NodeServer};
 use csi_proto::csi::v1::snapshot_metadata_server::{SnapshotMetadata, SnapshotMetadataServer};
 use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
@@ -20,9 +18,10 @@ use tonic::service::Routes;
 use crate::capabilities::Capabilities;
 use crate::node::{NodeInfoService, topology_warnings};
 use crate::service::{IdentityService, gate};
+use crate::signals::until_signal;
 use crate::storage::{Locks, Managed};
 use crate::{
-    Agent, AgentOptions, Check, ControllerCapability, InvalidValue, Metrics, NodeCapability,
+    Agent, AgentOptions, Check, ControllerCapability, Error, InvalidValue, Metrics, NodeCapability,
     PluginInfo, Readiness, ReadinessHandle, Service, VolumeExpansion, check_label, check_node,
 };
 
@@ -73,41 +72,6 @@ impl Default for Options {
             serve: ServeOptions::default(),
         }
     }
-}
-
-/// Error returned by [`Plugin::run`] and [`Agent::run`].
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The plugin was given a value that CSI or Kubernetes would reject.
-    #[error(transparent)]
-    Invalid(#[from] InvalidValue),
-    /// The plugin's socket cannot be bound.
-    #[error(transparent)]
-    Bind(#[from] grpc_socket::BindError),
-    /// The server failed.
-    #[error(transparent)]
-    Serve(#[from] grpc_socket::ServeError),
-    /// The process cannot receive SIGTERM and SIGINT.
-    #[error("cannot listen for signals: {0}")]
-    Signal(#[from] std::io::Error),
-    /// The HTTP port cannot be opened.
-    #[error("cannot serve HTTP on {address}")]
-    Http {
-        /// The address that was asked for.
-        address: String,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// The kubelet refused the plugin, and [`AgentOptions::exit_on_refusal`] is set.
-    #[error("kubelet refused the plugin: {0}")]
-    Refused(String),
-    /// The kubelet has another plugins_registry now. Only a new mount helps, so the container has
-    /// to be restarted.
-    #[error("{} was removed while it was mounted here; restart the container", .0.display())]
-    RegistryRemoved(std::path::PathBuf),
-    /// A second signal arrived before all calls had finished.
-    #[error("stopped by a second signal")]
-    Aborted,
 }
 
 /// A CSI plugin: the Identity service, and the storage services that are added to it.
@@ -422,51 +386,5 @@ impl Plugin {
             readiness.set("plugin", Readiness::NotReady("shutting down".into()));
         };
         Ok(grpc_socket::serve(listener, services.prepare(), options, shutdown).await?)
-    }
-}
-
-/// Runs something until SIGTERM or SIGINT, and aborts it at a second signal.
-pub(crate) async fn until_signal<F: Future<Output = Result<(), Error>>>(
-    run: impl FnOnce(Pin<Box<dyn Future<Output = ()> + Send>>) -> F,
-) -> Result<(), Error> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let (stop, stopped) = oneshot::channel::<()>();
-    let mut next_signal = async || {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    };
-    let signals = async {
-        next_signal().await;
-        tracing::info!("stopping");
-        drop(stop);
-        next_signal().await;
-    };
-    tokio::select! {
-        result = run(Box::pin(async { _ = stopped.await })) => result,
-        () = signals => Err(Error::Aborted),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::pending;
-
-    use rustix::process::{Signal, getpid, kill_process};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_second_signal_ends_what_does_not_stop() {
-        let terminate = || kill_process(getpid(), Signal::TERM).unwrap();
-        let result = until_signal(async |shutdown| {
-            terminate();
-            shutdown.await;
-            terminate();
-            pending().await
-        });
-        assert!(matches!(result.await, Err(Error::Aborted)));
     }
 }

@@ -1,0 +1,142 @@
+//! Settings of registration and health.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use grpc_socket::Endpoint;
+
+use crate::InvalidValue;
+
+/// Registration and health. Nothing is done by default.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::Args))]
+pub struct AgentOptions {
+    /// Register the plugin with the kubelet
+    #[cfg_attr(feature = "clap", arg(long))]
+    pub register: bool,
+    /// Path of the plugin's socket on the host, if it differs from the endpoint; implies --register
+    #[cfg_attr(feature = "clap", arg(long, value_name = "PATH"))]
+    pub kubelet_registration_path: Option<Endpoint>,
+    /// The kubelet's plugins_registry directory
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DIR", default_value = "/registration"))]
+    pub plugin_registration_path: PathBuf,
+    /// When to register the plugin
+    #[cfg_attr(feature = "clap", arg(long, value_name = "WHEN", value_enum, default_value_t))]
+    pub register_when: RegisterWhen,
+    /// Report a problem if no kubelet calls within this time
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_limit))]
+    pub expect_kubelet_within: Duration,
+    /// Time limit for a call to the plugin
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_limit))]
+    pub timeout: Duration,
+    /// Exit with 1 if the kubelet refuses the plugin, instead of trying again
+    #[cfg_attr(feature = "clap", arg(long))]
+    pub exit_on_refusal: bool,
+    /// Write the state of the registration to this file, as JSON
+    #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
+    pub state_file: Option<PathBuf>,
+    /// Address for health and metrics over HTTP, such as :9808
+    #[cfg_attr(feature = "clap", arg(long, value_name = "ADDRESS"))]
+    pub http_endpoint: Option<String>,
+    /// Path of the metrics
+    #[cfg_attr(feature = "clap", arg(long, value_name = "PATH", default_value = "/metrics"))]
+    pub metrics_path: String,
+    /// Time limit for a Probe
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_limit))]
+    pub probe_timeout: Duration,
+    /// A second address for HTTP, as livenessprobe can have one for metrics.
+    #[cfg_attr(feature = "clap", arg(skip))]
+    pub metrics_endpoint: Option<String>,
+    /// Lets `/healthz` answer about the registration socket, as node-driver-registrar does, and not
+    /// about the plugin.
+    #[cfg_attr(feature = "clap", arg(skip))]
+    pub healthz_of_registration: bool,
+}
+
+/// When the kubelet learns of a plugin.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+pub enum RegisterWhen {
+    /// Once Probe says it is ready
+    #[default]
+    Ready,
+    /// As soon as it answers, whatever Probe says
+    Serving,
+}
+
+impl Default for AgentOptions {
+    fn default() -> Self {
+        Self {
+            register: false,
+            kubelet_registration_path: None,
+            plugin_registration_path: "/registration".into(),
+            register_when: RegisterWhen::default(),
+            expect_kubelet_within: Duration::from_secs(30),
+            timeout: Duration::from_secs(10),
+            exit_on_refusal: false,
+            state_file: None,
+            http_endpoint: None,
+            metrics_path: "/metrics".into(),
+            probe_timeout: Duration::from_secs(3),
+            metrics_endpoint: None,
+            healthz_of_registration: false,
+        }
+    }
+}
+
+impl AgentOptions {
+    /// Whether there is nothing to do: neither registration nor HTTP.
+    pub fn is_idle(&self) -> bool {
+        !self.registers() && self.http_endpoint.is_none() && self.metrics_endpoint.is_none()
+    }
+
+    pub(crate) fn registers(&self) -> bool {
+        self.register || self.kubelet_registration_path.is_some()
+    }
+}
+
+/// Reads a duration such as `500ms`, `5s` or `2m`, for the arguments of a driver.
+///
+/// ```
+/// assert_eq!(csi_identity::parse_duration("1m 30s")?.as_secs(), 90);
+/// # Ok::<(), csi_identity::InvalidValue>(())
+/// ```
+pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
+    let expected = match text.contains('M') {
+        // For humantime these are months.
+        true => "m for minutes, such as 5m",
+        false => match humantime::parse_duration(text) {
+            Ok(duration) => return Ok(duration),
+            Err(_) => "numbers with units, such as 500ms, 5s or 2m",
+        },
+    };
+    Err(InvalidValue::new("duration", text, expected))
+}
+
+/// For limits within which something has to happen.
+#[cfg(feature = "clap")]
+fn parse_limit(text: &str) -> Result<Duration, InvalidValue> {
+    match parse_duration(text)? {
+        Duration::ZERO => Err(InvalidValue::new("duration", text, "more than 0")),
+        limit => Ok(limit),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations() {
+        for (text, seconds) in [("5s", 5), ("5m", 300), ("5min", 300), ("1m 30s", 90), ("0s", 0)] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for (text, expected) in [
+            ("5M", "invalid duration \"5M\": expected m for minutes, such as 5m"),
+            ("1M30s", "invalid duration \"1M30s\": expected m for minutes, such as 5m"),
+            ("5", "invalid duration \"5\": expected numbers with units, such as 500ms, 5s or 2m"),
+        ] {
+            assert_eq!(parse_duration(text).unwrap_err().to_string(), expected);
+        }
+    }
+}
