@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use grpc_socket::Endpoint;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::health::{self, Health};
+use crate::prober::Prober;
 use crate::registration::Registrar;
 use crate::signals::until_signal;
-use crate::{AgentOptions, Error, Metrics, Status};
+use crate::{AgentOptions, Error, Metrics, Monitor, Status};
 
 /// Registers the plugin at an endpoint and reports its health, until it is stopped.
 ///
@@ -21,7 +23,7 @@ use crate::{AgentOptions, Error, Metrics, Status};
 pub struct Agent {
     registrar: Option<Registrar>,
     health: Arc<Health>,
-    metrics: Metrics,
+    monitor: Monitor,
     listeners: Vec<TcpListener>,
     is_in_plugin: bool,
 }
@@ -29,14 +31,16 @@ pub struct Agent {
 impl Agent {
     /// Opens the HTTP port. The plugin may start later.
     pub async fn bind(plugin: Endpoint, options: AgentOptions) -> Result<Self, Error> {
-        Self::bind_with(plugin, options, Metrics::default()).await
+        let prober = Prober::default();
+        prober.set_target(plugin.clone(), options.probe_timeout, Handle::try_current().ok());
+        Self::bind_with(plugin, options, Monitor::with_prober(prober)).await
     }
 
-    /// Shares its metrics with the plugin.
+    /// Shares its Probes and metrics with the plugin.
     pub(crate) async fn bind_with(
         plugin: Endpoint,
         options: AgentOptions,
-        metrics: Metrics,
+        monitor: Monitor,
     ) -> Result<Self, Error> {
         let mut listeners = Vec::new();
         for address in [&options.http_endpoint, &options.metrics_endpoint].into_iter().flatten() {
@@ -46,13 +50,16 @@ impl Agent {
             tracing::info!(address, "serving HTTP");
             listeners.push(listener);
         }
+        let Monitor { prober, registration } = monitor.clone();
         let registrar = match options.registers() {
-            true => Some(Registrar::new(plugin.clone(), options.clone(), metrics.clone())?),
+            true => {
+                Some(Registrar::new(plugin, options.clone(), Arc::clone(&prober), registration)?)
+            }
             false => None,
         };
         let status = registrar.as_ref().map(Registrar::status);
-        let health = Arc::new(Health::new(plugin, &options, status, metrics.clone()));
-        Ok(Self { registrar, health, metrics, listeners, is_in_plugin: false })
+        let health = Arc::new(Health::new(prober, &options, status));
+        Ok(Self { registrar, health, monitor, listeners, is_in_plugin: false })
     }
 
     /// For an agent in the plugin's own process. If only a new container helps, it lets `/livez`
@@ -73,7 +80,12 @@ impl Agent {
 
     /// The numbers behind `/metrics`, to add to them.
     pub fn metrics(&self) -> Metrics {
-        self.metrics.clone()
+        self.monitor.metrics()
+    }
+
+    /// Readiness and registration of the plugin. Its Probes are those of the health endpoints.
+    pub fn monitor(&self) -> Monitor {
+        self.monitor.clone()
     }
 
     /// Runs until SIGTERM or SIGINT. The kubelet then forgets the plugin.

@@ -9,14 +9,11 @@
 //! | `/registrationz` | the kubelet has registered the plugin | 404 without a socket, else 503 |
 //! | `/metrics` | always | |
 
-mod prober;
-
 use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use grpc_socket::Endpoint;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
@@ -31,9 +28,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
+use crate::prober::Prober;
 use crate::service::RESTART_HELPS;
 use crate::{AgentOptions, CallError, Metrics, State, Status};
-use prober::Prober;
 
 const MAX_CONNECTIONS: usize = 256;
 
@@ -56,13 +53,12 @@ pub(crate) struct Health {
 
 impl Health {
     pub(crate) fn new(
-        plugin: Endpoint,
+        prober: Arc<Prober>,
         options: &AgentOptions,
         registration: Option<watch::Receiver<Status>>,
-        metrics: Metrics,
     ) -> Self {
         Self {
-            prober: Arc::new(Prober::new(plugin, options.probe_timeout, metrics)),
+            prober,
             registration,
             metrics_path: options.metrics_path.clone(),
             healthz_of_registration: options.healthz_of_registration,

@@ -40,6 +40,7 @@
 //! for a plugin in another process, in whatever language it is written.
 //!
 //! With [`AgentOptions::http_endpoint`], `/metrics` has numbers for Prometheus. [`Metrics`] adds yours.
+//! A [`Monitor`] shows readiness and registration to your own code.
 //!
 //! # Logs
 //!
@@ -54,9 +55,11 @@ mod error;
 mod health;
 mod info;
 mod metrics;
+mod monitor;
 mod mounts;
 mod node;
 mod plugin;
+mod prober;
 mod readiness;
 mod registration;
 mod service;
@@ -73,6 +76,7 @@ pub use error::Error;
 pub use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
 pub use info::{InvalidValue, PluginInfo, PluginName, is_semver};
 pub use metrics::{Counted, Metrics};
+pub use monitor::Monitor;
 pub use mounts::{Mount, Mounts};
 pub use node::{check_label, check_node};
 pub use plugin::{Options, Plugin};

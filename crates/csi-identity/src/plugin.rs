@@ -11,18 +11,21 @@ use csi_proto::csi::v1::identity_server::IdentityServer;
 use csi_proto::csi::v1::node_server::{Node, NodeServer};
 use csi_proto::csi::v1::snapshot_metadata_server::{SnapshotMetadata, SnapshotMetadataServer};
 use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::capabilities::Capabilities;
 use crate::node::{NodeInfoService, topology_warnings};
+use crate::prober::Prober;
 use crate::service::{IdentityService, gate};
 use crate::signals::until_signal;
 use crate::storage::{Locks, Managed};
 use crate::{
-    Agent, AgentOptions, Check, ControllerCapability, Error, InvalidValue, Metrics, NodeCapability,
-    PluginInfo, Readiness, ReadinessHandle, Service, VolumeExpansion, check_label, check_node,
+    Agent, AgentOptions, Check, ControllerCapability, Error, InvalidValue, Metrics, Monitor,
+    NodeCapability, PluginInfo, Readiness, ReadinessHandle, Service, VolumeExpansion, check_label,
+    check_node,
 };
 
 /// Where a plugin listens, and what runs next to it. Flatten it into your own arguments, or fill
@@ -88,7 +91,7 @@ pub struct Plugin {
     /// Of all services with declared capabilities.
     locks: Locks,
     readiness: ReadinessHandle,
-    metrics: Metrics,
+    monitor: Monitor,
     checks: Vec<(String, Check)>,
     gate_on_readiness: bool,
     grpc_health: bool,
@@ -100,6 +103,7 @@ impl Plugin {
         let info = PluginInfo::new(name.parse()?, version)?;
         let metrics = Metrics::default();
         metrics.set_plugin(&info.0);
+        let readiness = ReadinessHandle::default();
         Ok(Self {
             info,
             capabilities: Capabilities::default(),
@@ -107,8 +111,8 @@ impl Plugin {
             node: None,
             node_info: NodeGetInfoResponse::default(),
             locks: Locks::default(),
-            readiness: ReadinessHandle::default(),
-            metrics,
+            monitor: Monitor::with_prober(Prober::new(metrics, Some(readiness.clone()))),
+            readiness,
             checks: Vec::new(),
             gate_on_readiness: false,
             grpc_health: false,
@@ -281,7 +285,12 @@ impl Plugin {
 
     /// The numbers that `/metrics` shows if [`AgentOptions::http_endpoint`] is set, to add to them.
     pub fn metrics(&self) -> Metrics {
-        self.metrics.clone()
+        self.monitor.metrics()
+    }
+
+    /// Readiness and registration as callers see them. Its Probes wait until the plugin runs.
+    pub fn monitor(&self) -> Monitor {
+        self.monitor.clone()
     }
 
     /// Serves the plugin until SIGTERM or SIGINT, then lets calls in flight finish. A second signal
@@ -301,10 +310,11 @@ impl Plugin {
         }
         self.check_topology()?;
         let listener = Listener::bind(&options.endpoint, &options.bind)?;
+        self.allow_probes(&listener, &options.agent);
         if options.agent.is_idle() {
             return self.serve_with(listener, options.serve, shutdown).await;
         }
-        let agent = Agent::bind_with(options.endpoint, options.agent, self.metrics()).await?;
+        let agent = Agent::bind_with(options.endpoint, options.agent, self.monitor()).await?;
         let agent = agent.in_plugin();
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async { _ = stopped.await };
@@ -326,7 +336,13 @@ impl Plugin {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), Error> {
         self.check_topology()?;
+        self.allow_probes(&listener, &AgentOptions::default());
         self.serve_with(listener, ServeOptions::default(), shutdown).await
+    }
+
+    fn allow_probes(&self, listener: &Listener, options: &AgentOptions) {
+        let endpoint = listener.endpoint().clone();
+        self.monitor.prober.set_target(endpoint, options.probe_timeout, Some(Handle::current()));
     }
 
     /// Without a topology on the nodes, Kubernetes finds no place for volumes with accessibility

@@ -19,7 +19,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::registration::Node;
 
 /// Returns status code, headers and body.
-async fn get(address: SocketAddr, path: &str) -> (u16, String, String) {
+pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String, String) {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");

@@ -5,6 +5,7 @@
 mod checks;
 mod client;
 mod health;
+mod monitor;
 mod plugin;
 mod registration;
 mod storage;

@@ -91,7 +91,7 @@ impl Node {
     }
 
     /// Registers the plugin, or refuses it for a reason.
-    async fn decide(&self, refusal: &str) {
+    pub(crate) async fn decide(&self, refusal: &str) {
         let (_, mut kubelet) = self.get_info().await;
         let status =
             RegistrationStatus { plugin_registered: refusal.is_empty(), error: refusal.to_owned() };

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use csi_proto::csi::v1::GetPluginInfoResponse;
@@ -14,7 +15,8 @@ use tonic::Code;
 
 use super::{PluginDetails, PluginError};
 use crate::node::topology_warnings;
-use crate::{CallError, Client, Metrics, PluginInfo, PluginName, RegisterWhen, check_node};
+use crate::prober::Prober;
+use crate::{CallError, Client, PluginInfo, PluginName, RegisterWhen, check_node};
 
 /// A kubelet gives NodeGetInfo this much time.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,7 +31,7 @@ pub(super) struct PluginCheck {
     pub(super) timeout: Duration,
     /// The plugin's socket on the host.
     pub(super) host_path: Endpoint,
-    pub(super) metrics: Metrics,
+    pub(super) prober: Arc<Prober>,
 }
 
 #[derive(PartialEq)]
@@ -97,11 +99,12 @@ impl PluginCheck {
     }
 
     async fn run(&self, channel: &Channel) -> Result<Answers, PluginError> {
-        let client = Client::with_channel(channel.clone(), self.timeout).count_in(&self.metrics);
+        let metrics = &self.prober.metrics;
+        let client = Client::with_channel(channel.clone(), self.timeout).count_in(metrics);
         let info =
             client.plugin_info().await.map_err(|error| call_failed("GetPluginInfo", &error))?;
         let name = self.check_name(&info).map_err(PluginError::Invalid)?;
-        self.metrics.set_plugin(&info);
+        metrics.set_plugin(&info);
         let mut warnings = match PluginInfo::new(name.clone(), &info.vendor_version) {
             Ok(info) => info.warnings(),
             Err(error) => vec![error.to_string()],
@@ -115,11 +118,14 @@ impl PluginCheck {
             Err(error) => return Err(call_failed("GetPluginCapabilities", &error)),
         }
 
-        match client.probe().await {
+        let started = Instant::now();
+        let ready = client.probe().await.map(|ready| ready != Some(false));
+        self.prober.publish(started, ready.as_ref().copied());
+        match ready {
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 warnings.push("Probe is not implemented; sidecars exit because of that".into());
             }
-            Ok(Some(false)) if self.register_when == RegisterWhen::Ready => {
+            Ok(false) if self.register_when == RegisterWhen::Ready => {
                 return Err(PluginError::NotReady("plugin is not ready yet".into()));
             }
             Err(CallError::Status(_)) if self.register_when == RegisterWhen::Serving => {}
@@ -128,13 +134,12 @@ impl PluginCheck {
         }
 
         let patient = Client::with_channel(channel.clone(), self.timeout.max(NODE_INFO_TIMEOUT));
-        let node =
-            patient.count_in(&self.metrics).node_info().await.map_err(|error| match error {
-                CallError::Status(_) => PluginError::Invalid(format!(
-                    "the kubelet needs NodeGetInfo, which failed: {error}"
-                )),
-                error => call_failed("NodeGetInfo", &error),
-            })?;
+        let node = patient.count_in(metrics).node_info().await.map_err(|error| match error {
+            CallError::Status(_) => PluginError::Invalid(format!(
+                "the kubelet needs NodeGetInfo, which failed: {error}"
+            )),
+            error => call_failed("NodeGetInfo", &error),
+        })?;
         check_node(&node).map_err(|error| PluginError::Invalid(error.to_string()))?;
         warnings.extend(topology_warnings(&node));
         let plugin = PluginDetails { name, node };
@@ -198,7 +203,7 @@ mod tests {
                 register_when: RegisterWhen::Ready,
                 timeout: Duration::from_secs(1),
                 host_path: format!("{root}/plugins/a/csi.sock").parse().unwrap(),
-                metrics: Metrics::default(),
+                prober: Arc::default(),
             };
             check.check_name(&GetPluginInfoResponse { name: name.into(), ..Default::default() })
         };

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use csi_proto::pluginregistration::v1::registration_server::{
@@ -24,7 +25,8 @@ use super::plugin_check::{PluginCheck, host_registry, socket_name};
 use super::state_file::StateFile;
 use super::{Event, KubeletCall, Registration, State, Status};
 use crate::client::is_ours;
-use crate::{AgentOptions, Error, InvalidValue, Metrics, PluginName};
+use crate::prober::Prober;
+use crate::{AgentOptions, Error, InvalidValue, PluginName};
 
 /// Registers a plugin with the kubelet and keeps it registered.
 #[derive(Debug)]
@@ -33,6 +35,8 @@ pub(crate) struct Registrar {
     options: AgentOptions,
     registration: Registration,
     status: watch::Sender<Status>,
+    /// The same for a `Monitor`, which outlives the registrar.
+    monitored: watch::Sender<Option<Status>>,
     state_file: Option<StateFile>,
 }
 
@@ -49,7 +53,8 @@ impl Registrar {
     pub(crate) fn new(
         plugin: Endpoint,
         options: AgentOptions,
-        metrics: Metrics,
+        prober: Arc<Prober>,
+        monitored: watch::Sender<Option<Status>>,
     ) -> Result<Self, InvalidValue> {
         let host_path = options.kubelet_registration_path.clone().unwrap_or_else(|| plugin.clone());
         if host_path.path().iter().any(|part| part == "plugins_registry") {
@@ -62,14 +67,16 @@ impl Registrar {
         let directory = host_registry(&host_path)
             .unwrap_or_else(|| options.plugin_registration_path.display().to_string());
         let registration = Registration::new(options.expect_kubelet_within, directory);
+        monitored.send_replace(Some(registration.status().clone()));
         Ok(Self {
             check: PluginCheck {
                 plugin,
                 register_when: options.register_when,
                 timeout: options.timeout,
                 host_path,
-                metrics,
+                prober,
             },
+            monitored,
             status: watch::Sender::new(registration.status().clone()),
             state_file: options.state_file.clone().map(StateFile::new),
             registration,
@@ -186,6 +193,13 @@ impl Registrar {
             tracing::warn!(%error, "cannot write the state file");
         }
         self.status.send_replace(status.clone());
+        self.monitored.send_replace(Some(status.clone()));
+    }
+}
+
+impl Drop for Registrar {
+    fn drop(&mut self) {
+        self.monitored.send_replace(None);
     }
 }
 

@@ -1,0 +1,189 @@
+//! Asks the plugin whether it is ready, once for all who want to know at the same time.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use grpc_socket::{ConnectError, Endpoint};
+use tokio::runtime::Handle;
+use tokio::sync::{SetOnce, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::readiness::one_line;
+use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
+
+/// Whether the plugin is ready or still starting, or why it is neither.
+pub(crate) type Answer = Result<bool, Arc<CallError>>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Prober {
+    pub(crate) metrics: Metrics,
+    /// Of a plugin in this process. `ready: false` carries no reason, but this has it.
+    local: Option<ReadinessHandle>,
+    target: SetOnce<Target>,
+    /// The latest Probe. Its sender is gone once it is answered.
+    in_flight: Mutex<Option<watch::Receiver<Option<Answer>>>>,
+    history: Mutex<History>,
+    readiness: watch::Sender<Option<Readiness>>,
+}
+
+#[derive(Debug)]
+struct Target {
+    plugin: Endpoint,
+    timeout: Duration,
+    client: Mutex<Client>,
+    runtime: Option<Handle>,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// When the Probe began whose result is published.
+    probed_at: Option<Instant>,
+    /// Whether a process ever listened on the socket.
+    has_started: bool,
+    logged_error: Option<String>,
+}
+
+impl Prober {
+    pub(crate) fn new(metrics: Metrics, local: Option<ReadinessHandle>) -> Self {
+        Self { metrics, local, ..Self::default() }
+    }
+
+    /// Says where the plugin is. Probes wait for this, and only the first call counts.
+    ///
+    /// Probes and their connection run on `runtime`, so that health checks do not depend on the
+    /// runtime of another caller.
+    pub(crate) fn set_target(&self, plugin: Endpoint, timeout: Duration, runtime: Option<Handle>) {
+        let client = Mutex::new(Client::new(plugin.clone(), timeout).count_in(&self.metrics));
+        let _ = self.target.set(Target { plugin, timeout, client, runtime });
+    }
+
+    pub(crate) fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
+        self.readiness.subscribe()
+    }
+
+    /// Returns the answer to the Probe in flight, or to a new one.
+    pub(crate) async fn probe(self: &Arc<Self>) -> Answer {
+        let mut runtime = self.target.wait().await.runtime.clone();
+        loop {
+            let mut answer = self.join_or_start(&runtime.take().unwrap_or_else(Handle::current));
+            let _ = answer.changed().await;
+            if let Some(answer) = answer.borrow().clone() {
+                return answer;
+            }
+            // The Probe's runtime was shut down. Try ours, unless it is the same.
+            yield_now().await;
+        }
+    }
+
+    pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
+        let limit = self.target.wait().await.timeout;
+        loop {
+            let started = Instant::now();
+            // A plugin that blocks its runtime also blocks the time limits of the two calls in `ask`.
+            if timeout(limit.saturating_mul(3), self.probe()).await.is_err() {
+                self.publish(started, Err(&CallError::Timeout(limit)));
+            }
+            while let Some(rest) = self.time_until_due(interval) {
+                sleep(rest).await;
+            }
+        }
+    }
+
+    /// Publishes the result of a Probe, unless a later one has finished already.
+    pub(crate) fn publish(&self, started: Instant, answer: Result<bool, &CallError>) {
+        let new = Some(self.to_readiness(answer));
+        let mut history = lock(&self.history);
+        if history.probed_at <= Some(started) {
+            history.probed_at = Some(started);
+            self.readiness.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        }
+    }
+
+    fn time_until_due(&self, interval: Duration) -> Option<Duration> {
+        let age = lock(&self.history).probed_at?.elapsed();
+        interval.checked_sub(age).filter(|rest| !rest.is_zero())
+    }
+
+    fn join_or_start(self: &Arc<Self>, runtime: &Handle) -> watch::Receiver<Option<Answer>> {
+        let mut in_flight = lock(&self.in_flight);
+        if let Some(answer) = &*in_flight
+            && matches!(answer.has_changed(), Ok(false))
+        {
+            return answer.clone();
+        }
+        let (sender, answer) = watch::channel(None);
+        let prober = Arc::clone(self);
+        // A task, because callers may give up before a plugin that hangs is reported.
+        runtime.spawn(async move { _ = sender.send(Some(prober.ask().await)) });
+        in_flight.insert(answer).clone()
+    }
+
+    async fn ask(&self) -> Answer {
+        let target = self.target.wait().await;
+        let client = lock(&target.client).clone();
+        let started = Instant::now();
+        let answer = client.probe().await.map(|ready| ready != Some(false));
+        let answered = matches!(answer, Ok(_) | Err(CallError::Status(_)));
+        self.metrics.observe_probe(answered, started.elapsed());
+        self.publish(started, answer.as_ref().copied());
+        lock(&self.history).log(answer.as_ref().err());
+        if answer.is_ok()
+            && self.metrics.driver().is_none()
+            && let Ok(info) = client.plugin_info().await
+        {
+            self.metrics.set_plugin(&info);
+        }
+        if matches!(answer, Err(CallError::Timeout(_))) {
+            // The socket may lead to another process by now.
+            *lock(&target.client) =
+                Client::new(target.plugin.clone(), target.timeout).count_in(&self.metrics);
+        }
+        answer.map_err(Arc::new)
+    }
+
+    fn to_readiness(&self, answer: Result<bool, &CallError>) -> Readiness {
+        match answer {
+            Ok(true) => Readiness::Ready,
+            Ok(false) => match self.local.as_ref().map(ReadinessHandle::get) {
+                Some(starting @ Readiness::Starting(_)) => starting,
+                _ => Readiness::Starting("Probe answered ready=false".into()),
+            },
+            Err(error) => {
+                let message = match error {
+                    CallError::Status(status) => status.message(),
+                    _ => "",
+                };
+                Readiness::NotReady(match message.trim_start_matches("NOT_READY:").trim() {
+                    "" => one_line(&error.to_string()),
+                    reason => one_line(reason),
+                })
+            }
+        }
+    }
+}
+
+impl History {
+    /// Logs a change of the plugin's health.
+    fn log(&mut self, error: Option<&CallError>) {
+        let had_started = self.has_started;
+        self.has_started |= !matches!(
+            error,
+            Some(CallError::Connect(ConnectError::NotFound { .. } | ConnectError::Refused { .. }))
+        );
+        let error = error.map(CallError::to_string);
+        match &error {
+            _ if error == self.logged_error => {}
+            Some(error) if self.has_started => tracing::warn!(%error, "plugin is unhealthy"),
+            Some(error) => tracing::info!(%error, "plugin has not started yet"),
+            None if had_started => tracing::info!("plugin is healthy again"),
+            None => tracing::info!("plugin has started"),
+        }
+        self.logged_error = error;
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
