@@ -33,35 +33,16 @@
 //! By default, the driver on each node manages the volumes of that node. For network storage, set
 //! [`Options::cluster`]: then one replica manages all volumes of the driver.
 
-mod access;
-mod attachments;
-mod bound;
-mod capacity;
-mod claims;
-mod client;
-mod conditions;
-mod context;
-mod deletion;
-mod driver;
-mod error;
-mod events;
-mod expansion;
-mod leader;
-mod metadata;
-mod modification;
-mod names;
+mod api;
+mod attacher;
 mod options;
-mod pages;
-mod plugin;
-mod quantity;
-mod queue;
-mod secrets;
-mod snapshot_objects;
-mod snapshots;
+mod provisioner;
+mod resizer;
+mod runtime;
+mod snapshotter;
 mod start;
-mod stats;
-mod watch;
+mod volumes;
 
-pub use client::connect;
+pub use api::client::connect;
 pub use options::{ClusterOptions, Controller, Options};
 pub use start::{Controllers, StartError, run, start};

@@ -8,8 +8,6 @@ use csi_identity::parse_duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::Config;
 
-use crate::StartError;
-
 /// Which controllers run, and where the API server is. None run by default.
 #[derive(Clone, Debug, Default, clap::Args)]
 // Without this, the text above would become the description of the driver's program.
@@ -126,21 +124,6 @@ impl Default for ClusterOptions {
 }
 
 impl Options {
-    /// Refuses what can never work.
-    pub(crate) fn check(&self) -> Result<(), StartError> {
-        let has = |controller| self.controllers.contains(&controller);
-        if self.cluster.is_some() {
-            return Ok(());
-        }
-        if has(Controller::Attacher) {
-            return Err(StartError::AttacherOnNode);
-        }
-        if has(Controller::Provisioner) && self.state_dir.is_none() {
-            return Err(StartError::NoStateDir);
-        }
-        Ok(())
-    }
-
     /// Tells this replica from others, also after a restart of its container.
     pub(crate) fn replica(&self) -> String {
         let host = || fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();

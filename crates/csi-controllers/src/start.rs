@@ -1,7 +1,7 @@
 //! Starts the controllers in a thread of their own, and again after a panic.
 //!
-//! To add a controller: write a [`Worker`](crate::queue::Worker) in a file of its own, with a function
-//! `start` that feeds its [`Queue`](crate::queue::Queue) from [`Watches`], and call that in [`run`].
+//! To add a controller: write a [`Worker`](crate::runtime::queue::Worker) in a file of its own, with a function
+//! `start` that feeds its [`Queue`](crate::runtime::queue::Queue) from [`Watches`], and call that in [`run`].
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -21,26 +21,21 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::context::Context;
-use crate::driver::Driver;
-use crate::error::with_causes;
-use crate::events::Events;
-use crate::leader::{Candidate, stopped};
-use crate::plugin::{Plugin, describe};
-use crate::stats::Stats;
-use crate::watch::Watches;
-use crate::{
-    Controller, Options, attachments, capacity, claims, client, deletion, expansion, modification,
-    snapshots,
-};
+use crate::api::client;
+use crate::api::error::with_causes;
+use crate::api::events::Events;
+use crate::runtime::context::Context;
+use crate::runtime::leader::{Candidate, stopped};
+use crate::runtime::plugin::{Plugin, describe};
+use crate::runtime::stats::Stats;
+use crate::runtime::watch::Watches;
+use crate::volumes::driver::Driver;
+use crate::{Controller, Options, attacher, provisioner, resizer, snapshotter};
 
 /// After a panic or another failure of all controllers.
 const PAUSE: Duration = Duration::from_secs(5);
 /// While the driver starts.
 const STARTUP_PAUSE: Duration = Duration::from_millis(100);
-
-/// In the directory of the provisioner. Nobody else may write there.
-const UNFINISHED_VOLUMES: &str = "unfinished-volumes";
 
 /// Error returned by [`start`] and [`run`].
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +87,7 @@ pub async fn start(
         return Ok(Controllers { stop, thread: None });
     }
     // The driver should not start with settings that can never work.
-    options.check()?;
+    check(&options)?;
     client::connect(config(&options)?)?;
     let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&metrics), stop.clone());
     let run = move || {
@@ -122,7 +117,7 @@ pub async fn run(
     plugin: &csi_identity::Options,
     options: &Options,
 ) -> Result<Infallible, StartError> {
-    options.check()?;
+    check(options)?;
     let never = watch::Sender::new(false);
     run_with(&Stats::new(&metrics), &metrics, plugin, options, never.subscribe()).await?;
     pending().await
@@ -182,21 +177,28 @@ async fn work(
     let mut watches = Watches::default();
     for controller in controllers {
         match controller {
-            Controller::Attacher => attachments::start(context, &mut watches),
-            Controller::Provisioner => {
-                let dir = options.state_dir.as_ref().map(|dir| dir.join(UNFINISHED_VOLUMES));
-                claims::start(context, &mut watches, dir)?;
-                deletion::start(context, &mut watches);
-                capacity::start(context, &mut watches, options.pod());
-            }
-            Controller::Resizer => {
-                expansion::start(context, &mut watches);
-                modification::start(context, &mut watches);
-            }
-            Controller::Snapshotter => snapshots::start(context, &mut watches),
+            Controller::Attacher => attacher::start(context, &mut watches),
+            Controller::Provisioner => provisioner::start(context, &mut watches, options)?,
+            Controller::Resizer => resizer::start(context, &mut watches),
+            Controller::Snapshotter => snapshotter::start(context, &mut watches),
         }
     }
     watches.run(context).await
+}
+
+/// Refuses what can never work.
+fn check(options: &Options) -> Result<(), StartError> {
+    let has = |controller| options.controllers.contains(&controller);
+    if options.cluster.is_some() {
+        return Ok(());
+    }
+    if has(Controller::Attacher) {
+        return Err(StartError::AttacherOnNode);
+    }
+    if has(Controller::Provisioner) && options.state_dir.is_none() {
+        return Err(StartError::NoStateDir);
+    }
+    Ok(())
 }
 
 fn config(options: &Options) -> Result<Config, StartError> {

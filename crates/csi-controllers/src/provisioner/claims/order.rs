@@ -1,0 +1,531 @@
+//! From a claim to the call that creates its volume, and from the answer to the PersistentVolume.
+
+use std::collections::BTreeMap;
+use std::hash::Hash;
+
+use csi_identity::ControllerCapability;
+use csi_proto::csi::v1::volume_capability::AccessMode;
+use csi_proto::csi::v1::{
+    CapacityRange, CreateVolumeRequest, Topology, TopologyRequirement, Volume, VolumeCapability,
+};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+    ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PersistentVolumeSpec, SecretReference, VolumeNodeAffinity,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::{Resource, ResourceExt};
+use serde::{Deserialize, Serialize};
+
+use super::source::Source;
+use crate::ClusterOptions;
+use crate::api::key::Key;
+use crate::api::names::{
+    DELETION_SECRET, FINALIZER, MODIFY_SECRET, PROVISIONED_BY, SELECTED_NODE, STORAGE_CLASS,
+    generated_name,
+};
+use crate::api::quantity;
+use crate::volumes::access::{access_mode, access_type};
+use crate::volumes::driver::Driver;
+use crate::volumes::parameters::{driver_parameters, names_for_driver};
+use crate::volumes::secrets::{Secrets, Values};
+use crate::volumes::topology::Places;
+
+const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+
+/// All that a volume is made from.
+///
+/// It is kept until the result is certain, so that a repeated call asks for the same, whatever has
+/// happened to the claim.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Order {
+    pub(super) claim: ObjectReference,
+    /// Name of the PersistentVolume, and of the volume in the driver. external-provisioner would choose
+    /// the same.
+    pub(super) name: String,
+    pub(super) spec: PersistentVolumeClaimSpec,
+    pub(super) class: StorageClass,
+    pub(super) source: Option<Source>,
+    /// The node that the scheduler has chosen.
+    pub(super) node: Option<String>,
+    /// Where the volume may be. Only used if the controllers work for the whole cluster.
+    pub(super) places: Option<Places>,
+    pub(super) secrets: Secrets,
+    /// What the claim's VolumeAttributesClass means for the driver.
+    #[serde(default)]
+    pub(super) attributes: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+    /// Whether this process has begun it.
+    #[serde(skip)]
+    pub(super) is_new: bool,
+}
+
+impl Order {
+    pub(super) fn new(
+        claim: PersistentVolumeClaim,
+        class: StorageClass,
+        settings: &ClusterOptions,
+    ) -> Self {
+        let version = claim.resource_version();
+        let reference = ObjectReference { resource_version: version, ..claim.object_ref(&()) };
+        let annotations = claim.metadata.annotations.unwrap_or_default();
+        let uid = reference.uid.as_deref().unwrap_or_default();
+        let mut spec = claim.spec.unwrap_or_default();
+        spec.storage_class_name =
+            annotations.get(STORAGE_CLASS).cloned().or(spec.storage_class_name);
+        Self {
+            name: generated_name(&settings.volume_name_prefix, uid, settings.volume_name_digits),
+            claim: reference,
+            spec,
+            class,
+            source: None,
+            node: annotations.get(SELECTED_NODE).cloned(),
+            places: None,
+            secrets: Secrets::default(),
+            attributes: BTreeMap::new(),
+            annotations,
+            is_new: true,
+        }
+    }
+
+    /// Finds out which secrets the StorageClass wants for this claim.
+    pub(super) fn find_secrets(&mut self) -> Result<(), String> {
+        let key = self.key();
+        let values = Values {
+            volume: &self.name,
+            namespace: &key.namespace,
+            claim: &key.name,
+            annotations: &self.annotations,
+        };
+        let parameters = self.class.parameters.clone().unwrap_or_default();
+        self.secrets = Secrets::of(&parameters, &values)?;
+        Ok(())
+    }
+
+    /// Where the claim is, or was.
+    pub(super) fn key(&self) -> Key {
+        let ObjectReference { namespace, name, .. } = self.claim.clone();
+        Key { namespace: namespace.unwrap_or_default(), name: name.unwrap_or_default() }
+    }
+
+    /// What tells a repeated attempt from a new one, for which there is no need to wait.
+    pub(super) fn attempt(&self) -> impl Hash {
+        (self.claim.uid.clone(), self.class.metadata.uid.clone())
+    }
+
+    /// Whether the volume is created before there is a pod, and so before the scheduler looks.
+    pub(super) fn is_immediate(&self) -> bool {
+        self.class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer")
+    }
+
+    /// Whether the scheduler can try another node when this one is full.
+    pub(super) fn can_move(&self, driver: &Driver) -> bool {
+        driver.has_topology && (driver.node.is_some() || self.node.is_some())
+    }
+
+    /// StorageClass and kind of source, for metrics.
+    pub(super) fn labels(&self) -> [(&'static str, String); 2] {
+        let class = self.spec.storage_class_name.clone().unwrap_or_default();
+        let source = self.spec.data_source.as_ref().map(|source| source.kind.clone());
+        [("class", class), ("source", source.unwrap_or_default())]
+    }
+
+    /// The call for the driver. Fails if no volume can be what the claim and its class ask for.
+    pub(super) fn request(
+        &self,
+        driver: &Driver,
+        settings: &ClusterOptions,
+    ) -> Result<CreateVolumeRequest, String> {
+        let spec = &self.spec;
+        if spec.selector.is_some() {
+            return Err("a new volume cannot match a selector".to_owned());
+        }
+        if self.attributes_class().is_some() && !driver.can(ControllerCapability::ModifyVolume) {
+            return Err("the driver knows no VolumeAttributesClasses".to_owned());
+        }
+        let fs_type = self.fs_type(settings)?;
+        let mut parameters = driver_parameters(&self.class)?;
+        if settings.extra_create_metadata {
+            parameters.extend(names_for_driver(&self.key(), &self.name));
+        }
+        let access =
+            access_type(Some(self.mode()), Some(fs_type), self.class.mount_options.clone());
+        let modes = spec.access_modes.iter().flatten().map(|mode| access_mode(mode, driver));
+        let capabilities = modes.map(|mode| {
+            let access_mode = Some(AccessMode { mode: mode?.into() });
+            Ok(VolumeCapability { access_mode, access_type: Some(access.clone()) })
+        });
+        Ok(CreateVolumeRequest {
+            name: self.name.clone(),
+            capacity_range: Some(CapacityRange { required_bytes: self.size()?, limit_bytes: 0 }),
+            volume_capabilities: capabilities.collect::<Result<_, String>>()?,
+            parameters,
+            accessibility_requirements: self.place(driver)?,
+            volume_content_source: self.source.as_ref().map(Source::content),
+            mutable_parameters: self.attributes.clone().into_iter().collect(),
+            ..CreateVolumeRequest::default()
+        })
+    }
+
+    /// The PersistentVolume for a volume that the driver has created.
+    pub(super) fn volume(
+        &self,
+        driver: &Driver,
+        settings: &ClusterOptions,
+        created: Volume,
+    ) -> PersistentVolume {
+        let spec = &self.spec;
+        let is_block = self.mode() == "Block";
+        let modes = spec.access_modes.as_deref().unwrap_or_default();
+        let is_read_only = settings.controller_publish_readonly && modes == ["ReadOnlyMany"];
+        let mut attributes = BTreeMap::from([(
+            "storage.kubernetes.io/csiProvisionerIdentity".to_owned(),
+            driver.identity.clone(),
+        )]);
+        attributes.extend(created.volume_context);
+        // Drivers may not know the size.
+        let size = match created.capacity_bytes {
+            0 => self.size().unwrap_or_default(),
+            size => size,
+        };
+        let annotate = |keys: [&str; 2], secret: &SecretReference| {
+            let values = [&secret.name, &secret.namespace].map(|it| it.clone().unwrap_or_default());
+            keys.map(str::to_owned).into_iter().zip(values)
+        };
+        let secrets = self.secrets.clone();
+        let for_deletion = annotate(DELETION_SECRET, &secrets.provisioner.unwrap_or_default());
+        let for_changes =
+            secrets.controller_modify.iter().flat_map(|it| annotate(MODIFY_SECRET, it));
+        let provisioned_by = (PROVISIONED_BY.to_owned(), self.class.provisioner.clone());
+        let annotations = [provisioned_by].into_iter().chain(for_deletion).chain(for_changes);
+        PersistentVolume {
+            metadata: ObjectMeta {
+                name: Some(self.name.clone()),
+                labels: driver.node.is_some().then(|| driver.labels()),
+                annotations: Some(annotations.collect()),
+                finalizers: Some(vec![FINALIZER.to_owned()]),
+                ..ObjectMeta::default()
+            },
+            spec: Some(PersistentVolumeSpec {
+                access_modes: spec.access_modes.clone(),
+                capacity: Some([("storage".to_owned(), quantity::from_bytes(size))].into()),
+                claim_ref: Some(self.claim.clone()),
+                csi: Some(CSIPersistentVolumeSource {
+                    driver: driver.name.clone(),
+                    fs_type: self.fs_type(settings).ok().filter(|fs| !fs.is_empty() && !is_block),
+                    volume_attributes: Some(attributes),
+                    volume_handle: created.volume_id,
+                    controller_expand_secret_ref: secrets.controller_expand,
+                    controller_publish_secret_ref: secrets.controller_publish,
+                    node_expand_secret_ref: secrets.node_expand,
+                    node_publish_secret_ref: secrets.node_publish,
+                    node_stage_secret_ref: secrets.node_stage,
+                    read_only: is_read_only.then_some(true),
+                }),
+                mount_options: self.class.mount_options.clone(),
+                node_affinity: affinity(created.accessible_topology)
+                    .filter(|_| driver.has_topology),
+                persistent_volume_reclaim_policy: self.class.reclaim_policy.clone(),
+                storage_class_name: Some(self.class.name_any()),
+                volume_attributes_class_name: self.attributes_class().map(str::to_owned),
+                volume_mode: spec.volume_mode.clone(),
+                ..PersistentVolumeSpec::default()
+            }),
+            status: None,
+        }
+    }
+
+    /// `Filesystem` or `Block`.
+    pub(super) fn mode(&self) -> &str {
+        self.spec.volume_mode.as_deref().unwrap_or("Filesystem")
+    }
+
+    /// The VolumeAttributesClass that the claim names.
+    pub(super) fn attributes_class(&self) -> Option<&str> {
+        self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
+    }
+
+    /// Number of bytes that the claim asks for.
+    pub(super) fn size(&self) -> Result<i64, String> {
+        let requests = self.spec.resources.as_ref().and_then(|it| it.requests.as_ref());
+        let Some(size) = requests.and_then(|requests| requests.get("storage")) else {
+            return Ok(0);
+        };
+        quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
+    }
+
+    /// Empty if the driver chooses.
+    fn fs_type(&self, settings: &ClusterOptions) -> Result<String, String> {
+        let parameters = self.class.parameters.iter().flatten();
+        let mut found = parameters
+            .filter(|(key, _)| *key == FS_TYPE || key.eq_ignore_ascii_case("fstype"))
+            .map(|(_, value)| value.clone());
+        let fs_type = found.next().unwrap_or_else(|| settings.default_fstype.clone());
+        match found.next() {
+            None => Ok(fs_type),
+            Some(_) => {
+                Err(format!("the StorageClass sets the file system twice, in fstype and {FS_TYPE}"))
+            }
+        }
+    }
+
+    /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
+    pub(super) fn place(&self, driver: &Driver) -> Result<Option<TopologyRequirement>, String> {
+        let Some(here) = driver.topology() else {
+            return Ok(self.places.as_ref().map(TopologyRequirement::from));
+        };
+        if let Some(allowed) = &self.class.allowed_topologies
+            && !allowed.is_empty()
+            && !allowed.iter().any(|term| {
+                term.match_label_expressions.iter().flatten().all(|expression| {
+                    let value = here.segments.get(&expression.key);
+                    value.is_some_and(|value| expression.values.contains(value))
+                })
+            })
+        {
+            return Err("the StorageClass does not allow volumes on this node".to_owned());
+        }
+        let here = vec![here.clone()];
+        Ok(Some(TopologyRequirement { requisite: here.clone(), preferred: here }))
+    }
+}
+
+fn affinity(topology: Vec<Topology>) -> Option<VolumeNodeAffinity> {
+    let terms = topology.into_iter().filter(|place| !place.segments.is_empty()).map(|place| {
+        let expressions = place.segments.into_iter().map(|(key, value)| NodeSelectorRequirement {
+            key,
+            operator: "In".to_owned(),
+            values: Some(vec![value]),
+        });
+        NodeSelectorTerm {
+            match_expressions: Some(expressions.collect()),
+            ..NodeSelectorTerm::default()
+        }
+    });
+    let terms: Vec<_> = terms.collect();
+    let selector = NodeSelector { node_selector_terms: terms };
+    (!selector.node_selector_terms.is_empty())
+        .then_some(VolumeNodeAffinity { required: Some(selector) })
+}
+
+#[cfg(test)]
+mod tests {
+    use csi_identity::ControllerCapability;
+    use csi_proto::csi::v1::volume_capability::access_mode::Mode;
+    use csi_proto::csi::v1::volume_capability::{AccessType, BlockVolume, MountVolume};
+    use serde_json::{Value, from_value, json, to_value};
+
+    use super::*;
+    use crate::volumes::driver::Node;
+
+    const NODE: &str = "topology.loop.csi.internal/node";
+
+    fn driver() -> Driver {
+        let topology = Topology { segments: [(NODE.into(), "node-1".into())].into() };
+        Driver {
+            node: Some(Node { name: "node-1".into(), topology }),
+            capabilities: vec![ControllerCapability::SingleNodeMultiWriter],
+            identity: "1-2-loop.csi.internal-node-1".into(),
+            ..Driver::example()
+        }
+    }
+
+    /// A claim as the API server has it, with changes to its `spec` and its class.
+    fn order(spec: Value, class: Value) -> Order {
+        let mut claim = json!({
+            "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": "50Mi"}},
+                "storageClassName": "loop",
+                "volumeMode": "Filesystem",
+            },
+        });
+        let mut all = json!({
+            "metadata": {"name": "loop"},
+            "provisioner": "loop.csi.internal",
+            "parameters": {"csi.storage.k8s.io/fstype": "ext4", "thin": "false"},
+            "reclaimPolicy": "Delete",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        });
+        let merge = |into: &mut Value, changes: Value| {
+            into.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        };
+        merge(&mut claim["spec"], spec);
+        merge(&mut all, class);
+        Order::new(from_value(claim).unwrap(), from_value(all).unwrap(), &ClusterOptions::default())
+    }
+
+    fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
+        order(spec, class).request(&driver(), &ClusterOptions::default())
+    }
+
+    #[test]
+    fn plain_claim() {
+        let order = order(json!({}), json!({"mountOptions": ["noatime"]}));
+        let here = vec![driver().topology().unwrap().clone()];
+        let expected = CreateVolumeRequest {
+            name: "pvc-f0e1".into(),
+            capacity_range: Some(CapacityRange { required_bytes: 50 << 20, limit_bytes: 0 }),
+            volume_capabilities: vec![VolumeCapability {
+                access_mode: Some(AccessMode { mode: Mode::SingleNodeMultiWriter.into() }),
+                access_type: Some(AccessType::Mount(MountVolume {
+                    fs_type: "ext4".into(),
+                    mount_flags: vec!["noatime".into()],
+                    ..Default::default()
+                })),
+            }],
+            parameters: [("thin".into(), "false".into())].into(),
+            accessibility_requirements: Some(TopologyRequirement {
+                requisite: here.clone(),
+                preferred: here.clone(),
+            }),
+            ..Default::default()
+        };
+        assert_eq!(order.request(&driver(), &ClusterOptions::default()), Ok(expected));
+
+        let created = Volume {
+            volume_id: "pvc-f0e1.node-1".into(),
+            capacity_bytes: 64 << 20,
+            accessible_topology: here,
+            volume_context: [("pool".into(), "a".into())].into(),
+            ..Default::default()
+        };
+        let expected = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {
+                "name": "pvc-f0e1",
+                "finalizers": ["external-provisioner.volume.kubernetes.io/finalizer"],
+                "labels": {
+                    "csi.storage.k8s.io/drivername": "loop.csi.internal",
+                    "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
+                },
+                "annotations": {
+                    "pv.kubernetes.io/provisioned-by": "loop.csi.internal",
+                    "volume.kubernetes.io/provisioner-deletion-secret-name": "",
+                    "volume.kubernetes.io/provisioner-deletion-secret-namespace": "",
+                },
+            },
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "capacity": {"storage": "64Mi"},
+                "claimRef": {
+                    "apiVersion": "v1",
+                    "kind": "PersistentVolumeClaim",
+                    "namespace": "default",
+                    "name": "data",
+                    "uid": "f0e1",
+                    "resourceVersion": "7",
+                },
+                "csi": {
+                    "driver": "loop.csi.internal",
+                    "fsType": "ext4",
+                    "volumeHandle": "pvc-f0e1.node-1",
+                    "volumeAttributes": {
+                        "pool": "a",
+                        "storage.kubernetes.io/csiProvisionerIdentity": "1-2-loop.csi.internal-node-1",
+                    },
+                },
+                "mountOptions": ["noatime"],
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [
+                    {"matchExpressions": [{"key": NODE, "operator": "In", "values": ["node-1"]}]}
+                ]}},
+                "persistentVolumeReclaimPolicy": "Delete",
+                "storageClassName": "loop",
+                "volumeMode": "Filesystem",
+            },
+        });
+        assert_eq!(
+            to_value(order.volume(&driver(), &ClusterOptions::default(), created)).unwrap(),
+            expected
+        );
+    }
+
+    #[test]
+    fn raw_block_volumes_have_no_file_system() {
+        let order = order(json!({"volumeMode": "Block"}), json!({}));
+        let request = order.request(&driver(), &ClusterOptions::default()).unwrap();
+        let access = request.volume_capabilities[0].access_type.clone();
+        assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
+        // The driver does not know the size, so it is the one of the claim.
+        let volume =
+            to_value(order.volume(&driver(), &ClusterOptions::default(), Volume::default()))
+                .unwrap();
+        assert_eq!(volume["spec"]["csi"].get("fsType"), None);
+        assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
+    }
+
+    #[test]
+    fn each_access_mode_is_a_capability() {
+        use Mode::*;
+        let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
+        let order = order(json!({"accessModes": modes}), json!({}));
+        let mut driver = driver();
+        for expected in [
+            [
+                SingleNodeMultiWriter,
+                SingleNodeSingleWriter,
+                MultiNodeReaderOnly,
+                MultiNodeMultiWriter,
+            ],
+            [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
+        ] {
+            let request = order.request(&driver, &ClusterOptions::default()).unwrap();
+            let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
+            assert_eq!(modes.collect::<Vec<_>>(), expected);
+            driver.capabilities.clear();
+        }
+    }
+
+    #[test]
+    fn impossible_claims() {
+        let (key, ours, other) = (NODE, "node-1", "node-2");
+        let allowed = |node| json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": key, "values": [node]}]}]});
+        assert!(request(json!({}), allowed(ours)).is_ok());
+        for (spec, class, expected) in [
+            (
+                json!({"selector": {"matchLabels": {"a": "b"}}}),
+                json!({}),
+                "a new volume cannot match a selector",
+            ),
+            (
+                json!({"volumeAttributesClassName": "fast"}),
+                json!({}),
+                "the driver knows no VolumeAttributesClasses",
+            ),
+            (json!({"resources": {"requests": {"storage": "x"}}}), json!({}), "invalid size \"x\""),
+            (json!({}), allowed(other), "the StorageClass does not allow volumes on this node"),
+            (
+                json!({}),
+                json!({"parameters": {"csi.storage.k8s.io/fstype": "xfs", "FSType": "ext4"}}),
+                "the StorageClass sets the file system twice, in fstype and csi.storage.k8s.io/fstype",
+            ),
+            (
+                json!({}),
+                json!({"parameters": {"csi.storage.k8s.io/a": "b"}}),
+                "the StorageClass has an unknown parameter csi.storage.k8s.io/a",
+            ),
+        ] {
+            assert_eq!(request(spec, class).unwrap_err(), expected);
+        }
+    }
+
+    /// The driver gets the old parameter too, as from external-provisioner.
+    #[test]
+    fn file_systems() {
+        for (parameters, fs_type, rest) in [
+            (json!({"csi.storage.k8s.io/fstype": "xfs"}), "xfs", 0),
+            (json!({"fstype": "xfs"}), "xfs", 1),
+            (json!({"FsType": "xfs"}), "xfs", 1),
+            (json!({}), "", 0),
+        ] {
+            let request = request(json!({}), json!({"parameters": parameters})).unwrap();
+            let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
+                panic!("{request:?}");
+            };
+            assert_eq!((&*mount.fs_type, request.parameters.len()), (fs_type, rest));
+        }
+    }
+}

@@ -1,0 +1,450 @@
+//! What a volume is copied from: a snapshot, or the volume of another claim.
+
+use csi_identity::ControllerCapability;
+use csi_proto::csi::v1::VolumeContentSource;
+use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+};
+use kube::{Api, Client, ResourceExt};
+use serde::{Deserialize, Serialize};
+
+use crate::api::error::Error;
+use crate::api::key::Key;
+use crate::api::metadata::{change_finalizer, update};
+use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, MANAGED_BY, RESTORE_FINALIZER};
+use crate::api::quantity;
+use crate::api::snapshots::{self, VolumeSnapshot, VolumeSnapshotContent};
+use crate::volumes::driver::Driver;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) enum Kind {
+    Snapshot,
+    Claim,
+}
+
+/// An object with something to copy. Nobody may delete it meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Source {
+    kind: Kind,
+    key: Key,
+    uid: Option<String>,
+    /// What the driver calls it.
+    handle: String,
+    /// Whether it is this node that can copy it, and so protects it meanwhile.
+    is_here: bool,
+}
+
+/// What a claim says about its source.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DataSource {
+    /// An empty volume.
+    Nothing,
+    Copy(Kind, String),
+    /// Something that another program fills the volume with.
+    Populator(String),
+}
+
+impl DataSource {
+    pub(super) fn of(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
+        let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
+            (Some(source), _) => (&source.api_group, &source.kind, &source.name),
+            (None, Some(source)) if source.namespace.as_ref().is_some_and(|it| !it.is_empty()) => {
+                return Err("sources in another namespace are not supported".to_owned());
+            }
+            (None, Some(source)) => (&source.api_group, &source.kind, &source.name),
+            (None, None) => return Ok(Self::Nothing),
+        };
+        Ok(match (group.as_deref().unwrap_or_default(), &**kind) {
+            (snapshots::GROUP, "VolumeSnapshot") => Self::Copy(Kind::Snapshot, name.clone()),
+            ("", "PersistentVolumeClaim") => Self::Copy(Kind::Claim, name.clone()),
+            _ => Self::Populator(kind.clone()),
+        })
+    }
+}
+
+/// What is asked for, to compare it with a source.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target<'a> {
+    pub(super) driver: &'a Driver,
+    pub(super) namespace: &'a str,
+    pub(super) size: i64,
+    pub(super) mode: &'a str,
+}
+
+impl Source {
+    /// Finds the source of a claim, if it can be copied now.
+    pub(super) async fn find(
+        client: &Client,
+        kind: Kind,
+        name: &str,
+        target: Target<'_>,
+    ) -> Result<Result<Self, String>, Error> {
+        let driver = target.driver;
+        let (uid, handle, is_here) = match kind {
+            Kind::Snapshot => {
+                let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
+                let Some(snapshot) = snapshots.get_opt(name).await? else {
+                    return Ok(Err(format!("VolumeSnapshot {name} does not exist")));
+                };
+                let status = snapshot.status.clone().unwrap_or_default();
+                let content = match status.bound_volume_snapshot_content_name {
+                    Some(name) => {
+                        Api::<VolumeSnapshotContent>::all(client.clone()).get_opt(&name).await?
+                    }
+                    None => None,
+                };
+                let node = content.as_ref().and_then(|content| content.labels().get(MANAGED_BY));
+                let is_here = node.is_none() || driver.serves(node);
+                (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
+            }
+            Kind::Claim => {
+                let claims =
+                    Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
+                let Some(claim) = claims.get_opt(name).await? else {
+                    return Ok(Err(format!("claim {name} does not exist")));
+                };
+                let volume = match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
+                    Some(name) => {
+                        Api::<PersistentVolume>::all(client.clone()).get_opt(name).await?
+                    }
+                    None => None,
+                };
+                let spec = volume.as_ref().and_then(|volume| volume.spec.as_ref());
+                let is_here = driver.owns(spec.and_then(|spec| spec.node_affinity.as_ref()));
+                (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
+            }
+        };
+        let key = Key { namespace: target.namespace.to_owned(), name: name.to_owned() };
+        Ok(handle.map(|handle| Self { kind, key, uid, handle, is_here }))
+    }
+
+    /// Keeps Kubernetes from deleting the source, or lets it.
+    pub(super) async fn protect(&self, client: &Client, is_needed: bool) -> Result<(), Error> {
+        if !self.is_here {
+            return Ok(());
+        }
+        protect(client, self.kind, &self.key, self.uid.as_deref(), is_needed).await
+    }
+
+    pub(super) fn is(&self, kind: Kind, key: &Key) -> bool {
+        self.kind == kind && self.key == *key
+    }
+
+    /// The source as the driver knows it.
+    pub(super) fn content(&self) -> VolumeContentSource {
+        let handle = self.handle.clone();
+        let source = match self.kind {
+            Kind::Snapshot => Type::Snapshot(SnapshotSource { snapshot_id: handle }),
+            Kind::Claim => Type::Volume(VolumeSource { volume_id: handle }),
+        };
+        VolumeContentSource { r#type: Some(source) }
+    }
+}
+
+/// Keeps Kubernetes from deleting a claim or VolumeSnapshot, or lets it.
+pub(super) async fn protect(
+    client: &Client,
+    kind: Kind,
+    key: &Key,
+    uid: Option<&str>,
+    is_needed: bool,
+) -> Result<(), Error> {
+    let change = |finalizer| move |it: &mut _| change_finalizer(it, finalizer, is_needed);
+    match kind {
+        Kind::Claim => {
+            update::<PersistentVolumeClaim>(client, key, uid, change(CLONE_FINALIZER)).await
+        }
+        Kind::Snapshot => {
+            match update::<VolumeSnapshot>(client, key, uid, change(RESTORE_FINALIZER)).await {
+                // Older charts for external-provisioner do not allow it.
+                Err(Error::Failed(reason)) => {
+                    tracing::debug!(snapshot = %key, "cannot change its finalizers: {reason}");
+                    Ok(())
+                }
+                result => result,
+            }
+        }
+    }
+}
+
+/// Whether an object is being deleted, and not kept for a copy.
+fn is_leaving(object: &impl ResourceExt, finalizer: &str) -> bool {
+    object.meta().deletion_timestamp.is_some()
+        && !object.finalizers().iter().any(|it| it == finalizer)
+}
+
+/// The handle of a snapshot, or why it cannot become the wanted volume.
+fn check_snapshot(
+    snapshot: &VolumeSnapshot,
+    content: Option<&VolumeSnapshotContent>,
+    target: Target<'_>,
+) -> Result<String, String> {
+    let name = snapshot.name_any();
+    let Target { driver, size, mode, .. } = target;
+    if !driver.can(ControllerCapability::CreateDeleteSnapshot) {
+        return Err("the driver has no snapshots".to_owned());
+    }
+    if is_leaving(snapshot, RESTORE_FINALIZER) {
+        return Err(format!("VolumeSnapshot {name} is being deleted"));
+    }
+    let content = content.filter(|it| it.spec.volume_snapshot_ref.uid == snapshot.metadata.uid);
+    let status = snapshot.status.clone().unwrap_or_default();
+    let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
+    let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
+        return Err(format!("VolumeSnapshot {name} is not ready"));
+    };
+    if content.spec.driver != driver.name {
+        return Err(format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver));
+    }
+    let min_size = status.restore_size.as_ref().and_then(quantity::to_bytes).unwrap_or_default();
+    if size < min_size {
+        let min_size = quantity::from_bytes(min_size).0;
+        return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}"));
+    }
+    let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
+    let may_change = content.annotations().get(ALLOW_MODE_CHANGE).is_some_and(|it| is_true(it));
+    if has_other_mode && !may_change {
+        return Err(format!(
+            "VolumeSnapshot {name} has another volume mode, and its content no annotation {ALLOW_MODE_CHANGE}: \"true\""
+        ));
+    }
+    Ok(handle)
+}
+
+/// What Go accepts as true.
+fn is_true(text: &str) -> bool {
+    ["1", "t", "T", "true", "TRUE", "True"].contains(&text)
+}
+
+/// The handle of a claim's volume, or why it cannot be copied to the wanted volume.
+fn check_claim(
+    claim: &PersistentVolumeClaim,
+    volume: Option<&PersistentVolume>,
+    target: Target<'_>,
+) -> Result<String, String> {
+    let name = claim.name_any();
+    let Target { driver, size, mode, .. } = target;
+    if !driver.can(ControllerCapability::CloneVolume) {
+        return Err("the driver cannot clone volumes".to_owned());
+    }
+    if is_leaving(claim, CLONE_FINALIZER) {
+        return Err(format!("claim {name} is being deleted"));
+    }
+    let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
+        volume.claim_ref.as_ref().is_some_and(|reference| reference.uid == claim.metadata.uid)
+    });
+    let is_bound = claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound"));
+    let Some(volume) = volume.filter(|_| is_bound) else {
+        return Err(format!("claim {name} has no volume yet"));
+    };
+    let csi = volume.csi.as_ref().filter(|csi| csi.driver == driver.name);
+    let Some(csi) = csi else {
+        return Err(format!("the volume of claim {name} belongs to another driver"));
+    };
+    if volume.volume_mode.as_deref().unwrap_or("Filesystem") != mode {
+        return Err(format!("claim {name} has another volume mode"));
+    }
+    let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
+    let min_size =
+        requests.and_then(|it| quantity::to_bytes(it.get("storage")?)).unwrap_or_default();
+    if size < min_size {
+        let min_size = quantity::from_bytes(min_size).0;
+        return Err(format!("claim {name} needs a copy of at least {min_size}"));
+    }
+    Ok(csi.volume_handle.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    /// Size in GiB, volume mode, a change of the objects, and what the error begins with.
+    type Case = (i64, &'static str, fn(&mut Value), &'static str);
+
+    const NOTHING: fn(&mut Value) = |_| {};
+
+    fn driver() -> Driver {
+        Driver {
+            name: "disk.acme.io".into(),
+            capabilities: vec![
+                ControllerCapability::CreateDeleteSnapshot,
+                ControllerCapability::CloneVolume,
+            ],
+            ..Driver::example()
+        }
+    }
+
+    #[test]
+    fn wishes() {
+        let group = "snapshot.storage.k8s.io";
+        for (spec, expected) in [
+            (json!({}), Ok(DataSource::Nothing)),
+            (
+                json!({"dataSource": {"apiGroup": group, "kind": "VolumeSnapshot", "name": "s"}}),
+                Ok(DataSource::Copy(Kind::Snapshot, "s".into())),
+            ),
+            (
+                json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}),
+                Ok(DataSource::Copy(Kind::Claim, "c".into())),
+            ),
+            (
+                json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c"}}),
+                Ok(DataSource::Copy(Kind::Claim, "c".into())),
+            ),
+            (
+                json!({"dataSourceRef": {"apiGroup": "acme.io", "kind": "Backup", "name": "b"}}),
+                Ok(DataSource::Populator("Backup".into())),
+            ),
+            (
+                json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c", "namespace": "other"}}),
+                Err("sources in another namespace are not supported".into()),
+            ),
+        ] {
+            assert_eq!(DataSource::of(&from_value(spec).unwrap()), expected);
+        }
+    }
+
+    #[test]
+    fn snapshots() {
+        let check = |size: i64, mode: &str, change: fn(&mut Value)| {
+            let mut objects = json!({
+                "snapshot": {
+                    "metadata": {"name": "s", "uid": "1"},
+                    "status": {"readyToUse": true, "restoreSize": "2Gi"},
+                },
+                "content": {
+                    "metadata": {"name": "c", "annotations": {}},
+                    "spec": {
+                        "driver": "disk.acme.io",
+                        "sourceVolumeMode": "Filesystem",
+                        "volumeSnapshotRef": {"name": "s", "uid": "1"},
+                    },
+                    "status": {"snapshotHandle": "snap-7"},
+                },
+            });
+            change(&mut objects);
+            let snapshot: VolumeSnapshot = from_value(objects["snapshot"].take()).unwrap();
+            let content: Option<VolumeSnapshotContent> =
+                from_value(objects["content"].take()).unwrap();
+            let driver = driver();
+            check_snapshot(
+                &snapshot,
+                content.as_ref(),
+                Target { driver: &driver, namespace: "default", size: size << 30, mode },
+            )
+        };
+        let ok = Ok("snap-7".to_owned());
+        assert_eq!(check(2, "Filesystem", NOTHING), ok);
+        assert_eq!(
+            check(3, "Filesystem", |it| it["snapshot"]["status"]["restoreSize"] = Value::Null),
+            ok
+        );
+        let may_change: fn(&mut Value) =
+            |it| it["content"]["metadata"]["annotations"][ALLOW_MODE_CHANGE] = json!("true");
+        assert_eq!(check(2, "Block", may_change), ok);
+
+        let not_ready = "VolumeSnapshot s is not ready";
+        let cases: [Case; 8] = [
+            (1, "Filesystem", NOTHING, "VolumeSnapshot s needs a volume of at least 2Gi"),
+            (2, "Block", NOTHING, "VolumeSnapshot s has another volume mode, and"),
+            (2, "Filesystem", |it| it["content"] = Value::Null, not_ready),
+            (2, "Filesystem", |it| it["content"]["status"] = Value::Null, not_ready),
+            (
+                2,
+                "Filesystem",
+                |it| it["snapshot"]["status"]["readyToUse"] = json!(false),
+                not_ready,
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["content"]["spec"]["volumeSnapshotRef"]["uid"] = json!("2"),
+                not_ready,
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["content"]["spec"]["driver"] = json!("other"),
+                "VolumeSnapshot s belongs to the driver other",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| {
+                    it["snapshot"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
+                },
+                "VolumeSnapshot s is being deleted",
+            ),
+        ];
+        for (size, mode, change, expected) in cases {
+            let error = check(size, mode, change).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn clones() {
+        let check = |size: i64, mode: &str, change: fn(&mut Value)| {
+            let mut objects = json!({
+                "claim": {
+                    "metadata": {"name": "c", "uid": "1"},
+                    "spec": {"resources": {"requests": {"storage": "2Gi"}}, "volumeName": "v"},
+                    "status": {"phase": "Bound"},
+                },
+                "volume": {
+                    "metadata": {"name": "v"},
+                    "spec": {
+                        "claimRef": {"uid": "1"},
+                        "csi": {"driver": "disk.acme.io", "volumeHandle": "vol-7"},
+                        "volumeMode": "Filesystem",
+                    },
+                },
+            });
+            change(&mut objects);
+            let claim: PersistentVolumeClaim = from_value(objects["claim"].take()).unwrap();
+            let volume: Option<PersistentVolume> = from_value(objects["volume"].take()).unwrap();
+            let driver = driver();
+            check_claim(
+                &claim,
+                volume.as_ref(),
+                Target { driver: &driver, namespace: "default", size: size << 30, mode },
+            )
+        };
+        assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));
+        let cases: [Case; 7] = [
+            (1, "Filesystem", NOTHING, "claim c needs a copy of at least 2Gi"),
+            (2, "Block", NOTHING, "claim c has another volume mode"),
+            (2, "Filesystem", |it| it["volume"] = Value::Null, "claim c has no volume yet"),
+            (
+                2,
+                "Filesystem",
+                |it| it["claim"]["status"]["phase"] = json!("Pending"),
+                "claim c has no volume yet",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["volume"]["spec"]["claimRef"]["uid"] = json!("2"),
+                "claim c has no volume yet",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["volume"]["spec"]["csi"]["driver"] = json!("other"),
+                "the volume of claim c belongs to another driver",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["claim"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z"),
+                "claim c is being deleted",
+            ),
+        ];
+        for (size, mode, change, expected) in cases {
+            assert_eq!(check(size, mode, change).unwrap_err(), expected);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Volumes whose creation has begun, on disk, so that a restart in the middle leaves none behind.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::task::spawn_blocking;
+
+use super::order::Order;
+use super::source::Source;
+use crate::api::key::Key;
+
+/// File name extension while it is being written.
+const NEW: &str = "new";
+
+/// The claim may be gone after a restart, so a file has everything that its volume is made from.
+#[derive(Clone)]
+pub(super) struct Unfinished {
+    /// None if a restart may leave volumes behind, as with external-provisioner.
+    dir: Option<PathBuf>,
+    orders: Arc<Mutex<HashMap<Key, Order>>>,
+}
+
+impl Unfinished {
+    /// Finds what an earlier process has left.
+    pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
+        let mut orders = HashMap::new();
+        let Some(dir) = dir else { return Ok(Self { dir: None, orders: Arc::default() }) };
+        fs::create_dir_all(&dir)?;
+        for file in fs::read_dir(&dir)? {
+            let path = file?.path();
+            if path.extension().is_some_and(|it| it == NEW) {
+                // It was not written to the end, so the call had not begun.
+                fs::remove_file(path)?;
+                continue;
+            }
+            let order =
+                fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Order>(&text)?));
+            match order {
+                Ok(order) => drop(orders.insert(order.key(), order)),
+                Err(error) => {
+                    let file = path.display();
+                    tracing::warn!(%file, "cannot read which volume was being created: {error}");
+                }
+            }
+        }
+        Ok(Self { dir: Some(dir), orders: Arc::new(Mutex::new(orders)) })
+    }
+
+    pub(super) fn keys(&self) -> Vec<Key> {
+        self.lock().keys().cloned().collect()
+    }
+
+    pub(super) fn get(&self, key: &Key) -> Option<Order> {
+        self.lock().get(key).cloned()
+    }
+
+    /// Whether the volume of some claim is being copied from some source.
+    pub(super) fn is_copied(&self, matches: impl Fn(&Key, &Source) -> bool) -> bool {
+        self.lock().iter().any(|(claim, order)| {
+            order.source.as_ref().is_some_and(|source| matches(claim, source))
+        })
+    }
+
+    /// Must have returned before the driver is called.
+    pub(super) async fn add(&self, order: &Order) -> io::Result<()> {
+        if let Some(dir) = self.dir.clone() {
+            let (path, text) = (dir.join(file_name(order)), serde_json::to_vec(order)?);
+            let write = move || {
+                let new = path.with_extension(NEW);
+                let mut file = File::create(&new)?;
+                file.write_all(&text)?;
+                file.sync_all()?;
+                fs::rename(new, path)?;
+                File::open(dir)?.sync_all()
+            };
+            spawn_blocking(write).await??;
+        }
+        self.lock().insert(order.key(), order.clone());
+        Ok(())
+    }
+
+    /// The result is certain: the volume is saved in the API server, or was not created.
+    pub(super) fn remove(&self, order: &Order) -> io::Result<()> {
+        self.lock().remove(&order.key());
+        match &self.dir {
+            Some(dir) => fs::remove_file(dir.join(file_name(order))),
+            None => Ok(()),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Order>> {
+        self.orders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn file_name(order: &Order) -> String {
+    format!("{}.json", order.name)
+}

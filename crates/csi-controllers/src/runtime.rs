@@ -1,0 +1,8 @@
+//! What runs a controller: queues, watches, leader election, and calls to the driver.
+
+pub(crate) mod context;
+pub(crate) mod leader;
+pub(crate) mod plugin;
+pub(crate) mod queue;
+pub(crate) mod stats;
+pub(crate) mod watch;

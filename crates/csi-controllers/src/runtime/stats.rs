@@ -1,0 +1,107 @@
+//! Numbers for Prometheus, with the names that external-provisioner gives them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use csi_identity::Metrics;
+use prometheus_client::encoding::prometheus_text;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+
+use crate::api::key::Key;
+
+/// Upper bounds in seconds. These are the ones of external-provisioner.
+const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+type Labels<const N: usize> = [(&'static str, String); N];
+
+/// What the controllers have done, and what waits. Clones share the numbers.
+#[derive(Clone)]
+pub(crate) struct Stats {
+    /// Volumes for claims, by StorageClass and kind of source.
+    pub(crate) created: Outcomes<2>,
+    /// Volumes by StorageClass.
+    pub(crate) deleted: Outcomes<1>,
+    /// CSIStorageCapacities that there should be.
+    pub(crate) capacities: Gauge,
+    waiting: Family<Labels<3>, Gauge>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Outcomes<const N: usize> {
+    succeeded: Family<Labels<N>, Counter>,
+    failed: Family<Labels<N>, Counter>,
+    seconds: Family<Labels<N>, Histogram>,
+}
+
+impl Stats {
+    /// Shows the numbers of all controllers at `/metrics`.
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        let mut registry = Registry::default();
+        let waiting = Family::<Labels<3>, Gauge>::default();
+        let text = "Objects whose last attempt failed; their events say why";
+        registry.register("csi_controller_waiting", text, waiting.clone());
+        let capacities = Gauge::default();
+        let text = "Number of CSIStorageCapacity objects that are supposed to be managed";
+        registry.register("csistoragecapacities_desired_goal", text, capacities.clone());
+        let stats = Self {
+            created: Outcomes::new(&mut registry, "persistentvolumeclaim_provision", "provisioned"),
+            deleted: Outcomes::new(&mut registry, "persistentvolume_delete", "deleted"),
+            capacities,
+            waiting,
+        };
+        let registry = Arc::new(registry);
+        metrics.add_text(move |text| {
+            prometheus_text::encode(text, &registry).expect("a string takes any text");
+        });
+        stats
+    }
+
+    /// Sets whether an object waits for its next attempt.
+    pub(crate) fn set_waiting(&self, controller: &'static str, object: &Key, is_waiting: bool) {
+        let labels = [
+            ("controller", controller.to_owned()),
+            ("namespace", object.namespace.clone()),
+            ("name", object.name.clone()),
+        ];
+        if is_waiting {
+            self.waiting.get_or_create(&labels).set(1);
+        } else {
+            self.waiting.remove(&labels);
+        }
+    }
+
+    /// After a restart of the controllers.
+    pub(crate) fn forget_waiting(&self) {
+        self.waiting.clear();
+    }
+}
+
+impl<const N: usize> Outcomes<N>
+where
+    Labels<N>: prometheus_client::encoding::EncodeLabelSet,
+{
+    fn new(registry: &mut Registry, name: &str, done: &str) -> Self {
+        let seconds = Family::<_, Histogram>::new_with_constructor(|| Histogram::new(BUCKETS));
+        let (succeeded, failed) = (Family::default(), Family::default());
+        let registry = registry.sub_registry_with_prefix("controller");
+        registry.register(name, format!("Number of volumes {done}"), succeeded.clone());
+        let text = format!("Number of failed attempts; the volume was not {done}");
+        registry.register(format!("{name}_failed"), text, failed.clone());
+        let text = format!("Time until a volume was {done}");
+        registry.register(format!("{name}_duration_seconds"), text, seconds.clone());
+        Self { succeeded, failed, seconds }
+    }
+
+    pub(crate) fn succeed(&self, labels: &Labels<N>, took: Duration) {
+        self.succeeded.get_or_create(labels).inc();
+        self.seconds.get_or_create(labels).observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn fail(&self, labels: &Labels<N>) {
+        self.failed.get_or_create(labels).inc();
+    }
+}

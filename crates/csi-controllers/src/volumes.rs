@@ -1,0 +1,9 @@
+//! Facts about the driver and its volumes that several controllers need.
+
+pub(crate) mod access;
+pub(crate) mod attached;
+pub(crate) mod attributes;
+pub(crate) mod driver;
+pub(crate) mod parameters;
+pub(crate) mod secrets;
+pub(crate) mod topology;

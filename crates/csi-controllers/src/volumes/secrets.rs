@@ -1,0 +1,243 @@
+//! Secrets that a driver needs for its calls. A StorageClass names them, often with placeholders.
+
+use std::collections::{BTreeMap, HashMap};
+
+use k8s_openapi::api::core::v1::{Secret, SecretReference};
+use kube::{Api, Client, ResourceExt};
+use serde::{Deserialize, Serialize};
+
+use crate::api::error::Error;
+use crate::api::names::RESERVED;
+
+const MAX_NAMESPACE: usize = 63;
+const MAX_NAME: usize = 253;
+
+/// The secrets of a volume, by what they are for.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Secrets {
+    pub(crate) provisioner: Option<SecretReference>,
+    pub(crate) controller_publish: Option<SecretReference>,
+    pub(crate) controller_expand: Option<SecretReference>,
+    pub(crate) controller_modify: Option<SecretReference>,
+    pub(crate) node_stage: Option<SecretReference>,
+    pub(crate) node_publish: Option<SecretReference>,
+    pub(crate) node_expand: Option<SecretReference>,
+}
+
+/// What placeholders stand for. People who write claims choose their names and annotations, but not
+/// their namespace.
+pub(crate) struct Values<'a> {
+    pub(crate) volume: &'a str,
+    pub(crate) namespace: &'a str,
+    pub(crate) claim: &'a str,
+    pub(crate) annotations: &'a BTreeMap<String, String>,
+}
+
+impl Secrets {
+    /// Reads the parameters of a StorageClass.
+    pub(crate) fn of(
+        parameters: &BTreeMap<String, String>,
+        values: &Values<'_>,
+    ) -> Result<Self, String> {
+        let find = |purpose, old_name| reference(parameters, purpose, old_name, values);
+        Ok(Self {
+            provisioner: find("provisioner", Some("csiProvisionerSecret"))?,
+            controller_publish: find("controller-publish", Some("csiControllerPublishSecret"))?,
+            controller_expand: find("controller-expand", None)?,
+            controller_modify: find("controller-modify", None)?,
+            node_stage: find("node-stage", Some("csiNodeStageSecret"))?,
+            node_publish: find("node-publish", Some("csiNodePublishSecret"))?,
+            node_expand: find("node-expand", None)?,
+        })
+    }
+}
+
+/// The secret that two annotations name.
+pub(crate) fn annotated(object: &impl ResourceExt, keys: [&str; 2]) -> Option<SecretReference> {
+    let value = |key| object.annotations().get(key).filter(|value| !value.is_empty()).cloned();
+    let [name, namespace] = keys.map(value);
+    Some(SecretReference { name: Some(name?), namespace: Some(namespace?) })
+}
+
+/// Reads a secret. They are never kept.
+pub(crate) async fn read(
+    client: &Client,
+    reference: Option<&SecretReference>,
+) -> Result<HashMap<String, String>, Error> {
+    let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference else {
+        return Ok(HashMap::new());
+    };
+    let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
+    let Some(secret) = secrets.get_opt(name).await? else {
+        return Err(Error::Failed(format!("secret {namespace}/{name} does not exist")));
+    };
+    let data = secret.data.unwrap_or_default().into_iter();
+    Ok(data.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
+}
+
+/// The secret for one purpose, or else the one for all.
+fn reference(
+    parameters: &BTreeMap<String, String>,
+    purpose: &str,
+    old_name: Option<&str>,
+    values: &Values<'_>,
+) -> Result<Option<SecretReference>, String> {
+    let purpose = format!("{RESERVED}{purpose}-secret");
+    let names = [Some((purpose, "-")), old_name.map(|name| (name.to_owned(), ""))];
+    let default = (format!("{RESERVED}secret"), "-");
+    let mut found = None;
+    for (name, dash) in names.into_iter().flatten().chain([default]) {
+        let keys = match dash {
+            "-" => [format!("{name}-name"), format!("{name}-namespace")],
+            _ => [format!("{name}Name"), format!("{name}Namespace")],
+        };
+        match keys.each_ref().map(|key| parameters.get(key)) {
+            [None, None] => {}
+            [Some(secret), Some(namespace)] => {
+                found = Some((secret, namespace));
+                break;
+            }
+            _ => return Err(format!("the StorageClass needs both {} and {}", keys[0], keys[1])),
+        }
+    }
+    let Some((name, namespace)) = found else { return Ok(None) };
+
+    let for_namespace = |key: &str| match key {
+        "pv.name" => Some(values.volume),
+        "pvc.namespace" => Some(values.namespace),
+        _ => None,
+    };
+    let for_name = |key: &str| match key {
+        "pvc.name" => Some(values.claim),
+        key => for_namespace(key).or_else(|| {
+            let key = key.strip_prefix("pvc.annotations['")?.strip_suffix("']")?;
+            values.annotations.get(key).map(String::as_str)
+        }),
+    };
+    resolve(expand(name, for_name)?, expand(namespace, for_namespace)?).map(Some)
+}
+
+/// The secret with which a driver looks for a snapshot, from the parameters of its class.
+pub(crate) fn for_listing(
+    parameters: &BTreeMap<String, String>,
+    content: &str,
+) -> Result<Option<SecretReference>, String> {
+    let keys = ["name", "namespace"].map(|it| format!("{RESERVED}snapshotter-list-secret-{it}"));
+    let value = |key: &str| (key == "volumesnapshotcontent.name").then_some(content);
+    match keys.each_ref().map(|key| parameters.get(key)) {
+        [None, None] => Ok(None),
+        [Some(name), Some(namespace)] => {
+            resolve(expand(name, value)?, expand(namespace, value)?).map(Some)
+        }
+        _ => Err(format!("the VolumeSnapshotClass needs both {} and {}", keys[0], keys[1])),
+    }
+}
+
+fn resolve(name: String, namespace: String) -> Result<SecretReference, String> {
+    if !is_label(&namespace) || namespace.len() > MAX_NAMESPACE {
+        return Err(format!("invalid namespace {namespace:?} of a secret"));
+    }
+    if !name.split('.').all(is_label) || name.len() > MAX_NAME {
+        return Err(format!("invalid name {name:?} of a secret"));
+    }
+    Ok(SecretReference { name: Some(name), namespace: Some(namespace) })
+}
+
+/// Replaces `${key}` and `$key`.
+fn expand<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
+    let mut text = String::new();
+    let mut rest = template;
+    while let Some((before, after)) = rest.split_once('$') {
+        let (key, after) = match after.strip_prefix('{') {
+            Some(after) => {
+                after.split_once('}').ok_or_else(|| format!("{template:?} lacks a }}"))?
+            }
+            None => {
+                let is_letter = |letter: char| letter == '_' || letter.is_ascii_alphanumeric();
+                after.split_at(after.find(|letter| !is_letter(letter)).unwrap_or(after.len()))
+            }
+        };
+        let value = value(key).ok_or_else(|| format!("unknown value {key:?} in {template:?}"))?;
+        text += before;
+        text += value;
+        rest = after;
+    }
+    Ok(text + rest)
+}
+
+/// Whether the API server takes a text as a namespace, or as a part of a name.
+fn is_label(text: &str) -> bool {
+    let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let (first, last) = (text.bytes().next(), text.bytes().next_back());
+    first.is_some_and(is_letter)
+        && last.is_some_and(is_letter)
+        && text.bytes().all(|byte| is_letter(byte) || byte == b'-')
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn provisioner(parameters: Value) -> Result<String, String> {
+        let annotations = [("acme.io/secret".to_owned(), "gold".to_owned())].into();
+        let values = Values {
+            volume: "pvc-f0e1",
+            namespace: "shop",
+            claim: "data",
+            annotations: &annotations,
+        };
+        let secrets = Secrets::of(&from_value(parameters).unwrap(), &values)?;
+        let secret = secrets.provisioner.unwrap_or_default();
+        Ok(format!("{}/{}", secret.namespace.unwrap_or_default(), secret.name.unwrap_or_default()))
+    }
+
+    /// Most values are those of external-provisioner's own test.
+    #[test]
+    fn references() {
+        let name = "csi.storage.k8s.io/provisioner-secret-name";
+        let namespace = "csi.storage.k8s.io/provisioner-secret-namespace";
+        for (parameters, expected) in [
+            (json!({}), "/"),
+            (json!({name: "a", namespace: "b"}), "b/a"),
+            (json!({"csiProvisionerSecretName": "a", "csiProvisionerSecretNamespace": "b"}), "b/a"),
+            (
+                json!({"csi.storage.k8s.io/secret-name": "a", "csi.storage.k8s.io/secret-namespace": "b"}),
+                "b/a",
+            ),
+            (
+                json!({name: "a", namespace: "b", "csi.storage.k8s.io/secret-name": "c", "csi.storage.k8s.io/secret-namespace": "d"}),
+                "b/a",
+            ),
+            (
+                json!({name: "static-${pvc.name}-${pv.name}.x", namespace: "${pvc.namespace}"}),
+                "shop/static-data-pvc-f0e1.x",
+            ),
+            (
+                json!({name: "${pvc.annotations['acme.io/secret']}", namespace: "${pv.name}"}),
+                "pvc-f0e1/gold",
+            ),
+        ] {
+            assert_eq!(provisioner(parameters.clone()).as_deref(), Ok(expected), "{parameters}");
+        }
+        for (parameters, expected) in [
+            (json!({name: "a"}), "the StorageClass needs both"),
+            (json!({name: "", namespace: "b"}), "invalid name"),
+            (json!({name: "A", namespace: "b"}), "invalid name"),
+            (json!({name: "a", namespace: "b.c"}), "invalid namespace"),
+            (json!({name: "${pvc.annotations['other']}", namespace: "b"}), "unknown value"),
+            (json!({name: "${pvc.name", namespace: "b"}), "\"${pvc.name\" lacks a }"),
+            // Somebody who writes a claim must not choose the namespace.
+            (json!({name: "a", namespace: "${pvc.name}"}), "unknown value"),
+            (
+                json!({name: "a", namespace: "${pvc.annotations['acme.io/secret']}"}),
+                "unknown value",
+            ),
+        ] {
+            let error = provisioner(parameters.clone()).unwrap_err();
+            assert!(error.starts_with(expected), "{parameters}: {error}");
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! Where a new volume may be, if the controllers work for the whole cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use csi_proto::csi::v1::{Topology, TopologyRequirement};
+use k8s_openapi::api::core::v1::{Node, TopologySelectorTerm};
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::api::ListParams;
+use kube::core::PartialObjectMeta;
+use kube::{Api, Client, ResourceExt};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::api::error::Error;
+use crate::api::pages;
+
+/// Many claims often come together, and nodes seldom change.
+const CACHE_TIME: Duration = Duration::from_secs(10);
+
+/// Labels that a place has in common with a node.
+type Segments = BTreeMap<String, String>;
+
+/// Places from which the driver may choose, and in which order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Places {
+    allowed: Vec<Segments>,
+    preferred: Vec<Segments>,
+}
+
+impl From<&Places> for TopologyRequirement {
+    fn from(places: &Places) -> Self {
+        let topology = |places: &Vec<Segments>| {
+            places.iter().map(|segments| Topology { segments: segments.clone() }).collect()
+        };
+        Self { requisite: topology(&places.allowed), preferred: topology(&places.preferred) }
+    }
+}
+
+/// A node on which the driver runs.
+#[derive(Clone, Debug)]
+pub(crate) struct Location {
+    node: String,
+    /// Which labels say where it is, as the driver has registered them.
+    keys: BTreeSet<String>,
+    labels: BTreeMap<String, String>,
+}
+
+impl Location {
+    /// Its place by these keys. None if the driver has not registered them all here.
+    fn segments(&self, keys: &BTreeSet<String>) -> Option<Segments> {
+        if !keys.is_subset(&self.keys) {
+            return None;
+        }
+        keys.iter().map(|key| Some((key.clone(), self.labels.get(key)?.clone()))).collect()
+    }
+}
+
+/// What a volume is for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TopologyRequest<'a> {
+    pub(crate) claim: &'a str,
+    /// The node that the scheduler has chosen.
+    pub(crate) node: Option<&'a str>,
+    pub(crate) allowed: &'a [TopologySelectorTerm],
+    /// Only where the node is.
+    pub(crate) is_strict: bool,
+    /// For claims without a node, send the topology of the whole cluster.
+    pub(crate) is_immediate: bool,
+}
+
+impl TopologyRequest<'_> {
+    /// Chooses the places. None if they do not matter.
+    pub(crate) fn choose(self, locations: &[Location]) -> Result<Option<Places>, String> {
+        let node = match self.node {
+            None => None,
+            Some(name) => {
+                let location = locations.iter().find(|it| it.node == name && !it.keys.is_empty());
+                let location = location
+                    .ok_or_else(|| format!("the driver has no topology on node {name} yet"))?;
+                let segments = location.segments(&location.keys).ok_or_else(|| {
+                    format!("node {name} lacks one of the labels {:?}", location.keys)
+                })?;
+                Some((&location.keys, segments))
+            }
+        };
+        let places = |keys: &BTreeSet<String>| -> Vec<_> {
+            locations.iter().filter_map(|it| it.segments(keys)).collect()
+        };
+        let is_part = |place: &Segments, node: &Segments| {
+            place.iter().all(|(key, value)| node.get(key) == Some(value))
+        };
+        let allowed: BTreeSet<_> = self.allowed.iter().flat_map(combinations).collect();
+        let allowed: BTreeSet<_> = match &node {
+            Some((_, node)) if self.is_strict => {
+                if !self.allowed.is_empty() && !allowed.iter().any(|place| is_part(place, node)) {
+                    return Err("the StorageClass does not allow volumes on this node".to_owned());
+                }
+                [node.clone()].into()
+            }
+            _ if !self.allowed.is_empty() => allowed,
+            Some((keys, _)) => places(keys).into_iter().collect(),
+            None if !self.is_immediate => return Ok(None),
+            None => {
+                // Nodes may say more or less exactly where they are.
+                let keys: BTreeSet<_> = locations.iter().map(|location| &location.keys).collect();
+                let places: BTreeSet<_> =
+                    keys.into_iter().filter(|keys| !keys.is_empty()).flat_map(places).collect();
+                if places.is_empty() {
+                    return Err("the driver has no topology on any node yet".to_owned());
+                }
+                places
+            }
+        };
+        let mut preferred: Vec<_> = allowed.iter().cloned().collect();
+        if preferred.is_empty() {
+            return Ok(None);
+        }
+        let first = match &node {
+            Some((_, node)) => preferred
+                .iter()
+                .position(|place| is_part(place, node))
+                .ok_or("the StorageClass does not allow volumes on this node")?,
+            None => spread(self.claim) as usize % preferred.len(),
+        };
+        preferred.rotate_left(first);
+        Ok(Some(Places { allowed: allowed.into_iter().collect(), preferred }))
+    }
+}
+
+/// Each combination of the values that a StorageClass allows.
+fn combinations(term: &TopologySelectorTerm) -> Vec<Segments> {
+    let expressions = term.match_label_expressions.iter().flatten();
+    let all = expressions.fold(vec![Segments::new()], |places, expression| {
+        let with = |place: &Segments, value: &String| {
+            let mut place = place.clone();
+            place.insert(expression.key.clone(), value.clone());
+            place
+        };
+        places
+            .iter()
+            .flat_map(|place| expression.values.iter().map(|value| with(place, value)))
+            .collect()
+    });
+    all.into_iter().filter(|place| !place.is_empty()).collect()
+}
+
+/// A number by which the volumes of a StatefulSet get different places, and those of one pod the same.
+///
+/// Their claims are called `claim-set-0`, `claim-set-1` and so on. external-provisioner has the same
+/// numbers.
+fn spread(claim: &str) -> u32 {
+    let numbered =
+        claim.rsplit_once('-').and_then(|(set, number)| Some((set, number.parse().ok()?)));
+    let (name, number): (_, u32) = match numbered {
+        Some((set, number)) => (set.rsplit_once('-').map_or(set, |(_, set)| set), number),
+        None => (claim, 0),
+    };
+    // FNV-1
+    let hash = name
+        .bytes()
+        .fold(0x811c_9dc5_u32, |hash, byte| hash.wrapping_mul(0x0100_0193) ^ u32::from(byte));
+    hash.wrapping_add(number)
+}
+
+/// Where the driver runs, as the API server says.
+#[derive(Default)]
+pub(crate) struct Locations {
+    known: Mutex<Option<(Instant, Arc<[Location]>)>>,
+    are_old: AtomicBool,
+}
+
+impl Locations {
+    /// Asks the API server again the next time.
+    pub(crate) fn forget(&self) {
+        self.are_old.store(true, Ordering::Relaxed);
+    }
+
+    /// Each place where the driver runs, once.
+    pub(crate) async fn places(
+        &self,
+        client: &Client,
+        driver: &str,
+    ) -> Result<Vec<Topology>, Error> {
+        let locations = self.get(client, driver, None).await?;
+        let known = locations.iter().filter(|it| !it.keys.is_empty());
+        let places: BTreeSet<_> = known.filter_map(|it| it.segments(&it.keys)).collect();
+        Ok(places.into_iter().map(|segments| Topology { segments }).collect())
+    }
+
+    /// All nodes, or only one if that is enough.
+    pub(crate) async fn get(
+        &self,
+        client: &Client,
+        driver: &str,
+        only: Option<&str>,
+    ) -> Result<Arc<[Location]>, Error> {
+        let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone());
+        let drivers = Api::<CSINode>::all(client.clone());
+        if let Some(name) = only {
+            let (node, drivers) = (nodes.get_opt(name).await?, drivers.get_opt(name).await?);
+            return Ok(node
+                .zip(drivers)
+                .map(|(node, it)| location(node, &it, driver))
+                .into_iter()
+                .collect());
+        }
+        // Many claims at once ask only once.
+        let mut known = self.known.lock().await;
+        if !self.are_old.swap(false, Ordering::Relaxed)
+            && let Some((time, locations)) = &*known
+            && time.elapsed() < CACHE_TIME
+        {
+            return Ok(Arc::clone(locations));
+        }
+        let (mut labels, mut locations) = (BTreeMap::new(), Vec::new());
+        pages::for_each(&nodes, ListParams::default(), |node| {
+            labels.insert(node.name_any(), node);
+        })
+        .await?;
+        pages::for_each(&drivers, ListParams::default(), |drivers| {
+            let node = labels.remove(&drivers.name_any());
+            locations.extend(node.map(|node| location(node, &drivers, driver)));
+        })
+        .await?;
+        let locations: Arc<[_]> = locations.into();
+        *known = Some((Instant::now(), Arc::clone(&locations)));
+        Ok(locations)
+    }
+}
+
+fn location(node: PartialObjectMeta<Node>, drivers: &CSINode, driver: &str) -> Location {
+    let registered = drivers.spec.drivers.iter().find(|it| it.name == driver);
+    let keys: BTreeSet<_> = registered
+        .and_then(|it| it.topology_keys.clone())
+        .unwrap_or_default()
+        .into_iter()
+        .collect();
+    let mut labels = node.metadata.labels.unwrap_or_default();
+    labels.retain(|key, _| keys.contains(key));
+    Location { node: node.metadata.name.unwrap_or_default(), keys, labels }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    /// Nodes as `name zone rack`. A dash says that the driver does not use the label.
+    fn locations(nodes: &[&str]) -> Vec<Location> {
+        let location = |text: &&str| {
+            let words: Vec<_> = text.split(' ').collect();
+            let labels =
+                ["zone", "rack"].into_iter().zip(&words[1..]).filter(|(_, it)| **it != "-");
+            let labels: Segments =
+                labels.map(|(key, it)| (key.to_owned(), (*it).to_owned())).collect();
+            let keys = labels.keys().cloned().collect();
+            Location { node: words[0].to_owned(), keys, labels }
+        };
+        nodes.iter().map(location).collect()
+    }
+
+    fn text(places: &[Segments]) -> String {
+        let place = |it: &Segments| it.values().rev().cloned().collect::<Vec<_>>().join("/");
+        places.iter().map(place).collect::<Vec<_>>().join(" ")
+    }
+
+    fn choose(
+        node: Option<&str>,
+        allowed: Value,
+        is_strict: bool,
+        nodes: &[&str],
+    ) -> Result<String, String> {
+        let allowed: Vec<_> = from_value(allowed).unwrap();
+        let wanted = TopologyRequest {
+            claim: "data-web-1",
+            node,
+            allowed: &allowed,
+            is_strict,
+            is_immediate: true,
+        };
+        let places = wanted.choose(&locations(nodes))?.unwrap_or_default();
+        Ok(format!("{}, first {}", text(&places.allowed), text(&places.preferred[..1])))
+    }
+
+    #[test]
+    fn places() {
+        let allow = |values: Value| {
+            let expression =
+                |(key, values): (&String, &Value)| json!({"key": key, "values": values});
+            let expressions: Vec<_> = values.as_object().unwrap().iter().map(expression).collect();
+            json!([{"matchLabelExpressions": expressions}])
+        };
+        let nodes = ["a z1 r1", "b z1 r2", "c z2 r1", "d z2 r1"];
+        for (node, allowed, is_strict, expected) in [
+            (Some("c"), json!([]), true, Ok("z2/r1, first z2/r1")),
+            (Some("c"), json!([]), false, Ok("z1/r1 z2/r1 z1/r2, first z2/r1")),
+            (Some("c"), allow(json!({"zone": ["z1", "z2"]})), false, Ok("z1 z2, first z2")),
+            (Some("c"), allow(json!({"zone": ["z1", "z2"]})), true, Ok("z2/r1, first z2/r1")),
+            (
+                Some("c"),
+                allow(json!({"zone": ["z1", "z2"], "rack": ["r1", "r3"]})),
+                false,
+                Ok("z1/r1 z2/r1 z1/r3 z2/r3, first z2/r1"),
+            ),
+            (
+                Some("c"),
+                allow(json!({"zone": ["z1"]})),
+                true,
+                Err("the StorageClass does not allow volumes on this node"),
+            ),
+            (Some("x"), json!([]), false, Err("the driver has no topology on node x yet")),
+        ] {
+            let found = choose(node, allowed.clone(), is_strict, &nodes);
+            let expected = expected.map(str::to_owned).map_err(str::to_owned);
+            assert_eq!(found, expected, "{node:?} {allowed} {is_strict}");
+        }
+    }
+
+    #[test]
+    fn claims_without_a_node() {
+        // One half of the cluster says less about where it is.
+        let nodes = ["a z1 r1", "b z2 -", "c - -"];
+        let found = choose(None, json!([]), false, &nodes).unwrap();
+        assert!(found.starts_with("z1/r1 z1 z2, first "), "{found}");
+        let error = choose(None, json!([]), false, &["c - -"]).unwrap_err();
+        assert_eq!(error, "the driver has no topology on any node yet");
+    }
+
+    #[test]
+    fn volumes_of_a_stateful_set_are_spread() {
+        assert_eq!(spread("data-web-1"), spread("logs-web-1"));
+        assert_eq!(spread("data-web-2"), spread("data-web-1") + 1);
+        assert_eq!(spread("web-2"), spread("data-web-2"));
+        assert_eq!(spread("web"), spread("web-0"));
+        // FNV-1 of "a"
+        assert_eq!(spread("a"), 0x050c_5d7e);
+    }
+}
