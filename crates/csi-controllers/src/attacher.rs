@@ -79,7 +79,7 @@ enum Step {
 
 fn next_step(attachment: &VolumeAttachment, driver: &Driver) -> Step {
     let is_attached = attachment.status.as_ref().is_some_and(|status| status.attached);
-    if attachment.spec.attacher != driver.name {
+    if !driver.owns_attachment(attachment) {
         return Step::Nothing;
     }
     if attachment.metadata.deletion_timestamp.is_none() {
@@ -293,8 +293,7 @@ impl Attachments {
     async fn node_id(&self, node: &str) -> Result<Option<String>, Error> {
         let Context { client, driver, .. } = &self.context;
         let node = Api::<CSINode>::all(client.clone()).get_opt(node).await?;
-        let mut drivers = node.into_iter().flat_map(|node| node.spec.drivers);
-        Ok(drivers.find(|it| it.name == driver.name).map(|it| it.node_id))
+        Ok(node.and_then(|node| Some(driver.entry_in(&node)?.node_id.clone())))
     }
 
     async fn save(&self, attachment: &VolumeAttachment, status: &Value) -> Result<(), Error> {

@@ -28,6 +28,7 @@ use crate::runtime::context::Context;
 use crate::runtime::plugin::{UNCERTAIN, describe};
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::{Listeners, Watches, watch};
+use crate::volumes::ownership::Owner;
 use crate::volumes::secrets;
 
 /// How often to look whether the cluster knows snapshots.
@@ -61,7 +62,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
                 }
             })]
         };
-        let Some(node) = &context.driver.node else {
+        let Some(node) = context.driver.node() else {
             return watch(contents, None, listeners()).await;
         };
         let own = format!("{MANAGED_BY}={}", node.name);
@@ -143,7 +144,7 @@ impl Snapshots {
         }
         let version = &content.metadata.resource_version;
         // With the version, another node that was faster stays the owner.
-        let node = driver.node.as_ref().map(|node| &node.name);
+        let node = driver.node().map(|node| &node.name);
         let labels = json!({"resourceVersion": version, "labels": {MANAGED_BY: node}});
         self.patch(content, &json!({"metadata": labels})).await
     }
@@ -152,11 +153,8 @@ impl Snapshots {
         let Context { client, driver, .. } = &self.context;
         let own = ListParams::default().labels(&driver.selector());
         let volumes = Api::<PersistentVolume>::all(client.clone()).list(&own).await?;
-        Ok(volumes.iter().filter_map(|volume| volume.spec.as_ref()).any(|spec| {
-            let csi = spec.csi.as_ref();
-            csi.is_some_and(|csi| csi.driver == driver.name && csi.volume_handle == id)
-                && driver.owns(spec.node_affinity.as_ref())
-        }))
+        let own = volumes.iter().filter(|it| driver.owner_of_volume(it) == Owner::Us);
+        Ok(own.filter_map(|it| it.spec.as_ref()?.csi.as_ref()).any(|csi| csi.volume_handle == id))
     }
 
     /// Asks the driver for a snapshot.

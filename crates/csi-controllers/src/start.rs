@@ -140,12 +140,12 @@ async fn run_with(
         () = stopped(&mut stop) => return Ok(()),
     };
     let replica = options.replica();
-    let instance = driver.node.as_ref().map_or(&replica, |node| &node.name).clone();
+    let instance = driver.node().map_or(&replica, |node| &node.name).clone();
     let events = Events { client: client.clone(), driver: driver.name.clone(), instance };
     let (stats, space_changed) = (stats.clone(), Arc::new(Notify::new()));
     let settings = options.cluster.clone().unwrap_or_default();
     let context = Context { client, plugin, driver, settings, events, stats, space_changed };
-    let (controllers, node) = (&options.controllers, &context.driver.node);
+    let (controllers, node) = (&options.controllers, context.driver.node());
     let node = node.as_ref().map(|node| &node.name);
     tracing::info!(?controllers, node, "controllers started");
 

@@ -22,6 +22,8 @@ use crate::runtime::context::Context;
 use crate::runtime::plugin::describe;
 use crate::runtime::queue::Queue;
 use crate::runtime::watch::Watches;
+use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 
 /// What the driver calls its volumes, by the name of their PersistentVolume.
 type Handles = Arc<Mutex<HashMap<String, String>>>;
@@ -39,7 +41,7 @@ pub(super) fn start(context: &Context, watches: &mut Watches, queue: Arc<Queue<A
         let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
             Event::Apply(volume) | Event::InitApply(volume) => {
-                if let Some(handle) = handle(volume, &driver.name) {
+                if let Some(handle) = handle(volume, &driver) {
                     known.insert(volume.name_any(), handle.to_owned());
                 }
             }
@@ -51,9 +53,9 @@ pub(super) fn start(context: &Context, watches: &mut Watches, queue: Arc<Queue<A
     watches.others.push(Box::pin(async move { run(&context, &handles, &queue).await }));
 }
 
-fn handle<'a>(volume: &'a PersistentVolume, driver: &str) -> Option<&'a str> {
+fn handle<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<&'a str> {
     let csi = volume.spec.as_ref()?.csi.as_ref()?;
-    (csi.driver == driver).then_some(&csi.volume_handle)
+    (driver.owner_of_volume(volume) == Owner::Us).then_some(&csi.volume_handle)
 }
 
 async fn run(context: &Context, handles: &Handles, queue: &Queue<Attachments>) -> Infallible {
@@ -76,7 +78,7 @@ async fn find_lost(context: &Context, handles: &Handles) -> Result<Vec<String>, 
     let mut attached = Vec::new();
     let attachments = Api::<VolumeAttachment>::all(context.client.clone());
     pages::for_each(&attachments, ListParams::default(), |it| {
-        attached.extend(expected(&it, &context.driver.name));
+        attached.extend(expected(&it, &context.driver));
     })
     .await?;
     let published = list_volumes(context).await?;
@@ -89,12 +91,12 @@ async fn find_lost(context: &Context, handles: &Handles) -> Result<Vec<String>, 
 }
 
 /// The name, volume and node of an attachment that should be there for the driver.
-fn expected(attachment: &VolumeAttachment, driver: &str) -> Option<(String, String, String)> {
+fn expected(attachment: &VolumeAttachment, driver: &Driver) -> Option<(String, String, String)> {
     let is_attached = attachment.status.as_ref().is_some_and(|status| status.attached)
         && attachment.metadata.deletion_timestamp.is_none();
     let volume = attachment.spec.source.persistent_volume_name.clone()?;
     let node = attachment.annotations().get(NODE_ID)?.clone();
-    (is_attached && attachment.spec.attacher == driver)
+    (is_attached && driver.owns_attachment(attachment))
         .then(|| (attachment.name_any(), volume, node))
 }
 

@@ -35,7 +35,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 ///
 /// They go with their owner. On a node that is the pod of the driver, and so they go with the node.
 pub(crate) fn start(context: &Context, watches: &mut Watches, pod: Option<OwnerReference>) {
-    let is_wanted = context.driver.node.is_some() || context.settings.enable_capacity;
+    let is_wanted = context.driver.node().is_some() || context.settings.enable_capacity;
     if !is_wanted || !context.driver.can(ControllerCapability::GetCapacity) {
         return;
     }
@@ -55,7 +55,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches, pod: Option<OwnerR
     let labels = Some(context.driver.selector());
     watches.others.push(Box::pin(watch(metadata, labels, vec![Box::new(listener)])));
     let locations = Arc::new(Locations::default());
-    if context.driver.node.is_none() {
+    if context.driver.node().is_none() {
         let (known, space_changed) = (Arc::clone(&locations), Arc::clone(&context.space_changed));
         let listener = move |event: &Event<_>| {
             if let Event::Apply(_) | Event::Delete(_) = event {
@@ -102,8 +102,8 @@ async fn refresh(
     locations: &Locations,
 ) -> Result<(), Error> {
     let Context { client, driver, .. } = context;
-    let places = match &driver.node {
-        None if driver.has_topology => {
+    let places = match driver.node() {
+        None if driver.has_topology() => {
             let places = locations.places(client, &driver.name).await?;
             places.into_iter().map(Some).collect()
         }
@@ -144,8 +144,7 @@ async fn apply(objects: &Api<CSIStorageCapacity>, change: Change) -> kube::Resul
 
 /// The scheduler does not look if volumes are created at once.
 fn needs_object(class: &StorageClass, driver: &Driver) -> bool {
-    class.provisioner == driver.name
-        && class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+    driver.owns_class(class) && class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
 /// Asks the driver how much room it has in a place for volumes of a class.

@@ -31,13 +31,14 @@ use crate::api::error::Error;
 use crate::api::events::Kind;
 use crate::api::key::Key;
 use crate::api::metadata::update;
-use crate::api::names::{BIND_COMPLETED, PROVISIONERS, SELECTED_NODE};
+use crate::api::names::{BIND_COMPLETED, SELECTED_NODE};
 use crate::runtime::context::Context;
 use crate::runtime::plugin::{UNCERTAIN, describe};
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
 use crate::volumes::attributes;
 use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 use crate::volumes::secrets;
 use crate::volumes::topology::{Locations, TopologyRequest};
 
@@ -71,7 +72,7 @@ pub(crate) fn start(
         Event::Delete(claim) => claims.wake(&Key::of(claim)),
         _ => {}
     }));
-    if context.driver.node.is_none() {
+    if context.driver.node().is_none() {
         let queue = Arc::clone(&queue);
         watches.others.push(Box::pin(async move {
             loop {
@@ -95,15 +96,12 @@ struct Claims {
 }
 
 /// Whether this driver has to create the volume of a claim, as far as its metadata tells.
-fn needs_volume(claim: &impl ResourceExt, driver: &Driver) -> bool {
-    is_unbound(claim, driver) && driver.serves(claim.annotations().get(SELECTED_NODE))
+fn needs_volume(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
+    is_unbound(claim) && driver.owner_of_claim(claim) == Some(Owner::Us)
 }
 
-/// Whether a claim waits for this driver, on whatever node.
-fn is_unbound(claim: &impl ResourceExt, driver: &Driver) -> bool {
-    let annotations = claim.annotations();
-    let provisioner = PROVISIONERS.iter().find_map(|key| annotations.get(*key));
-    !annotations.contains_key(BIND_COMPLETED) && provisioner == Some(&driver.name)
+fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
+    !claim.annotations().contains_key(BIND_COMPLETED)
 }
 
 impl Worker for Claims {
@@ -155,13 +153,13 @@ impl Claims {
         if order.class.metadata.uid.is_none() {
             return Err(self.fail(&order, format!("StorageClass {class} does not exist")));
         }
-        if order.class.provisioner != driver.name {
+        if !driver.owns_class(&order.class) {
             return Ok(None);
         }
         if needs_node {
             return self.take(&order).await.map(|()| None);
         }
-        if driver.node.is_none() && !self.find_places(&mut order).await? {
+        if driver.node().is_none() && !self.find_places(&mut order).await? {
             return Ok(None);
         }
         order.find_secrets().map_err(|reason| self.fail(&order, reason))?;
@@ -192,7 +190,7 @@ impl Claims {
         if order.node.is_none() && !order.is_immediate() {
             return Ok(false);
         }
-        if !driver.has_topology {
+        if !driver.has_topology() {
             return Ok(true);
         }
         let only = order.node.as_deref().filter(|_| settings.strict_topology);
@@ -242,7 +240,7 @@ impl Claims {
             }
             return Err(self.explain(order, error));
         }
-        let place = driver.node.as_ref().map(|node| format!(" on node {}", node.name));
+        let place = driver.node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
         events.write(&order.claim, Kind::Normal, "Provisioning", &note);
         let start = Instant::now();
@@ -401,7 +399,6 @@ impl Outcome {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -431,27 +428,5 @@ mod tests {
         }
         assert_eq!(Outcome::of(Code::ResourceExhausted, true), Outcome::NoSpace);
         assert_eq!(Outcome::of(Code::ResourceExhausted, false), Outcome::Failed);
-    }
-
-    #[test]
-    fn claims_of_this_node() {
-        let [key, old_key] = PROVISIONERS;
-        for (annotations, expected) in [
-            (json!({key: "disk.acme.io", SELECTED_NODE: "node-1"}), true),
-            (json!({old_key: "disk.acme.io", SELECTED_NODE: "node-1"}), true),
-            (json!({key: "other", old_key: "disk.acme.io", SELECTED_NODE: "node-1"}), false),
-            (json!({key: "disk.acme.io", SELECTED_NODE: "node-2"}), false),
-            (json!({key: "disk.acme.io"}), false),
-            (json!({SELECTED_NODE: "node-1"}), false),
-            (json!({key: "disk.acme.io", SELECTED_NODE: "node-1", BIND_COMPLETED: "yes"}), false),
-        ] {
-            let claim = json!({"metadata": {"annotations": annotations}});
-            let claim: PersistentVolumeClaim = from_value(claim).unwrap();
-            assert_eq!(
-                needs_volume(&claim, &Driver { name: "disk.acme.io".into(), ..Driver::example() }),
-                expected,
-                "{annotations}"
-            );
-        }
     }
 }

@@ -22,7 +22,7 @@ use crate::api::error::Error;
 use crate::api::events::Kind;
 use crate::api::key::Key;
 use crate::api::metadata::set_finalizer;
-use crate::api::names::{DELETION_SECRET, FINALIZER, PROVISIONED_BY};
+use crate::api::names::{DELETION_SECRET, FINALIZER};
 use crate::api::pages;
 use crate::runtime::context::Context;
 use crate::runtime::plugin::describe;
@@ -67,7 +67,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
         }
         _ => {}
     }));
-    if context.driver.node.is_none() {
+    if context.driver.node().is_none() {
         return;
     }
     let context = context.clone();
@@ -101,7 +101,7 @@ enum Step {
 /// Decides what a volume needs. Nothing, if it is not surely taken care of here.
 fn next_step(volume: &PersistentVolume, driver: &Driver) -> Step {
     let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else { return Step::Nothing };
-    if !is_own(volume, driver) {
+    if !driver.may_delete(volume) {
         return Step::Nothing;
     }
     let is_protected = volume.finalizers().iter().any(|it| it == FINALIZER);
@@ -112,16 +112,6 @@ fn next_step(volume: &PersistentVolume, driver: &Driver) -> Step {
         (Some("Retain" | "Recycle"), _) if is_protected => Step::Release,
         _ => Step::Nothing,
     }
-}
-
-/// Whether a volume was made by this driver, and is taken care of here.
-fn is_own(volume: &PersistentVolume, driver: &Driver) -> bool {
-    let Some(spec) = &volume.spec else { return false };
-    // People can also write PersistentVolumes themselves, without the annotation.
-    let provisioner = volume.annotations().get(PROVISIONED_BY);
-    spec.csi.as_ref().is_some_and(|csi| csi.driver == driver.name)
-        && provisioner.is_none_or(|provisioner| *provisioner == driver.name)
-        && driver.owns(spec.node_affinity.as_ref())
 }
 
 impl Worker for Deletion {
@@ -237,7 +227,7 @@ async fn adopt_volumes(context: &Context) -> Result<(), Error> {
     let unlabelled = labels.keys().map(|key| format!("!{key}")).collect::<Vec<_>>().join(",");
     let mut own = Vec::new();
     pages::for_each(&volumes, ListParams::default().labels(&unlabelled), |volume| {
-        if is_own(&volume, driver) {
+        if driver.may_delete(&volume) {
             own.push((volume.name_any(), volume.uid()));
         }
     })
@@ -254,6 +244,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
+    use crate::api::names::PROVISIONED_BY;
 
     fn step(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> Step {
         let driver = Driver::example();

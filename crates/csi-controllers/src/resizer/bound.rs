@@ -1,21 +1,18 @@
 //! Volumes that have a claim.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use kube::{Api, Client, ResourceExt};
+use kube::{Api, Client};
 
 use crate::api::error::Error;
-use crate::api::names::{PROVISIONERS, SELECTED_NODE};
 use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 
 /// Whether the volume of a claim may be one of this driver that is taken care of here.
 ///
 /// Somebody may have written the PersistentVolume, so that the claim does not say whose it is.
 pub(crate) fn may_be_ours(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
-    let annotations = claim.annotations();
-    match PROVISIONERS.iter().find_map(|key| annotations.get(*key)) {
-        Some(provisioner) => {
-            *provisioner == driver.name && driver.serves(annotations.get(SELECTED_NODE))
-        }
+    match driver.owner_of_claim(claim) {
+        Some(owner) => owner == Owner::Us,
         None => claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound")),
     }
 }
@@ -36,9 +33,8 @@ pub(crate) async fn find_volume(
 
 fn belongs_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
     let Some(spec) = &volume.spec else { return false };
-    spec.csi.as_ref().is_some_and(|csi| csi.driver == driver.name)
+    driver.owner_of_volume(volume) == Owner::Us
         && spec.claim_ref.as_ref().is_some_and(|bound| bound.uid == claim.metadata.uid)
-        && driver.owns(spec.node_affinity.as_ref())
 }
 
 #[cfg(test)]
@@ -46,6 +42,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
+    use crate::api::names::{PROVISIONERS, SELECTED_NODE};
 
     #[test]
     fn foreign_volumes_are_left_alone() {

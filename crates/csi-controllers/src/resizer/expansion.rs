@@ -161,8 +161,7 @@ impl Expansion {
         if !can_expand {
             return Err(Refusal::Infeasible("the driver cannot expand volumes".to_owned()));
         }
-        let Some(node) =
-            driver.node.as_ref().filter(|_| driver.can(ControllerCapability::GetCapacity))
+        let Some(node) = driver.node().filter(|_| driver.can(ControllerCapability::GetCapacity))
         else {
             return Ok(());
         };

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
 use crate::Options;
-use crate::volumes::driver::{Driver, Node};
+use crate::volumes::driver::{Driver, Node, Scope};
 
 /// After these errors, a driver may still be busy with the call, or have done it.
 pub(crate) const UNCERTAIN: [Code; 5] = [
@@ -105,7 +105,12 @@ impl Plugin {
         let identity = format!("{}-{}-{name}", now.as_millis(), now.subsec_nanos() % 10_000);
         if let Some(settings) = &options.cluster {
             let has_topology = has_topology && !settings.ignore_topology;
-            return Ok(Driver { name, node: None, has_topology, capabilities, identity });
+            return Ok(Driver {
+                name,
+                scope: Scope::Cluster { has_topology },
+                capabilities,
+                identity,
+            });
         }
         let info = self.call(self.node().node_get_info(NodeGetInfoRequest::default())).await?;
         let node = Node {
@@ -117,7 +122,7 @@ impl Plugin {
             return Err(Status::failed_precondition("volumes on a node need a topology"));
         }
         let identity = format!("{identity}-{}", node.name);
-        Ok(Driver { name, node: Some(node), has_topology, capabilities, identity })
+        Ok(Driver { name, scope: Scope::Node(node), capabilities, identity })
     }
 }
 

@@ -66,7 +66,7 @@ impl Watches {
             all.push(Box::pin(watch(Api::all(client.clone()), None, self.claims)));
         }
         if !self.volumes.is_empty() {
-            let labels = driver.node.is_some().then(|| driver.selector());
+            let labels = driver.node().is_some().then(|| driver.selector());
             all.push(Box::pin(watch(Api::all(client.clone()), labels, self.volumes)));
         }
         if !self.classes.is_empty() {

@@ -8,11 +8,12 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use crate::ClusterOptions;
-use crate::api::names::{MANAGED_BY, RESERVED, generated_name};
+use crate::api::names::{RESERVED, generated_name};
 use crate::api::snapshots::{
     VolumeSnapshotClass, VolumeSnapshotContent, VolumeSnapshotContentSource,
 };
 use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 use crate::volumes::secrets;
 
 pub(super) const FINALIZER: &str =
@@ -62,8 +63,10 @@ pub(super) enum Step<'a> {
 impl VolumeSnapshotContent {
     pub(super) fn next_step(&self, driver: &Driver) -> Step<'_> {
         let annotations = self.annotations();
+        let owner = driver.owner_of_content(&self.spec.driver, self);
         // Snapshots of groups are not supported.
-        if self.spec.driver != driver.name || annotations.contains_key(GROUP) {
+        if matches!(owner, Owner::OtherDriver | Owner::OtherNode) || annotations.contains_key(GROUP)
+        {
             return Step::Nothing;
         }
         let VolumeSnapshotContentSource { volume_handle, snapshot_handle } = &self.spec.source;
@@ -72,11 +75,7 @@ impl VolumeSnapshotContent {
             (None, Some(snapshot)) => Source::Snapshot(snapshot),
             _ => return Step::Nothing,
         };
-        let node = self.labels().get(MANAGED_BY);
-        let is_ours = driver.serves(node);
-        if node.is_some() && !is_ours {
-            return Step::Nothing;
-        }
+        let is_ours = owner == Owner::Us;
         let status = self.status.as_ref();
         let is_unfinished = self.is_unfinished();
         let is_unbound = matches!(source, Source::Snapshot(_)) && self.snapshot_uid().is_none();
@@ -212,6 +211,7 @@ mod tests {
     use serde_json::from_value;
 
     use super::*;
+    use crate::api::names::MANAGED_BY;
 
     /// A content as the snapshot-controller writes it, with changes.
     fn content(change: impl FnOnce(&mut Value)) -> VolumeSnapshotContent {

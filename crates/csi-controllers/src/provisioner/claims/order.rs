@@ -121,7 +121,7 @@ impl Order {
 
     /// Whether the scheduler can try another node when this one is full.
     pub(super) fn can_move(&self, driver: &Driver) -> bool {
-        driver.has_topology && (driver.node.is_some() || self.node.is_some())
+        driver.has_topology() && (driver.node().is_some() || self.node.is_some())
     }
 
     /// StorageClass and kind of source, for metrics.
@@ -202,7 +202,7 @@ impl Order {
         PersistentVolume {
             metadata: ObjectMeta {
                 name: Some(self.name.clone()),
-                labels: driver.node.is_some().then(|| driver.labels()),
+                labels: driver.node().is_some().then(|| driver.labels()),
                 annotations: Some(annotations.collect()),
                 finalizers: Some(vec![FINALIZER.to_owned()]),
                 ..ObjectMeta::default()
@@ -225,7 +225,7 @@ impl Order {
                 }),
                 mount_options: self.class.mount_options.clone(),
                 node_affinity: affinity(created.accessible_topology)
-                    .filter(|_| driver.has_topology),
+                    .filter(|_| driver.has_topology()),
                 persistent_volume_reclaim_policy: self.class.reclaim_policy.clone(),
                 storage_class_name: Some(self.class.name_any()),
                 volume_attributes_class_name: self.attributes_class().map(str::to_owned),
@@ -317,14 +317,14 @@ mod tests {
     use serde_json::{Value, from_value, json, to_value};
 
     use super::*;
-    use crate::volumes::driver::Node;
+    use crate::volumes::driver::{Node, Scope};
 
     const NODE: &str = "topology.loop.csi.internal/node";
 
     fn driver() -> Driver {
         let topology = Topology { segments: [(NODE.into(), "node-1".into())].into() };
         Driver {
-            node: Some(Node { name: "node-1".into(), topology }),
+            scope: Scope::Node(Node { name: "node-1".into(), topology }),
             capabilities: vec![ControllerCapability::SingleNodeMultiWriter],
             identity: "1-2-loop.csi.internal-node-1".into(),
             ..Driver::example()

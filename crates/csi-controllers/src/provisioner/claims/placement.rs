@@ -15,15 +15,14 @@ use crate::api::names::SELECTED_NODE;
 use crate::api::quantity::from_bytes;
 use crate::provisioner::capacity;
 use crate::volumes::driver::{Driver, Node};
+use crate::volumes::ownership::Owner;
 
 /// Nodes do not all ask for a claim at once, and not always in the same order.
 const LONGEST_TURN: u64 = 500;
 
 /// Whether a claim has no node yet. With WaitForFirstConsumer, the scheduler chooses it.
-pub(super) fn needs_node(claim: &impl kube::ResourceExt, driver: &Driver) -> bool {
-    driver.node.is_some()
-        && is_unbound(claim, driver)
-        && !claim.annotations().contains_key(SELECTED_NODE)
+pub(super) fn needs_node(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
+    is_unbound(claim) && driver.owner_of_claim(claim) == Some(Owner::SomeNode)
 }
 
 /// How long a node waits before it takes a claim.
@@ -37,7 +36,7 @@ impl Claims {
     /// Takes a claim for this node, unless the scheduler will choose one.
     pub(super) async fn take(&self, order: &Order) -> Result<(), Error> {
         let driver = &self.context.driver;
-        let Some(Node { name: node, .. }) = &driver.node else { return Ok(()) };
+        let Some(Node { name: node, .. }) = driver.node() else { return Ok(()) };
         // Other nodes may be allowed.
         if !order.is_immediate() || order.place(driver).is_err() {
             return Ok(());

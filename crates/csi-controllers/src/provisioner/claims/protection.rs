@@ -13,13 +13,12 @@ use super::Claims;
 use super::source::{DataSource, Kind, protect};
 use crate::api::error::Error;
 use crate::api::key::Key;
-use crate::api::names::{
-    BIND_COMPLETED, CLONE_FINALIZER, PROVISIONERS, RESTORE_FINALIZER, SELECTED_NODE,
-};
+use crate::api::names::{BIND_COMPLETED, CLONE_FINALIZER, RESTORE_FINALIZER};
 use crate::api::pages;
 use crate::api::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 use crate::runtime::queue::Attempts;
 use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 
 /// How often to look for VolumeSnapshots, which are not watched.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -27,14 +26,10 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(5 * 60);
 const PAUSE: Duration = Duration::from_secs(30);
 
 /// Whether a claim of this driver is kept from being deleted.
-pub(super) fn needs_release(claim: &impl ResourceExt, driver: &Driver) -> bool {
-    let annotations = claim.annotations();
-    let provisioner = PROVISIONERS.iter().find_map(|key| annotations.get(*key));
-    let node = annotations.get(SELECTED_NODE);
-    claim.meta().deletion_timestamp.is_some()
+pub(super) fn needs_release(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
+    claim.metadata.deletion_timestamp.is_some()
         && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
-        && provisioner.is_none_or(|provisioner| *provisioner == driver.name)
-        && (node.is_none() || driver.serves(node))
+        && matches!(driver.owner_of_claim(claim), None | Some(Owner::Us | Owner::SomeNode))
 }
 
 impl Claims {
@@ -75,8 +70,9 @@ impl Claims {
             };
             let contents = Api::<VolumeSnapshotContent>::all(client.clone());
             let content = contents.get_opt(content).await?;
-            if content.is_some_and(|it| it.spec.driver == self.context.driver.name)
-                && !self.is_needed(Kind::Snapshot, &key).await?
+            if content.is_some_and(|it| {
+                self.context.driver.owner_of_content(&it.spec.driver, &it) == Owner::Us
+            }) && !self.is_needed(Kind::Snapshot, &key).await?
             {
                 protect(client, Kind::Snapshot, &key, uid, false).await?;
             }

@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::Error;
 use crate::api::key::Key;
 use crate::api::metadata::{change_finalizer, update};
-use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, MANAGED_BY, RESTORE_FINALIZER};
+use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER};
 use crate::api::quantity;
 use crate::api::snapshots::{self, VolumeSnapshot, VolumeSnapshotContent};
 use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) enum Kind {
@@ -94,8 +95,8 @@ impl Source {
                     }
                     None => None,
                 };
-                let node = content.as_ref().and_then(|content| content.labels().get(MANAGED_BY));
-                let is_here = node.is_none() || driver.serves(node);
+                let owner = content.as_ref().map(|it| driver.owner_of_content(&it.spec.driver, it));
+                let is_here = owner != Some(Owner::OtherNode);
                 (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
             }
             Kind::Claim => {
@@ -110,8 +111,8 @@ impl Source {
                     }
                     None => None,
                 };
-                let spec = volume.as_ref().and_then(|volume| volume.spec.as_ref());
-                let is_here = driver.owns(spec.and_then(|spec| spec.node_affinity.as_ref()));
+                let is_here =
+                    volume.as_ref().is_some_and(|it| driver.owner_of_volume(it) == Owner::Us);
                 (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
             }
         };
@@ -194,7 +195,7 @@ fn check_snapshot(
     let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
         return Err(format!("VolumeSnapshot {name} is not ready"));
     };
-    if content.spec.driver != driver.name {
+    if driver.owner_of_content(&content.spec.driver, content) == Owner::OtherDriver {
         return Err(format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver));
     }
     let min_size = status.restore_size.as_ref().and_then(quantity::to_bytes).unwrap_or_default();
@@ -231,6 +232,7 @@ fn check_claim(
     if is_leaving(claim, CLONE_FINALIZER) {
         return Err(format!("claim {name} is being deleted"));
     }
+    let owner = volume.map(|it| driver.owner_of_volume(it));
     let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
         volume.claim_ref.as_ref().is_some_and(|reference| reference.uid == claim.metadata.uid)
     });
@@ -238,7 +240,7 @@ fn check_claim(
     let Some(volume) = volume.filter(|_| is_bound) else {
         return Err(format!("claim {name} has no volume yet"));
     };
-    let csi = volume.csi.as_ref().filter(|csi| csi.driver == driver.name);
+    let csi = volume.csi.as_ref().filter(|_| owner != Some(Owner::OtherDriver));
     let Some(csi) = csi else {
         return Err(format!("the volume of claim {name} belongs to another driver"));
     };

@@ -1,0 +1,170 @@
+//! Decides whether an object is ours. No other file compares names of drivers or nodes for that.
+
+use k8s_openapi::api::core::v1::{
+    NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim,
+};
+use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, StorageClass, VolumeAttachment};
+use kube::ResourceExt;
+
+use crate::api::names::{MANAGED_BY, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE};
+use crate::volumes::driver::{Driver, Node};
+
+/// Who manages an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// This process.
+    Us,
+    /// This driver, on a node that the object does not name.
+    SomeNode,
+    /// This driver, on another node.
+    OtherNode,
+    OtherDriver,
+}
+
+impl Driver {
+    /// Who creates the volume of a claim. None if Kubernetes has not asked any driver.
+    pub(crate) fn owner_of_claim(&self, claim: &PersistentVolumeClaim) -> Option<Owner> {
+        let annotations = claim.annotations();
+        let provisioner = PROVISIONERS.iter().find_map(|key| annotations.get(*key))?;
+        Some(self.owner(*provisioner == self.name, annotations.get(SELECTED_NODE)))
+    }
+
+    pub(crate) fn owner_of_volume(&self, volume: &PersistentVolume) -> Owner {
+        let Some(spec) = &volume.spec else { return Owner::OtherDriver };
+        if spec.csi.as_ref().is_none_or(|csi| csi.driver != self.name) {
+            return Owner::OtherDriver;
+        }
+        let Some(node) = self.node() else { return Owner::Us };
+        match spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) {
+            Some(nodes) if nodes.node_selector_terms.iter().any(|it| node.matches(it)) => Owner::Us,
+            Some(_) => Owner::OtherNode,
+            None => Owner::SomeNode,
+        }
+    }
+
+    /// Whether a volume is ours, and no other provisioner has made it.
+    pub(crate) fn may_delete(&self, volume: &PersistentVolume) -> bool {
+        // People can also write PersistentVolumes themselves, without the annotation.
+        let provisioner = volume.annotations().get(PROVISIONED_BY);
+        self.owner_of_volume(volume) == Owner::Us && provisioner.is_none_or(|it| *it == self.name)
+    }
+
+    /// Who manages the content of a snapshot, which names a `driver`.
+    pub(crate) fn owner_of_content(&self, driver: &str, content: &impl ResourceExt) -> Owner {
+        self.owner(driver == self.name, content.labels().get(MANAGED_BY))
+    }
+
+    pub(crate) fn owns_class(&self, class: &StorageClass) -> bool {
+        class.provisioner == self.name
+    }
+
+    pub(crate) fn owns_attachment(&self, attachment: &VolumeAttachment) -> bool {
+        attachment.spec.attacher == self.name
+    }
+
+    /// What the kubelet of a node has registered of this driver.
+    pub(crate) fn entry_in<'a>(&self, node: &'a CSINode) -> Option<&'a CSINodeDriver> {
+        node.spec.drivers.iter().find(|it| it.name == self.name)
+    }
+
+    fn owner(&self, is_this_driver: bool, node: Option<&String>) -> Owner {
+        match (self.node(), node) {
+            _ if !is_this_driver => Owner::OtherDriver,
+            (None, _) => Owner::Us,
+            (Some(_), None) => Owner::SomeNode,
+            (Some(own), Some(node)) if own.name == *node => Owner::Us,
+            (Some(_), Some(_)) => Owner::OtherNode,
+        }
+    }
+}
+
+impl Node {
+    fn matches(&self, term: &NodeSelectorTerm) -> bool {
+        let expressions = term.match_expressions.as_deref().unwrap_or_default();
+        // A term without expressions matches no node.
+        !expressions.is_empty()
+            && term.match_fields.as_ref().is_none_or(Vec::is_empty)
+            && expressions.iter().all(|expression| self.satisfies(expression))
+    }
+
+    fn satisfies(&self, expression: &NodeSelectorRequirement) -> bool {
+        let NodeSelectorRequirement { key, operator, values } = expression;
+        let values = values.as_deref().unwrap_or_default();
+        // Nobody writes other operators for volumes. What is not understood is not ours.
+        operator == "In"
+            && self.topology.segments.get(key).is_some_and(|value| values.contains(value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::Owner::*;
+    use super::*;
+    use crate::volumes::driver::Scope;
+
+    const OURS: &str = "loop.csi.internal";
+
+    fn owner(driver: &Driver, object: Value) -> Owner {
+        let of = |is_ours| if is_ours { Us } else { OtherDriver };
+        match object["kind"].as_str().unwrap() {
+            "PersistentVolume" => driver.owner_of_volume(&from_value(object).unwrap()),
+            "PersistentVolumeClaim" => driver.owner_of_claim(&from_value(object).unwrap()).unwrap(),
+            "StorageClass" => of(driver.owns_class(&from_value(object).unwrap())),
+            "VolumeAttachment" => of(driver.owns_attachment(&from_value(object).unwrap())),
+            _ => {
+                let content: kube::api::DynamicObject = from_value(object).unwrap();
+                driver.owner_of_content(content.data["driver"].as_str().unwrap(), &content)
+            }
+        }
+    }
+
+    #[test]
+    fn own_and_foreign_objects() {
+        let [key, old_key] = PROVISIONERS;
+        let claim = |it| json!({"kind": "PersistentVolumeClaim", "metadata": {"annotations": it}});
+        let volume = |spec| json!({"kind": "PersistentVolume", "spec": spec});
+        let on = |terms| {
+            let affinity = json!({"required": {"nodeSelectorTerms": terms}});
+            volume(json!({"csi": {"driver": OURS}, "nodeAffinity": affinity}))
+        };
+        let is = |key, value| json!({"key": key, "operator": "In", "values": ["other", value]});
+        let (here, there) = (is("node", "node-1"), is("node", "node-2"));
+        let content =
+            |it, labels| json!({"kind": "", "driver": it, "metadata": {"labels": labels}});
+        for (object, expected) in [
+            (claim(json!({key: OURS, SELECTED_NODE: "node-1"})), Us),
+            (claim(json!({old_key: OURS, SELECTED_NODE: "node-1"})), Us),
+            (claim(json!({key: "other", old_key: OURS, SELECTED_NODE: "node-1"})), OtherDriver),
+            (claim(json!({key: OURS, SELECTED_NODE: "node-2"})), OtherNode),
+            (claim(json!({key: OURS})), SomeNode),
+            (on(json!([{"matchExpressions": [here]}])), Us),
+            (on(json!([{"matchExpressions": [there]}, {"matchExpressions": [here]}])), Us),
+            (on(json!([])), OtherNode),
+            (on(json!([{}])), OtherNode),
+            (on(json!([{"matchExpressions": [there]}])), OtherNode),
+            (on(json!([{"matchExpressions": [here, is("rack", "r1")]}])), OtherNode),
+            (on(json!([{"matchExpressions": [{"key": "node", "operator": "Exists"}]}])), OtherNode),
+            (on(json!([{"matchExpressions": [here], "matchFields": [there]}])), OtherNode),
+            (volume(json!({"csi": {"driver": OURS}})), SomeNode),
+            (volume(json!({"csi": {"driver": "other"}})), OtherDriver),
+            (volume(json!({"hostPath": {"path": "/data"}})), OtherDriver),
+            (volume(json!({"awsElasticBlockStore": {"volumeID": "vol-1"}})), OtherDriver),
+            (content(OURS, json!({MANAGED_BY: "node-1"})), Us),
+            (content(OURS, json!({MANAGED_BY: "node-2"})), OtherNode),
+            (content(OURS, json!({})), SomeNode),
+            (content("other", json!({MANAGED_BY: "node-1"})), OtherDriver),
+            (json!({"kind": "StorageClass", "provisioner": OURS}), Us),
+            (json!({"kind": "StorageClass", "provisioner": "other"}), OtherDriver),
+            (json!({"kind": "VolumeAttachment", "spec": {"attacher": OURS}}), Us),
+            (json!({"kind": "VolumeAttachment", "spec": {"attacher": "other"}}), OtherDriver),
+        ] {
+            assert_eq!(owner(&Driver::example(), object.clone()), expected, "{object}");
+            let scope = Scope::Cluster { has_topology: true };
+            let central = Driver { scope, ..Driver::example() };
+            let expected = if expected == OtherDriver { OtherDriver } else { Us };
+            assert_eq!(owner(&central, object.clone()), expected, "{object}");
+        }
+    }
+}
