@@ -2,23 +2,28 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
+use std::path::Path;
 
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use rustix::io::Errno;
 use tonic::Status;
 
-use crate::images::Image;
 use crate::loop_device::Device;
 use crate::system::At;
 
 /// Copies the content of an image as it is at one moment. Returns whether the copy shares the
 /// blocks of the original.
-pub(crate) fn copy(from: &Image, to: &File) -> Result<bool, Status> {
-    let source = File::open(&from.path).at(&from.path)?;
+pub(crate) fn copy(
+    id: &str,
+    from: &Path,
+    has_file_system: bool,
+    to: &File,
+) -> Result<bool, Status> {
+    let source = File::open(from).at(from)?;
     // One copy at a time: the end of the first one would thaw the file system for the others.
-    source.lock().at(&from.path)?;
-    let device = Device::of(&from.path)?;
-    let file_system = device.as_ref().filter(|_| from.facts.fs.is_some());
+    source.lock().at(from)?;
+    let device = Device::of(from)?;
+    let file_system = device.as_ref().filter(|_| has_file_system);
     let _frozen = file_system.map(Device::freeze).transpose()?;
     if ioctl_ficlone(to, &source).is_ok() {
         return Ok(true);
@@ -26,9 +31,9 @@ pub(crate) fn copy(from: &Image, to: &File) -> Result<bool, Status> {
     if device.is_some() && file_system.is_none() {
         let reason =
             "is a raw block volume in use, which can only be copied on a disk with reflinks";
-        return Err(Status::failed_precondition(format!("{} {reason}", from.id)));
+        return Err(Status::failed_precondition(format!("{id} {reason}")));
     }
-    copy_data(&source, to).at(&from.path)?;
+    copy_data(&source, to).at(from)?;
     Ok(false)
 }
 

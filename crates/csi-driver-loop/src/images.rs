@@ -213,7 +213,7 @@ impl Images {
         let mut write = || {
             let file = File::create(&new_image).at(&new_image)?;
             if let Some(from) = from
-                && copy(from, &file)?
+                && copy(&from.id, &from.path, from.facts.fs.is_some(), &file)?
                 && !(from.facts.thin && facts.thin)
             {
                 facts.reserved = from.size;

@@ -175,3 +175,17 @@ fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
     }
     found
 }
+
+/// Text from a driver can be long. The beginning and the end say most.
+fn shorten(text: &str) -> String {
+    const HALF: usize = 100;
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let text = text.trim_end_matches('.');
+    let (start, end) = (text.char_indices().nth(HALF), text.char_indices().nth_back(HALF));
+    match (start, end) {
+        (Some((start, _)), Some((end, _))) if start < end => {
+            format!("{}...{}", &text[..start], &text[end..])
+        }
+        _ => text.to_owned(),
+    }
+}

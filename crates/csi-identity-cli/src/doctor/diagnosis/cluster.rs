@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::driver::shorten;
-use super::{Cause, Finding};
+use super::{Cause, Finding, shorten};
 use crate::doctor::facts::{Cluster, Facts};
 
 /// How many objects to name in a sentence or as evidence.

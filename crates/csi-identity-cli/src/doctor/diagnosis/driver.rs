@@ -8,7 +8,7 @@ use csi_identity::{PluginName, check_node};
 use csi_testkit::kubelet::highest_version;
 use humantime::format_duration;
 
-use super::{Cause, Finding, MISSING_POD, cluster};
+use super::{Cause, Finding, MISSING_POD, cluster, shorten};
 use crate::doctor::facts::{Answers, Facts, Fault, Lost, Plugin, Registration};
 
 /// Longest path of a socket that can be opened.
@@ -342,19 +342,5 @@ impl<'a> Driver<'a> {
         let others = self.facts.registrations.iter().filter_map(|it| Some(&*it.offer()?.name));
         let similar = others.map(|name| (distance(name), name)).filter(|(it, _)| *it >= SIMILAR);
         similar.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
-    }
-}
-
-/// Text from a driver can be long. The beginning and the end say most.
-pub(super) fn shorten(text: &str) -> String {
-    const HALF: usize = 100;
-    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let text = text.trim_end_matches('.');
-    let (start, end) = (text.char_indices().nth(HALF), text.char_indices().nth_back(HALF));
-    match (start, end) {
-        (Some((start, _)), Some((end, _))) if start < end => {
-            format!("{}...{}", &text[..start], &text[end..])
-        }
-        _ => text.to_owned(),
     }
 }
