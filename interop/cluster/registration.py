@@ -156,7 +156,7 @@ def restart_everything(kubelet):
         plugin = start_plugin(*driver)
         expect(f"the plugin restarts with another {change}", driver)
     kubelet.delete_csinode()
-    next(registry.iterdir()).unlink()
+    next(registry.glob("*.sock")).unlink()
     expect("CSINode and registration socket are deleted", driver)
     kubelet.stop()
     kubelet.delete_csinode()

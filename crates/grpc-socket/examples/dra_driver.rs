@@ -44,7 +44,7 @@ impl Registration for Driver {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoint: Endpoint = std::env::args().nth(1).ok_or("expected a socket path")?.parse()?;
-    let listener = Listener::bind(&endpoint, &BindOptions::default())?;
+    let listener = Listener::bind_watched(&endpoint, &BindOptions::default())?;
     let routes = Routes::new(RegistrationServer::new(Driver));
     // The kubelet forgets the driver when its socket is removed.
     let shutdown = async {

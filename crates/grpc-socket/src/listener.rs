@@ -10,7 +10,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ use tokio_stream::Stream;
 use crate::path_error::explain;
 use crate::{Connection, Endpoint};
 
-/// Name of a socket that is not ready. Only used while the directory is locked.
+/// Name of a socket that is not ready. Only created or removed while the directory is locked.
 const HIDDEN_NAME: &str = ".bind~";
 
 /// How long to wait for the lock, which is normally held for less than a millisecond.
@@ -92,6 +93,9 @@ pub struct Listener {
     socket: UnixListener,
     /// Device and inode of the socket file. No other file can get the same while the socket is open.
     file: (u64, u64),
+    /// The file that [`Self::bind_watched`] left under the hidden name.
+    hidden_file: Option<(u64, u64)>,
+    is_hidden_removed: AtomicBool,
 }
 
 impl Listener {
@@ -104,6 +108,23 @@ impl Listener {
     ///
     /// Panics outside of a tokio runtime.
     pub fn bind(endpoint: &Endpoint, options: &BindOptions) -> Result<Self, BindError> {
+        Self::bind_with(endpoint, options, false)
+    }
+
+    /// Like [`bind`](Self::bind), for a directory that a kubelet watches.
+    ///
+    /// A kubelet logs an error if a new file is gone before it has looked at it, even a hidden one.
+    /// So the hidden name under which the socket was bound stays until the first client connects.
+    /// A kubelet handles new files in order, and has seen that name by then.
+    pub fn bind_watched(endpoint: &Endpoint, options: &BindOptions) -> Result<Self, BindError> {
+        Self::bind_with(endpoint, options, true)
+    }
+
+    fn bind_with(
+        endpoint: &Endpoint,
+        options: &BindOptions,
+        keep_hidden: bool,
+    ) -> Result<Self, BindError> {
         let failed = |error| BindError::new(endpoint, error);
         let _lock = lock(endpoint.directory()).map_err(failed)?;
         // Leave the directory alone if this cannot work.
@@ -111,8 +132,17 @@ impl Listener {
         let hidden = endpoint.directory().join(HIDDEN_NAME);
         let bind = || {
             let (socket, file) = listen(&hidden, options).map_err(failed)?;
-            publish(&hidden, endpoint)?;
-            Ok(Self { endpoint: endpoint.clone(), options: options.clone(), socket, file })
+            if !(keep_hidden && publish_and_keep(&hidden, endpoint)?) {
+                publish(&hidden, endpoint)?;
+            }
+            Ok(Self {
+                endpoint: endpoint.clone(),
+                options: options.clone(),
+                socket,
+                file,
+                hidden_file: file_id(&hidden),
+                is_hidden_removed: AtomicBool::new(false),
+            })
         };
         bind().inspect_err(|_| drop(fs::remove_file(&hidden)))
     }
@@ -125,19 +155,32 @@ impl Listener {
     /// Waits for a client to connect.
     pub async fn accept(&self) -> io::Result<Connection> {
         let (stream, _) = self.socket.accept().await?;
+        self.remove_hidden();
         Ok(Connection::new(stream))
     }
 
     /// Whether clients still find this socket at its path.
     pub(crate) fn has_path(&self) -> bool {
-        fs::symlink_metadata(self.endpoint.path())
-            .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file)
+        file_id(self.endpoint.path()) == Some(self.file)
     }
 
     /// Binds the socket again after its file was deleted.
     pub(crate) fn restore(&mut self) -> Result<(), BindError> {
-        *self = Self::bind(&self.endpoint, &self.options)?;
+        *self = Self::bind_with(&self.endpoint, &self.options, self.hidden_file.is_some())?;
         Ok(())
+    }
+
+    fn remove_hidden(&self) {
+        if self.hidden_file.is_none() || self.is_hidden_removed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let hidden = self.endpoint.directory().join(HIDDEN_NAME);
+        // If this fails, the next socket in the directory removes it.
+        if let Ok(_lock) = lock(self.endpoint.directory())
+            && file_id(&hidden) == self.hidden_file
+        {
+            let _ = fs::remove_file(hidden);
+        }
     }
 }
 
@@ -145,12 +188,15 @@ impl Stream for Listener {
     type Item = io::Result<Connection>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.socket.poll_accept(cx).map_ok(|(stream, _)| Connection::new(stream)).map(Some)
+        let (stream, _) = ready!(self.socket.poll_accept(cx))?;
+        self.remove_hidden();
+        Poll::Ready(Some(Ok(Connection::new(stream))))
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
+        self.remove_hidden();
         // If another process keeps the lock, remove the file all the same.
         let _lock = lock(self.endpoint.directory());
         if self.has_path()
@@ -263,6 +309,23 @@ fn publish(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
             renamed => return renamed.map_err(|errno| BindError::new(endpoint, errno.into())),
         }
     }
+}
+
+/// Gives a socket its final path, and leaves a file under the hidden name at all times. Returns
+/// whether that worked: some file systems cannot do it.
+fn publish_and_keep(hidden: &Path, endpoint: &Endpoint) -> Result<bool, BindError> {
+    let path = endpoint.path();
+    Ok(if is_stale(endpoint)? {
+        // In this order, watchers see the final path last.
+        rustix::fs::renameat_with(CWD, path, CWD, hidden, RenameFlags::EXCHANGE).is_ok()
+    } else {
+        fs::hard_link(hidden, path).is_ok()
+    })
+}
+
+/// Device and inode.
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    fs::symlink_metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 fn new_socket() -> Result<OwnedFd, Errno> {

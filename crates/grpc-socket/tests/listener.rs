@@ -44,6 +44,29 @@ async fn replaces_a_socket_that_was_left_behind() {
 }
 
 #[tokio::test]
+async fn in_a_watched_directory_the_hidden_name_stays_until_the_first_client() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = endpoint(&directory);
+    for (is_stale, has_client) in [(false, false), (false, true), (true, false), (true, true)] {
+        if is_stale {
+            drop(UnixListener::bind(endpoint.path()).unwrap());
+        }
+        let listener = Listener::bind_watched(&endpoint, &BindOptions::default()).unwrap();
+        let second = Listener::bind_watched(&endpoint, &BindOptions::default());
+        assert!(matches!(second, Err(BindError::InUse { .. })));
+        assert!(directory.path().join(".bind~").exists());
+        if has_client {
+            let _client = UnixStream::connect(endpoint.path()).unwrap();
+            listener.accept().await.unwrap();
+            assert_eq!(names(directory.path()), ["test.sock"]);
+            UnixStream::connect(endpoint.path()).unwrap();
+        }
+        drop(listener);
+        assert!(names(directory.path()).is_empty());
+    }
+}
+
+#[tokio::test]
 async fn leaves_everything_else_alone() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);

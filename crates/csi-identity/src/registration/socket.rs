@@ -206,7 +206,7 @@ impl Drop for Registrar {
 fn bind(directory: &Path, plugin: &PluginName) -> Result<Listener, String> {
     let endpoint = Endpoint::from_path(directory.join(socket_name(plugin)))
         .map_err(|error| error.to_string())?;
-    Listener::bind(&endpoint, &BindOptions::default()).map_err(|error| match error {
+    Listener::bind_watched(&endpoint, &BindOptions::default()).map_err(|error| match error {
         BindError::InUse { .. } => {
             format!("another registrar is using {endpoint}; taking over when it exits")
         }
