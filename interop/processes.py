@@ -93,6 +93,16 @@ def wait_for(what, condition, seconds=15):
         time.sleep(0.001)
 
 
+def resident_bytes_of(pid: int) -> int:
+    """The memory of a process: 0 if it is gone or a zombie."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+    found = re.search(r"^VmRSS:\s*(\d+)", status, re.MULTILINE)
+    return int(found[1]) * 1024 if found else 0
+
+
 def accepts(path):
     """Whether a server listens on a Unix socket."""
     with socket.socket(socket.AF_UNIX) as client:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from processes import BUILT, Failure, wait_for
+from processes import BUILT, Failure, resident_bytes_of, wait_for
 
 # Everything that the cluster writes
 WORK = BUILT / "cluster"
@@ -29,6 +29,8 @@ LOGS = WORK / "logs"
 ADDRESS = "10.96.0.1"
 NODE = "node-1"
 KUBELET = Path("/var/lib/kubelet")
+# The environment variable in which `enter` names the PID namespace that it leaves
+OUTER_NAMESPACE = "CLUSTER_OUTER_PID_NAMESPACE"
 
 HEADERS = {"Authorization": "Bearer admin", "Content-Type": "application/json"}
 
@@ -116,13 +118,19 @@ DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze", "blkid"]
 DRIVER += ["mkfs.ext4", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
 
 
+def is_inside() -> bool:
+    """Whether this is process 1 of the namespace that `enter` has made. That of a container is not."""
+    return os.getpid() == 1 and os.environ.get(OUTER_NAMESPACE) not in (None, os.readlink("/proc/self/ns/pid"))
+
+
 def enter():
     """Starts this script again, as the first process of new namespaces."""
-    if os.getpid() == 1:
+    if is_inside():
         return
     namespaces = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     shutil.rmtree(WORK, ignore_errors=True)
-    ended = subprocess.run(["unshare", *namespaces, sys.executable, *sys.argv])
+    environment = os.environ | {OUTER_NAMESPACE: os.readlink("/proc/self/ns/pid")}
+    ended = subprocess.run(["unshare", *namespaces, sys.executable, *sys.argv], env=environment)
     # The kernel keeps what containers have used until somebody removes it.
     for group in sorted(Path("/sys/fs/cgroup").glob("**/k8s.io/**/"), reverse=True):
         group.rmdir()
@@ -173,7 +181,11 @@ def switch_on():
 
 def cut_power():
     """Ends all processes except this one, and what a machine without power forgets."""
-    os.kill(-1, signal.SIGKILL)
+    if not is_inside():
+        raise Failure("refusing to kill all processes: this is not process 1 of the cluster's namespace")
+    # There are none if the cluster did not start.
+    with suppress(ProcessLookupError):
+        os.kill(-1, signal.SIGKILL)
     for part in parts.values():
         part.wait()
     parts.clear()
@@ -202,9 +214,14 @@ def stop_part(part):
     parts.pop(part).wait()
 
 
-def processes(program):
-    """The IDs of all processes of a program, in containers too."""
-    return [int(path.parent.name) for path in Path("/proc").glob("[0-9]*/comm") if path.read_text().strip() == program[:15]]
+def processes(program: str) -> list[int]:
+    """The IDs of all running processes of a program, in containers too. A power cut leaves zombies."""
+    found = []
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if Path(f"/proc/{pid}/comm").read_text().strip() == program[:15] and resident_bytes_of(pid):
+                found.append(pid)
+    return found
 
 
 def import_images(manifest):

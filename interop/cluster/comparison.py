@@ -4,12 +4,11 @@ import json
 import random
 import time
 from collections.abc import Callable
-from pathlib import Path
 from statistics import median
 
 import cluster
 from cluster import api, kubectl, shell
-from processes import Failure
+from processes import Failure, resident_bytes_of
 from volumes import PODS, create, execute, nothing_is_left, wait_until_ready
 
 CLASSES = {"local-path-provisioner": "local-path", "csi-driver-loop": "loop"}
@@ -143,8 +142,10 @@ def memory(provisioner: str) -> str:
 
 def resident_bytes(program):
     """The memory of all processes of a program."""
-    texts = [Path(f"/proc/{process}/status").read_text() for process in cluster.processes(program)]
-    return sum(int(text.split("VmRSS:")[1].split()[0]) for text in texts) * 1024
+    used = sum(map(resident_bytes_of, cluster.processes(program)))
+    if not used:
+        raise Failure(f"cannot measure the memory of {program}: it is not running")
+    return used
 
 
 def measure_disk():

@@ -5,6 +5,7 @@ import os
 import random
 import signal
 import time
+from contextlib import suppress
 
 import cluster
 from cluster import api, kubectl
@@ -193,4 +194,5 @@ def is_everything_gone() -> bool:
 def kill_driver() -> None:
     """Also when it is just starting, or not there."""
     for pid in cluster.processes("csi-driver-loop"):
-        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)

@@ -7,6 +7,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from glob import glob
 from pathlib import Path
 
 import cluster
@@ -194,13 +195,14 @@ def use_up_inotify(stack: ExitStack) -> None:
 
 
 def count_inotify(processes: str) -> int:
-    return sum(is_inotify(file) for file in Path("/proc").glob(f"{processes}/fd/*"))
+    # Unlike Path.glob, this skips a process that ends meanwhile.
+    return sum(is_inotify(file) for file in map(Path, glob(f"/proc/{processes}/fd/*")))
 
 
 def is_inotify(file: Path) -> bool:
     try:
         return str(file.readlink()) == "anon_inode:inotify"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return False
 
 
