@@ -14,13 +14,13 @@ scripts:
     ruff check interop
     pyright --project interop
 
-# What was public in the first release has to stay
+# What was public in a release has to stay
 api:
     interop/api
 
 # Tests that need root, another tool or some minutes run with `just test -- --include-ignored`
 test *OPTIONS:
-    cargo test --workspace --locked {{OPTIONS}}
+    cargo test --workspace --features csi-identity-cli/kubernetes --locked {{OPTIONS}}
 
 # Other people's clients against ours, in the languages that are installed
 interop *OPTIONS:

@@ -10,7 +10,7 @@ jobs:
     timeout-minutes: 40
     steps:
       - uses: actions/checkout@v4
-        # The API is compared with an older commit.
+        # The API is compared with older commits.
         with: {fetch-depth: 0}
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
