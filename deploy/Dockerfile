@@ -1,4 +1,4 @@
-# An image with nothing but the program:
+# An image with nothing but the program, with all commands and controllers:
 #
 #   docker build -f deploy/Dockerfile -t csi-identity:0.1.1 .
 #
@@ -7,7 +7,8 @@
 #   docker build -f deploy/Dockerfile --target csi-node-driver-registrar -t csi-node-driver-registrar .
 #   docker build -f deploy/Dockerfile --target livenessprobe -t livenessprobe .
 #
-# The same for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. All of them in one container:
+# The same for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. These images differ only in their
+# entry points, and csi-controllers is another name for csi-identity:
 #
 #   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:0.1.1 .
 #
@@ -25,22 +26,14 @@ RUN cargo build --profile dist --locked --package csi-driver-loop
 FROM source AS build
 # A static program needs musl: glibc cannot look up host names without its shared libraries.
 RUN target="$(uname -m)-unknown-linux-musl" \
- && rustup target add "$target" \
- && cargo build --profile dist --locked --package csi-identity-cli --target "$target" \
- && mkdir /image \
- && cp "target/$target/dist/csi-identity" /image/ \
- && ln -s csi-identity /image/csi-node-driver-registrar \
- && ln -s csi-identity /image/livenessprobe
-
-FROM source AS build-controllers
-RUN target="$(uname -m)-unknown-linux-musl" \
  && apt-get update \
  && apt-get install --yes --no-install-recommends musl-tools \
  && rustup target add "$target" \
  && cargo build --profile dist --locked --package csi-identity-cli --features kubernetes --target "$target" \
  && mkdir /image \
  && cp "target/$target/dist/csi-identity" /image/ \
- && for name in provisioner attacher resizer snapshotter; do ln -s csi-identity "/image/csi-$name"; done
+ && ln -s csi-identity /image/livenessprobe \
+ && for name in node-driver-registrar provisioner attacher resizer snapshotter; do ln -s csi-identity "/image/csi-$name"; done
 
 FROM debian:bookworm-slim AS csi-driver-loop
 RUN apt-get update \
@@ -58,8 +51,7 @@ ENTRYPOINT ["/csi-node-driver-registrar"]
 FROM files AS livenessprobe
 ENTRYPOINT ["/livenessprobe"]
 
-FROM scratch AS controllers
-COPY --from=build-controllers /image/ /
+FROM files AS controllers
 
 FROM controllers AS csi-provisioner
 ENTRYPOINT ["/csi-provisioner"]

@@ -28,6 +28,10 @@ const DEBUG_ROOT: &str = "/host";
 /// Looks at the kubelet, at the sockets of drivers and at their answers, and says what to repair. It
 /// takes a few seconds and changes nothing. Run it as root on the node, or in a privileged pod that
 /// sees the processes and files of the node.
+#[cfg_attr(
+    feature = "kubernetes",
+    doc = "With access to the API server, it checks the objects of the cluster too."
+)]
 #[derive(Debug, clap::Args)]
 pub(crate) struct Doctor {
     /// Name of the driver, such as disk.acme.io; by default, all that can be seen
