@@ -154,6 +154,8 @@ def start():
     # As on the nodes of kind, no new loop devices appear.
     shell(f"cp --archive --one-file-system /dev {WORK}; rm -f {WORK}/dev/loop[0-9]*; mount --bind {WORK}/dev /dev")
     shell("ip link set lo up; ip link add name pods type bridge; ip link set pods up")
+    # Otherwise the bridge takes the MAC address of a port, which changes as pods come and go.
+    shell("ip link set pods address 02:00:00:00:00:01")
     shell(f"ip address add {ADDRESS}/16 dev pods")
     shell(f"openssl genrsa -out {WORK}/service-accounts.key 2048")
     for name, text in {

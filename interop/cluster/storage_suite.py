@@ -1,15 +1,12 @@
 """Kubernetes' own tests for storage drivers, which it calls "External Storage", with csi-driver-loop."""
 
-import json
 import re
-import subprocess
 from collections import Counter
-from pathlib import Path
 
 import cluster
-from processes import BUILT, Failure, pinned
+import ginkgo
+from processes import Failure
 
-E2E = Path(__file__).resolve().parent / "e2e"
 RESULTS = cluster.LOGS / "storage-suite"
 PAGE = """\
 ## Kubernetes' storage tests with csi-driver-loop
@@ -49,61 +46,41 @@ FAILING = {
 def run() -> str:
     """Runs the tests, and returns a section for docs/compatibility.md."""
     RESULTS.mkdir()
-    for image in cluster.output([BUILT / "e2e.test", "--list-images"]).split():
-        if programs := IMAGES.get(image.split("/")[-1].split(":")[0]):
+    for image, name in ginkgo.images().items():
+        if programs := IMAGES.get(name):
             cluster.import_image(image, programs)
-    processes = [
+    runs = [
         start("loop", "--focus=External.Storage", f"--skip={GROWING}|{POPULATORS}"),
         start("loop-xfs", f"--focus={GROWING}"),
     ]
-    for process in processes:
-        process.wait()
-    results = count_results()
+    results = count_results([test for tests in runs for test in tests.wait()])
     rows = "".join(f"| {what} | {number} | {result} |\n" for (what, result), number in results.most_common())
-    return PAGE.format(version=pinned("k8s.io/kubernetes/test/e2e/storage/external", str(E2E)), rows=rows)
+    return PAGE.format(version=ginkgo.version(), rows=rows)
 
 
-def start(storage_class: str, *selection: str) -> subprocess.Popen[str]:
+def start(storage_class: str, *selection: str) -> ginkgo.Run:
     """Starts the selected tests with a StorageClass."""
     results = RESULTS / storage_class
     results.mkdir()
     driver = results / "testdriver.yaml"
-    driver.write_text((E2E / "testdriver.yaml").read_text().replace("STORAGE_CLASS", storage_class))
-    # The tests want a program of this name.
-    program = results / "kubectl"
-    program.write_text(f'#!/bin/sh\nexec {cluster.KUBERNETES} kubectl "$@"\n')
-    program.chmod(0o755)
+    driver.write_text((ginkgo.SOURCE / "testdriver.yaml").read_text().replace("STORAGE_CLASS", storage_class))
     flags = ["--procs=5", "--label-filter=!Disruptive", *selection]
-    flags += ["--no-color", "--json-report=report.json", f"--output-dir={results}"]
-    options = [f"--storage.testdriver={driver}", f"--kubectl-path={program}"]
-    options.append(f"--kubeconfig={cluster.WORK}/admin.kubeconfig")
-    command = [BUILT / "ginkgo", *flags, BUILT / "e2e.test", "--", *options]
-    return cluster.run(*command, log=f"storage-suite/{storage_class}/output")
+    return ginkgo.Run(results, flags, [f"--storage.testdriver={driver}"])
 
 
-def count_results() -> Counter[tuple[str, str]]:
+def count_results(tests: list[ginkgo.Result]) -> Counter[tuple[str, str]]:
     """The number of tests for each result. Fails if one fails, or is skipped, for an unknown reason."""
     results: Counter[tuple[str, str]] = Counter()
     unknown = []
-    for storage_class in ("loop", "loop-xfs"):
-        report = RESULTS / storage_class / "report.json"
-        if not report.exists():
-            raise Failure(f"the tests ended early, see {report.with_name('output')}")
-        for test in json.loads(report.read_text())[0]["SpecReports"]:
-            state, message = test["State"], test.get("Failure", {}).get("Message", "")
-            name = " ".join([*(test["ContainerHierarchyTexts"] or []), test["LeafNodeText"]])
-            if state == "passed" and test["LeafNodeType"] == "It":
-                results["all others", "pass"] += 1
-            # What the flags leave out has no message.
-            if state == "passed" or not message:
-                continue
-            reasons, text = (SKIPPED, message) if state == "skipped" else (FAILING, name)
-            known = [reason for words, reason in reasons.items() if re.search(words, text)]
-            if known:
-                what, why = known[0]
-                results[what, f"{'skipped' if state == 'skipped' else 'fail'}: {why}"] += 1
-            else:
-                unknown.append(f"{state}: {name}\n    {message[:500]}")
+    for test in tests:
+        reasons, text = (SKIPPED, test.message) if test.state == "skipped" else (FAILING, test.name)
+        if test.state == "passed":
+            results["all others", "pass"] += 1
+        elif known := [reason for words, reason in reasons.items() if re.search(words, text)]:
+            what, why = known[0]
+            results[what, f"{'skipped' if test.state == 'skipped' else 'fail'}: {why}"] += 1
+        else:
+            unknown.append(str(test))
     if unknown:
         raise Failure("\n\n".join([f"{len(unknown)} storage tests, see {RESULTS}", *unknown]))
     return results

@@ -191,7 +191,7 @@ def nothing_is_left():
 def uninstall():
     cluster.helm("uninstall", "loop", "--namespace=kube-system", "--wait")
     csinode = f"/apis/storage.k8s.io/v1/csinodes/{cluster.NODE}"
-    wait_for("the driver leaves the CSINode", lambda: not api(csinode)["spec"]["drivers"])
+    wait_for("the driver leaves the CSINode", lambda: "loop.csi.internal" not in json.dumps(api(csinode)["spec"]))
     return "no entry in the CSINode"
 
 
