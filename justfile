@@ -3,6 +3,7 @@ check: lint scripts api test
 
 lint:
     cargo fmt --all --check
+    interop/imports
     cargo clippy --workspace --all-targets --locked -- --deny warnings
     cargo clippy --workspace --all-targets --features csi-identity-cli/kubernetes --locked -- --deny warnings
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
@@ -11,8 +12,9 @@ lint:
 
 # The newer scripts
 scripts:
-    ruff check interop
+    ruff check interop interop/imports
     pyright --project interop
+    pyright --project interop interop/imports
 
 # What was public in a release has to stay
 api:
