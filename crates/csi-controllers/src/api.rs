@@ -1,12 +1,14 @@
-//! The API server and its objects. Knows nothing of the driver.
+//! The API server and its objects.
 
 pub(crate) mod client;
 pub(crate) mod conditions;
 pub(crate) mod error;
 pub(crate) mod events;
+pub(crate) mod index;
 pub(crate) mod key;
 pub(crate) mod metadata;
 pub(crate) mod names;
 pub(crate) mod pages;
 pub(crate) mod quantity;
 pub(crate) mod snapshots;
+pub(crate) mod watch;

@@ -14,12 +14,14 @@
 //!     plugin: csi_identity::Options,
 //!     #[command(flatten)]
 //!     controllers: csi_controllers::Options,
+//!     #[command(flatten)]
+//!     settings: csi_controllers::Settings,
 //! }
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let args = Args::parse();
 //! let plugin = Plugin::new("disk.acme.io", "1.2.3")?; // and its storage services
-//! csi_controllers::start(plugin.metrics(), &args.plugin, args.controllers).await?;
+//! csi_controllers::start_with(plugin.monitor(), &args.plugin, args.controllers, args.settings).await?;
 //! plugin.run(args.plugin).await?;
 //! # Ok(())
 //! # }
@@ -35,14 +37,18 @@
 
 mod api;
 mod attacher;
+mod config;
 mod options;
 mod provisioner;
+mod replica;
 mod resizer;
 mod runtime;
+mod settings;
 mod snapshotter;
 mod start;
 mod volumes;
 
 pub use api::client::connect;
 pub use options::{ClusterOptions, Controller, Options};
-pub use start::{Controllers, StartError, run, start};
+pub use settings::Settings;
+pub use start::{Controllers, StartError, run, run_with, start, start_with};

@@ -68,7 +68,7 @@ pub struct ClusterOptions {
         requires = "leader_election"
     )]
     pub default_fstype: String,
-    /// Tell the scheduler how much space is left where
+    /// Publish the free capacity of each topology segment
     #[arg(long, requires = "leader_election")]
     pub enable_capacity: bool,
     /// What CSIStorageCapacities go with: 0 for this replica's pod, 1 for what controls the pod, and so on.
@@ -124,7 +124,7 @@ impl Default for ClusterOptions {
 }
 
 impl Options {
-    /// Tells this replica from others, also after a restart of its container.
+    /// The name of the pod, or of the host.
     pub(crate) fn replica(&self) -> String {
         let host = || fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         self.pod_name.clone().unwrap_or_else(|| host().trim().to_owned())

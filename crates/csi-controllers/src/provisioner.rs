@@ -2,21 +2,56 @@
 
 mod capacity;
 mod claims;
+mod classes;
 mod deletion;
+mod nodes;
+mod order;
+mod placement;
+mod protection;
+mod source;
+mod unfinished;
 
 use std::io;
+use std::sync::Arc;
 
-use crate::Options;
+use kube::Client;
+
+use self::classes::Classes;
+use self::unfinished::Unfinished;
+use crate::Controller;
+use crate::config::Config;
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
+use crate::volumes::topology::Locations;
 
-/// In the directory of the provisioner. Nobody else may write there.
+/// In the directory of the provisioner. Nothing else may write there.
 const UNFINISHED_VOLUMES: &str = "unfinished-volumes";
 
-pub(crate) fn start(context: &Context, watches: &mut Watches, options: &Options) -> io::Result<()> {
-    let dir = options.state_dir.as_ref().map(|dir| dir.join(UNFINISHED_VOLUMES));
-    claims::start(context, watches, dir)?;
-    deletion::start(context, watches);
-    capacity::start(context, watches, options.pod());
-    Ok(())
+/// What the provisioner keeps while it does not run.
+pub(crate) struct Provisioner {
+    unfinished: Unfinished,
+    capacity_client: Client,
+}
+
+impl Provisioner {
+    pub(crate) fn open(config: &Config, capacity_client: Client) -> io::Result<Self> {
+        let dir =
+            config.options.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
+        let unfinished = Unfinished::open(dir.map(|dir| dir.join(UNFINISHED_VOLUMES)))?;
+        Ok(Self { unfinished, capacity_client })
+    }
+
+    /// What this replica had begun, another one may have finished long ago.
+    pub(crate) fn forget_unfinished(&self) {
+        self.unfinished.forget_all();
+    }
+
+    pub(crate) fn start(&self, context: &Context, watches: &mut Watches) {
+        let (classes, locations) = (Classes::watch(context, watches), Arc::<Locations>::default());
+        let protection = protection::start(context, watches, &self.unfinished);
+        claims::start(context, watches, &self.unfinished, &classes, &locations, protection);
+        placement::start(context, watches, &classes);
+        deletion::start(context, watches);
+        capacity::start(context, watches, self.capacity_client.clone(), classes, locations);
+    }
 }

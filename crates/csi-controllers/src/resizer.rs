@@ -4,10 +4,16 @@ mod bound;
 mod expansion;
 mod modification;
 
+use std::time::Duration;
+
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
 
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
-    expansion::start(context, watches);
-    modification::start(context, watches);
+    let limited = |limit: Option<Duration>| {
+        let plugin = limit.map_or(context.plugin.clone(), |it| context.plugin.with_time_limit(it));
+        Context { plugin, ..context.clone() }
+    };
+    expansion::start(&limited(context.config.settings.resize_timeout), watches);
+    modification::start(&limited(context.config.settings.modify_timeout), watches);
 }

@@ -2,7 +2,9 @@
 
 pub(crate) mod context;
 pub(crate) mod leader;
+pub(crate) mod peers;
 pub(crate) mod plugin;
+pub(crate) mod presence;
 pub(crate) mod queue;
 pub(crate) mod stats;
 pub(crate) mod watch;

@@ -1,41 +1,30 @@
-//! Starts the controllers in a thread of their own, and again after a panic.
-//!
-//! To add a controller: write a [`Worker`](crate::runtime::queue::Worker) in a file of its own, with a function
-//! `start` that feeds its [`Queue`](crate::runtime::queue::Queue) from [`Watches`], and call that in [`run`].
+//! Starts the controllers in a separate thread, and again after a panic.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::slice;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use csi_identity::Metrics;
-use futures_util::FutureExt;
-use futures_util::future::try_join_all;
-use kube::Config;
+use csi_identity::{Metrics, Monitor};
 use tokio::runtime::Builder;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
-use crate::api::client;
+use crate::api::client::{Throttle, connect, connect_throttled};
 use crate::api::error::with_causes;
-use crate::api::events::Events;
-use crate::runtime::context::Context;
-use crate::runtime::leader::{Candidate, stopped};
-use crate::runtime::plugin::{Plugin, describe};
+use crate::config::{Config, Deployment};
+use crate::provisioner::Provisioner;
+use crate::replica::Replica;
+use crate::runtime::plugin::Plugin;
+use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
-use crate::runtime::watch::Watches;
-use crate::volumes::driver::Driver;
-use crate::{Controller, Options, attacher, provisioner, resizer, snapshotter};
+use crate::{Controller, Options, Settings};
 
 /// After a panic or another failure of all controllers.
-const PAUSE: Duration = Duration::from_secs(5);
-/// While the driver starts.
-const STARTUP_PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF: Duration = Duration::from_secs(5);
 
 /// Error returned by [`start`] and [`run`].
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +54,8 @@ pub struct Controllers {
 }
 
 impl Controllers {
-    /// Stops them, so that another replica can take over at once.
+    /// Stops them, so that another replica can take over at once. A leader first waits for its running
+    /// calls, for 10 seconds at most.
     pub async fn stop(self) {
         self.stop.send_replace(true);
         if let Some(thread) = self.thread {
@@ -75,28 +65,38 @@ impl Controllers {
     }
 }
 
-/// Starts the controllers that were asked for, in a thread of their own. They wait until the plugin
-/// is ready.
+/// Like [`start_with`], with the default [`Settings`].
 pub async fn start(
     metrics: Metrics,
     plugin: &csi_identity::Options,
     options: Options,
 ) -> Result<Controllers, StartError> {
+    start_with(monitor(metrics, plugin), plugin, options, Settings::default()).await
+}
+
+/// Starts the controllers that were asked for, in a separate thread. They wait until the plugin is
+/// ready.
+pub async fn start_with(
+    monitor: Monitor,
+    plugin: &csi_identity::Options,
+    options: Options,
+    settings: Settings,
+) -> Result<Controllers, StartError> {
     let stop = watch::Sender::new(false);
-    if options.controllers.is_empty() {
+    let config = configure(plugin, options, settings)?;
+    if config.options.controllers.is_empty() {
         return Ok(Controllers { stop, thread: None });
     }
     // The driver should not start with settings that can never work.
-    check(&options)?;
-    client::connect(config(&options)?)?;
-    let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&metrics), stop.clone());
-    let run = move || {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(run_with(&stats, &metrics, &plugin, &options, stopped.subscribe()))
-    };
+    connect(api_server(&config)?)?;
+    let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
-        loop {
-            match catch_unwind(AssertUnwindSafe(&run)) {
+        let run = || {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(run_until(&config, &monitor, &stats, &plugin, stopped.subscribe()))
+        };
+        while !*stopped.borrow() {
+            match catch_unwind(AssertUnwindSafe(run)) {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => {
                     let error = with_causes(&error);
@@ -104,121 +104,95 @@ pub async fn start(
                 }
                 Err(_) => tracing::error!("controllers panicked, starting them again"),
             }
-            thread::sleep(PAUSE);
+            thread::sleep(BACKOFF);
         }
     })?;
     Ok(Controllers { stop, thread: Some(thread) })
 }
 
-/// Runs the controllers that were asked for, until it is dropped. For programs that do nothing else,
-/// and for tests.
+/// Like [`run_with`], with the default [`Settings`].
 pub async fn run(
     metrics: Metrics,
     plugin: &csi_identity::Options,
     options: &Options,
 ) -> Result<Infallible, StartError> {
-    check(options)?;
-    let never = watch::Sender::new(false);
-    run_with(&Stats::new(&metrics), &metrics, plugin, options, never.subscribe()).await?;
+    run_with(monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
+}
+
+/// Runs the controllers that were asked for, until it is dropped. For programs that do nothing else,
+/// and for tests.
+pub async fn run_with(
+    monitor: Monitor,
+    plugin: &csi_identity::Options,
+    options: Options,
+    settings: Settings,
+) -> Result<Infallible, StartError> {
+    let config = configure(plugin, options, settings)?;
+    let (stats, never) = (Stats::new(&monitor.metrics()), watch::Sender::new(false));
+    run_until(&config, &monitor, &stats, plugin, never.subscribe()).await?;
     pending().await
 }
 
-/// Runs the controllers until `stop` is set.
-async fn run_with(
-    stats: &Stats,
-    metrics: &Metrics,
+fn monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
+    Monitor::new(plugin.endpoint.clone(), plugin.agent.probe_timeout, metrics)
+}
+
+/// Refuses what can never work, and warns of what is not obeyed.
+fn configure(
     plugin: &csi_identity::Options,
-    options: &Options,
-    mut stop: watch::Receiver<bool>,
+    options: Options,
+    settings: Settings,
+) -> Result<Arc<Config>, StartError> {
+    let config = Config::new(&plugin.agent, options, settings);
+    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if config.deployment == Deployment::Node {
+        if config.runs(Controller::Attacher) {
+            return Err(StartError::AttacherOnNode);
+        }
+        let needs_dir = config.runs(Controller::Provisioner) && !config.settings.node_deployment;
+        if needs_dir && config.options.state_dir.is_none() {
+            return Err(StartError::NoStateDir);
+        }
+    }
+    Ok(Arc::new(config))
+}
+
+/// Runs the controllers until `stop` is set.
+async fn run_until(
+    config: &Arc<Config>,
+    monitor: &Monitor,
+    stats: &Stats,
+    plugin: &csi_identity::Options,
+    stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    stats.forget_waiting();
-    let config = config(options)?;
-    let client = client::connect(config.clone())?;
-    let plugin = Plugin::new(plugin.endpoint.clone(), plugin.agent.timeout, metrics);
-    let driver = tokio::select! {
-        driver = wait_for_driver(&plugin, options) => Arc::new(driver),
-        () = stopped(&mut stop) => return Ok(()),
+    let (server, settings) = (api_server(config)?, &config.settings);
+    let connect = |rate, burst| connect_throttled(server.clone(), Throttle::new(rate, burst));
+    let client = connect(settings.kube_api_qps, settings.kube_api_burst)?;
+    let capacity_client = match settings.kube_api_capacity_qps {
+        None => client.clone(),
+        rate => connect(rate, settings.kube_api_capacity_burst)?,
     };
-    let replica = options.replica();
-    let instance = driver.node().map_or(&replica, |node| &node.name).clone();
-    let events = Events { client: client.clone(), driver: driver.name.clone(), instance };
-    let (stats, space_changed) = (stats.clone(), Arc::new(Notify::new()));
-    let settings = options.cluster.clone().unwrap_or_default();
-    let context = Context { client, plugin, driver, settings, events, stats, space_changed };
-    let (controllers, node) = (&options.controllers, context.driver.node());
-    let node = node.as_ref().map(|node| &node.name);
-    tracing::info!(?controllers, node, "controllers started");
-
-    if !context.settings.leader_election {
-        tokio::select! {
-            result = work(&context, options, controllers) => return result.map(|never| match never {}),
-            () = stopped(&mut stop) => return Ok(()),
-        }
+    let limit = config.timeout(Controller::Provisioner);
+    let plugin = Plugin::new(plugin.endpoint.clone(), limit, monitor.metrics());
+    let (presence, follow) = Presence::follow(&plugin, config, monitor);
+    let replica = Replica {
+        config: Arc::clone(config),
+        client,
+        lease_client: connect(None, settings.kube_api_burst)?,
+        plugin: plugin.clone(),
+        presence,
+        stats: stats.clone(),
+        provisioner: Provisioner::open(config, capacity_client)?,
+        space: Arc::default(),
+        stop,
+    };
+    tokio::select! {
+        never = monitor.keep_probing(settings.probe_interval), if config.needs_probes() => match never {},
+        never = follow => match never {},
+        () = replica.run() => Ok(()),
     }
-    // While the controllers are busy, the Leases still have to be renewed in time.
-    let client = client::connect(config)?;
-    let namespace = context.settings.leader_election_namespace.as_deref();
-    let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
-    let leaders = controllers.iter().map(|controller| {
-        let lease = controller.lease(&context.driver.name);
-        let candidate = Candidate::new(client.clone(), &namespace, &lease, &replica);
-        let work = || work(&context, options, slice::from_ref(controller)).boxed();
-        candidate.lead(work, stop.clone())
-    });
-    try_join_all(leaders).await.map(drop)
 }
 
-/// Runs some of the controllers until it is dropped.
-async fn work(
-    context: &Context,
-    options: &Options,
-    controllers: &[Controller],
-) -> Result<Infallible, StartError> {
-    let mut watches = Watches::default();
-    for controller in controllers {
-        match controller {
-            Controller::Attacher => attacher::start(context, &mut watches),
-            Controller::Provisioner => provisioner::start(context, &mut watches, options)?,
-            Controller::Resizer => resizer::start(context, &mut watches),
-            Controller::Snapshotter => snapshotter::start(context, &mut watches),
-        }
-    }
-    watches.run(context).await
-}
-
-/// Refuses what can never work.
-fn check(options: &Options) -> Result<(), StartError> {
-    let has = |controller| options.controllers.contains(&controller);
-    if options.cluster.is_some() {
-        return Ok(());
-    }
-    if has(Controller::Attacher) {
-        return Err(StartError::AttacherOnNode);
-    }
-    if has(Controller::Provisioner) && options.state_dir.is_none() {
-        return Err(StartError::NoStateDir);
-    }
-    Ok(())
-}
-
-fn config(options: &Options) -> Result<Config, StartError> {
-    Ok(options.api_server.clone().map_or_else(Config::incluster, Ok)?)
-}
-
-/// Asks the plugin until it is ready.
-async fn wait_for_driver(plugin: &Plugin, options: &Options) -> Driver {
-    let mut last_problem = String::new();
-    loop {
-        match plugin.describe(options).await {
-            Ok(driver) => return driver,
-            Err(status) => {
-                let problem = describe(&status);
-                if problem != last_problem {
-                    tracing::info!("controllers wait for the plugin: {problem}");
-                    last_problem = problem;
-                }
-            }
-        }
-        sleep(STARTUP_PAUSE).await;
-    }
+fn api_server(config: &Config) -> Result<kube::Config, StartError> {
+    Ok(config.options.api_server.clone().map_or_else(kube::Config::incluster, Ok)?)
 }

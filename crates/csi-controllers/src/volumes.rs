@@ -7,4 +7,5 @@ pub(crate) mod driver;
 pub(crate) mod ownership;
 pub(crate) mod parameters;
 pub(crate) mod secrets;
+pub(crate) mod space;
 pub(crate) mod topology;

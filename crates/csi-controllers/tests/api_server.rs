@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -34,6 +34,8 @@ struct Store {
     epoch: u64,
     faults: Vec<Fault>,
     requests: Vec<String>,
+    /// Of the last request.
+    headers: HeaderMap,
     crash: Option<Crash>,
 }
 
@@ -68,6 +70,27 @@ impl ApiServer {
 
     pub(crate) fn fail(&self, fault: Fault) {
         self.lock().faults.push(fault);
+    }
+
+    /// Refuses a request from now on, as without the right for it.
+    pub(crate) fn forbid(&self, request: &'static str) {
+        self.fail(Fault { request, status: 403, times: usize::MAX, is_late: false });
+    }
+
+    pub(crate) fn heal(&self) {
+        self.lock().faults.clear();
+    }
+
+    pub(crate) fn last_headers(&self) -> HeaderMap {
+        self.lock().headers.clone()
+    }
+
+    pub(crate) fn delete(&self, plural: &str, name: &str) {
+        self.patch(
+            plural,
+            name,
+            &json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}}),
+        );
     }
 
     /// Answers no more requests from some moment on. Events do not count.
@@ -146,6 +169,16 @@ impl ApiServer {
     fn watch(&self, plural: &str, labels: &str, from: usize) -> Response {
         let (plural, labels) = (plural.to_owned(), labels.to_owned());
         let epoch = self.lock().epoch;
+        let (mut first, mut from) = (Vec::new(), from);
+        if from == 0 {
+            from = self.lock().log.len();
+            let existing = self.all(&plural).into_iter().filter(|it| matches(it, &labels));
+            first.extend(existing.map(|it| json!({"type": "ADDED", "object": it})));
+            let metadata = json!({"resourceVersion": from.to_string()});
+            let bookmark = json!({"kind": "", "apiVersion": "", "metadata": metadata});
+            first.push(json!({"type": "BOOKMARK", "object": bookmark}));
+        }
+        let first = stream::iter(first).map(|event| Ok(format!("{event}\n")));
         let state = (self.clone(), self.changed.subscribe(), from);
         let events = stream::unfold(state, move |(server, mut changed, mut next)| {
             let (plural, labels) = (plural.clone(), labels.clone());
@@ -160,7 +193,7 @@ impl ApiServer {
                 }
             }
         });
-        Body::from_stream(events).into_response()
+        Body::from_stream(first.chain(events)).into_response()
     }
 
     /// The next change for a watch, if there is one already. None at the end of the watch.
@@ -194,22 +227,13 @@ async fn handle(
     State(server): State<ApiServer>,
     method: Method,
     uri: Uri,
+    headers: HeaderMap,
     Query(query): Query<HashMap<String, String>>,
     body: Bytes,
 ) -> Response {
     // /api/VERSION or /apis/GROUP/VERSION, then [/namespaces/NAMESPACE]/PLURAL[/NAME]
     let mut path: Vec<&str> = uri.path().split('/').skip(1).collect();
     path.drain(..if path[0] == "api" { 2 } else { 3 });
-    if path.is_empty() {
-        let contents = json!({
-            "name": "volumesnapshotcontents",
-            "singularName": "volumesnapshotcontent",
-            "kind": "VolumeSnapshotContent",
-            "namespaced": false,
-            "verbs": [],
-        });
-        return axum::Json(json!({"groupVersion": "", "resources": [contents]})).into_response();
-    }
     let namespace = if path[0] == "namespaces" { path.drain(..2).nth(1) } else { None };
     let (plural, name) = (path[0], path.get(1).copied());
     let labels = query.get("labelSelector").cloned().unwrap_or_default();
@@ -228,6 +252,7 @@ async fn handle(
         (fault.status, fault.is_late)
     });
     store.requests.push(request);
+    store.headers = headers.clone();
     let counts = !is_watch && plural != "events";
     let fault = match &mut store.crash {
         Some(Crash { requests: 0, .. }) if counts => Some((500, false)),
@@ -271,7 +296,10 @@ async fn handle(
         }
         ("GET", Some(object)) => object,
         ("PATCH" | "PUT", Some(mut object)) => {
-            let change = body();
+            let mut change = body();
+            if headers["content-type"] == "application/strategic-merge-patch+json" {
+                merge_finalizers(&object, &mut change["metadata"]);
+            }
             for precondition in ["uid", "resourceVersion"] {
                 let wanted = &change["metadata"][precondition];
                 if !wanted.is_null() && *wanted != object["metadata"][precondition] {
@@ -322,6 +350,15 @@ fn matches(object: &Value, labels: &str) -> bool {
         Some((key, value)) => has[key] == value,
         None => has[label.trim_start_matches('!')].is_null(),
     })
+}
+
+/// Makes a JSON merge patch of a strategic one that adds or removes a finalizer.
+fn merge_finalizers(object: &Value, patch: &mut Value) {
+    let [added, removed] =
+        ["finalizers", "$deleteFromPrimitiveList/finalizers"].map(|it| patch[it].take()[0].clone());
+    let old = object["metadata"]["finalizers"].as_array().into_iter().flatten();
+    let kept = old.filter(|it| **it != added && **it != removed);
+    patch["finalizers"] = kept.chain([&added]).filter(|it| !it.is_null()).cloned().collect();
 }
 
 /// Applies a JSON merge patch.

@@ -127,10 +127,19 @@ async fn a_claim_deleted_during_an_uncertain_call_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_claim_created_again_gets_its_own_volume() {
-    let cluster = start_with_uncertain_volume().await;
+    let mut cluster = Cluster::start().await;
+    cluster.set("--retry-interval-start=5m");
+    cluster.driver.fail([Status::aborted("still busy")]);
+    let controllers = cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "still busy").await;
+    cluster.delete_claim("data");
     cluster.create_claim("data", &[]);
     eventually("the second claim is bound", || cluster.is_bound("data")).await;
-    eventually("the first volume is gone", || cluster.driver.volumes().len() == 1).await;
+    controllers.abort();
+    cluster.run_controllers();
+    eventually("the first volume is gone", || cluster.driver.count("DeleteVolume") == 1).await;
+    assert_eq!(cluster.driver.volumes().len(), 1);
 }
 
 #[tokio::test]
@@ -176,26 +185,45 @@ async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
     cluster.run_controllers();
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     eventually("an event", || !cluster.events("ProvisioningFailed").is_empty()).await;
-    assert!(cluster.events("ProvisioningFailed")[0].starts_with("node node-1 has only "));
+    assert!(
+        cluster.events("ProvisioningFailed")[0].ends_with("on node node-1: less than 1Ei free")
+    );
     assert_eq!(cluster.driver.count("CreateVolume"), 1);
 }
 
 #[tokio::test]
 async fn a_better_storage_class_ends_the_wait() {
-    let cluster = Cluster::start().await;
-    cluster.run_controllers();
-    cluster.driver.fail([Status::invalid_argument("unknown parameter: raid")]);
-    cluster.create_claim("data", &[]);
-    eventually("an event", || !cluster.events("ProvisioningFailed").is_empty()).await;
-    // The pause is five minutes.
-    let class = json!({"metadata": {"uid": "new"}});
-    cluster.api.patch("storageclasses", "disk", &class);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
+    {
+        let mut cluster = Cluster::start().await;
+        cluster.set("--retry-interval-start=5m");
+        cluster.run_controllers();
+        cluster.driver.fail([error]);
+        cluster.create_claim("data", &[]);
+        cluster.wait_for_event("ProvisioningFailed", "pool").await;
+        let class = json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]});
+        cluster.api.patch("storageclasses", "disk", &class);
+        eventually("the claim is bound", || cluster.is_bound("data")).await;
+        assert_eq!(cluster.api.all("persistentvolumes")[0]["spec"]["mountOptions"][0], "new");
+    }
 }
 
 #[tokio::test]
 async fn the_scheduler_knows_the_free_space() {
-    let cluster = Cluster::start().await;
+    let mut cluster = Cluster::start().await;
+    (cluster.options.pod_name, cluster.options.pod_uid) = (Some("pod".into()), Some("new".into()));
+    // An earlier pod has left these.
+    let topology = json!({"matchLabels": {crate::driver::TOPOLOGY_KEY: "node-1"}});
+    let labels = json!({
+        "csi.storage.k8s.io/drivername": crate::driver::NAME,
+        "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
+    });
+    for (name, class) in [("old", "disk"), ("twin", "disk"), ("other", "gone")] {
+        let metadata = json!({"name": name, "labels": labels});
+        let object =
+            json!({"metadata": metadata, "storageClassName": class, "nodeTopology": topology});
+        cluster.api.put("csistoragecapacities", object);
+    }
     cluster.run_controllers();
     let sizes = || {
         let objects = cluster.api.all("csistoragecapacities");
@@ -208,6 +236,8 @@ async fn the_scheduler_knows_the_free_space() {
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
 
     let object = cluster.api.all("csistoragecapacities").remove(0);
+    assert_eq!(object["metadata"]["ownerReferences"][0]["uid"], "new");
+    assert_eq!(object["nodeTopology"], topology);
     let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
     cluster.api.patch("csistoragecapacities", object["metadata"]["name"].as_str().unwrap(), &now);
     eventually("a new object", || sizes() == ["99Gi"]).await;
@@ -241,8 +271,10 @@ async fn snapshots_are_protected_while_they_are_restored() {
     cluster.driver.close();
     cluster.run_controllers();
     let source = json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": "monday"});
-    cluster.create_claim("data", &[("dataSource", source)]);
-    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+    for claim in ["data", "second", "third"] {
+        cluster.create_claim(claim, &[("dataSource", source.clone())]);
+    }
+    eventually("the calls have begun", || cluster.driver.count("CreateVolume") == 3).await;
     let finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
     assert_eq!(finalizers(), json!([finalizer]));
     cluster.driver.open();
@@ -253,6 +285,12 @@ async fn snapshots_are_protected_while_they_are_restored() {
 #[tokio::test]
 async fn volumes_of_the_go_sidecar_are_deleted_too() {
     let cluster = Cluster::start().await;
+    // Old releases left no annotation for the secret, and this one cannot be found without the claim.
+    let key = |part| format!("csi.storage.k8s.io/node-publish-secret-{part}");
+    let parameters = json!({key("name"): "${pvc.annotations['key']}", key("namespace"): "default"});
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    cluster.run_controllers();
+    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 2).await;
     let expression =
         json!({"key": crate::driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     cluster.api.put(
@@ -268,10 +306,10 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
                 "csi": {"driver": crate::driver::NAME, "volumeHandle": "pvc-1"},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}},
                 "persistentVolumeReclaimPolicy": "Delete",
+                "storageClassName": "disk",
             },
         }),
     );
-    cluster.run_controllers();
     eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
     assert_eq!(cluster.driver.count("DeleteVolume"), 1);
 }

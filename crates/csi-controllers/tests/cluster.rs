@@ -1,9 +1,9 @@
 //! Controllers that take care of all volumes of a driver, as for storage in the network.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use csi_controllers::{ClusterOptions, Controller, Options};
-use csi_identity::{ControllerCapability, Metrics};
+use csi_controllers::{ClusterOptions, Controller};
+use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -11,7 +11,7 @@ use crate::driver::{NAME, TOPOLOGY_KEY};
 use crate::{Cluster, crash_everywhere, eventually};
 
 /// A cluster with two nodes in two zones.
-async fn start(controller: Controller) -> Cluster {
+pub(crate) async fn start(controller: Controller) -> Cluster {
     let mut cluster = Cluster::start_with(&[
         ControllerCapability::PublishUnpublishVolume,
         ControllerCapability::ListVolumes,
@@ -22,13 +22,8 @@ async fn start(controller: Controller) -> Cluster {
     cluster.options.controllers = vec![controller];
     cluster.options.state_dir = None;
     cluster.options.cluster = Some(ClusterOptions { strict_topology: true, ..Default::default() });
-    for (node, zone) in [("node-1", "a"), ("node-2", "b")] {
-        let metadata = json!({"name": node, "labels": {TOPOLOGY_KEY: zone}});
-        cluster.api.put("nodes", json!({"metadata": metadata}));
-        let driver = json!({"name": NAME, "nodeID": format!("id of {node}"), "topologyKeys": [TOPOLOGY_KEY]});
-        let drivers = json!({"metadata": {"name": node}, "spec": {"drivers": [driver]}});
-        cluster.api.put("csinodes", drivers);
-    }
+    cluster.add_node("node-1", "a");
+    cluster.add_node("node-2", "b");
     for name in ["data", "attach"] {
         let metadata = json!({"namespace": "default", "name": name});
         let data = json!({"password": "c2VjcmV0"});
@@ -66,18 +61,15 @@ async fn volumes_are_created_where_the_scheduler_wants_them() {
 }
 
 #[tokio::test]
-async fn a_claim_leaves_a_node_that_is_gone() {
-    let cluster = start(Controller::Provisioner).await;
-    delete(&cluster, "nodes", "node-1");
-    cluster.create_claim("data", &[]);
-    cluster.run_controllers();
-    let annotations = || {
-        let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
-        claim["metadata"]["annotations"].clone()
-    };
-    eventually("the scheduler can choose", || annotations().as_object().unwrap().len() == 1).await;
-    eventually("an event", || cluster.events("ProvisioningFailed").len() == 1).await;
-    assert!(cluster.events("ProvisioningFailed")[0].contains("asking the scheduler"));
+async fn a_claim_leaves_a_node_that_is_gone_or_has_no_csinode() {
+    for plural in ["nodes", "csinodes"] {
+        let cluster = start(Controller::Provisioner).await;
+        cluster.api.delete(plural, "node-1");
+        cluster.create_claim("data", &[]);
+        cluster.run_controllers();
+        cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
+        assert!(cluster.selected_node("data").is_null());
+    }
 }
 
 #[tokio::test]
@@ -91,7 +83,7 @@ async fn a_volume_is_deleted_without_a_secret_that_is_gone() {
     cluster.run_controllers();
     cluster.create_claim("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    delete(&cluster, "secrets", "data");
+    cluster.api.delete("secrets", "data");
     cluster.delete_with_volume("data").await;
 }
 
@@ -118,6 +110,9 @@ async fn sources_go_when_nothing_needs_them() {
         let content = json!({"metadata": {"name": name}, "spec": spec});
         cluster.api.put("volumesnapshotcontents", content);
     }
+    let metadata = json!({"namespace": "default", "name": "no-content", "finalizers": [restoring]});
+    cluster.api.put("volumesnapshots", json!({"metadata": metadata}));
+    cluster.api.delete("volumesnapshots", "no-content");
     // Another driver creates these.
     let group = "snapshot.storage.k8s.io";
     for (name, source) in [
@@ -132,7 +127,9 @@ async fn sources_go_when_nothing_needs_them() {
     for plural in ["persistentvolumeclaims", "volumesnapshots"] {
         eventually("one is gone", || cluster.api.get(plural, "free").is_none()).await;
     }
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    eventually("the last is gone", || cluster.api.get("volumesnapshots", "no-content").is_none())
+        .await;
+    cluster.wait_for_event("CloningProtection", "Waiting").await;
     for plural in ["persistentvolumeclaims", "volumesnapshots"] {
         for name in ["needed", "foreign"] {
             assert!(cluster.api.get(plural, name).is_some(), "{plural} {name}");
@@ -141,7 +138,7 @@ async fn sources_go_when_nothing_needs_them() {
 }
 
 /// A volume that a pod on `node-1` needs.
-async fn start_with_attachment() -> Cluster {
+pub(crate) async fn start_with_attachment() -> Cluster {
     let cluster = start(Controller::Attacher).await;
     let csi = json!({
         "driver": NAME,
@@ -156,13 +153,8 @@ async fn start_with_attachment() -> Cluster {
     cluster
 }
 
-fn attachment(cluster: &Cluster) -> Value {
+pub(crate) fn attachment(cluster: &Cluster) -> Value {
     cluster.api.get("volumeattachments", "a").unwrap_or_default()
-}
-
-fn delete(cluster: &Cluster, plural: &str, name: &str) {
-    let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
-    cluster.api.patch(plural, name, &now);
 }
 
 #[tokio::test]
@@ -191,10 +183,10 @@ async fn volumes_are_attached_and_detached() {
     assert_eq!(cluster.driver.secrets()["password"], "secret");
 
     // The volume has to stay until it is detached, and can be detached from a node that is gone.
-    delete(&cluster, "persistentvolumes", "data");
-    delete(&cluster, "csinodes", "node-1");
+    cluster.api.delete("persistentvolumes", "data");
+    cluster.api.delete("csinodes", "node-1");
     assert_eq!(cluster.api.all("persistentvolumes").len(), 1);
-    delete(&cluster, "volumeattachments", "a");
+    cluster.api.delete("volumeattachments", "a");
     eventually("the volume is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
     assert!(attachment(&cluster).is_null());
     assert_eq!(cluster.driver.count("ControllerUnpublishVolume"), 1);
@@ -209,8 +201,8 @@ async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
         let controllers = cluster.run_controllers();
         eventually("the volume is attached", || is_attached(&cluster)).await;
         controllers.abort();
-        delete(&cluster, "persistentvolumes", "data");
-        delete(&cluster, "volumeattachments", "a");
+        cluster.api.delete("persistentvolumes", "data");
+        cluster.api.delete("volumeattachments", "a");
         cluster
     };
     crash_everywhere(prepare, |cluster| cluster.api.all("persistentvolumes").is_empty()).await;
@@ -221,13 +213,22 @@ async fn a_volume_is_attached_again_if_the_driver_has_lost_it() {
     let mut cluster = start_with_attachment().await;
     let reconcile_sync = Duration::from_millis(50);
     cluster.options.cluster = Some(ClusterOptions { reconcile_sync, ..Default::default() });
+    cluster.set("--max-entries=500");
     cluster.run_controllers();
     let is_attached = || attachment(&cluster)["status"]["attached"] == true;
     eventually("the volume is attached", is_attached).await;
     tokio::time::sleep(reconcile_sync * 3).await;
     assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+    cluster.api.patch(
+        "volumeattachments",
+        "a",
+        &json!({"status": {"attachmentMetadata": {"old": "1"}}}),
+    );
     cluster.driver.detach("data");
-    eventually("it is attached again", || cluster.driver.is_attached("data")).await;
+    let context = || attachment(&cluster)["status"]["attachmentMetadata"].take();
+    eventually("only the new context", || context() == json!({"node": "id of node-1"})).await;
+    assert!(cluster.driver.is_attached("data"));
+    assert_eq!(cluster.driver.seen("max_entries"), "500");
 }
 
 #[tokio::test]
@@ -246,7 +247,7 @@ async fn a_volume_is_deleted_after_it_is_detached() {
     cluster.delete_claim("data");
     eventually("an event", || !cluster.events("VolumeDelete").is_empty()).await;
     assert_eq!(cluster.driver.count("DeleteVolume"), 0);
-    delete(&cluster, "volumeattachments", "a");
+    cluster.api.delete("volumeattachments", "a");
     eventually("the volume is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
     assert_eq!(cluster.driver.count("DeleteVolume"), 1);
 }
@@ -303,7 +304,8 @@ async fn volumes_get_other_attributes() {
 #[tokio::test]
 async fn the_scheduler_knows_the_space_in_each_place() {
     let mut cluster = start(Controller::Provisioner).await;
-    cluster.options.cluster = Some(ClusterOptions { enable_capacity: true, ..Default::default() });
+    cluster.options.cluster =
+        Some(ClusterOptions { enable_capacity: true, strict_topology: true, ..Default::default() });
     cluster.run_controllers();
     let places = || {
         let objects = cluster.api.all("csistoragecapacities");
@@ -311,36 +313,44 @@ async fn the_scheduler_knows_the_space_in_each_place() {
         objects.iter().map(place).collect::<Vec<_>>().join(" ")
     };
     eventually("both places are known", || places() == r#""a" "b""#).await;
+    cluster.add_node("node-3", "c");
+    eventually("the new one too", || places().contains('c')).await;
+
+    // The driver has one pool, but is asked only about the place of the volume.
+    cluster.create_claim("data", &[]);
+    let count = |size| {
+        cluster.api.all("csistoragecapacities").iter().filter(|it| it["capacity"] == size).count()
+    };
+    eventually("less space", || count("99Gi") > 0).await;
+    cluster.create_claim("more", &[]);
+    eventually("still less", || count("98Gi") > 0).await;
+    assert_eq!([count("98Gi"), count("100Gi")], [1, 2]);
 }
 
 #[tokio::test]
-async fn one_replica_works_at_a_time() {
-    let cluster = start(Controller::Provisioner).await;
-    let start = async |replica: &str| {
-        let settings = ClusterOptions { leader_election: true, ..Default::default() };
-        let options = Options {
-            cluster: Some(settings),
-            pod_name: Some(replica.to_owned()),
-            ..cluster.options.clone()
-        };
-        csi_controllers::start(Metrics::default(), &cluster.plugin, options).await.unwrap()
+async fn a_claim_costs_one_request_and_its_events() {
+    let mut cluster = start(Controller::Provisioner).await;
+    cluster.options.cluster = Some(ClusterOptions::default());
+    cluster.run_controllers();
+    let reads = || {
+        ["GET persistentvolumeclaims", "GET persistentvolumes", "GET storageclasses"]
+            .map(|it| cluster.api.count(it))
     };
-    let first = start("first").await;
-    let lease = || cluster.api.get("leases", "disk-acme-io").unwrap_or_default();
-    let holder = || lease()["spec"]["holderIdentity"].clone();
-    eventually("the first has the Lease", || holder() == "first").await;
-    let second = start("second").await;
-    eventually("the second wants the Lease", || cluster.api.count("GET leases") > 2).await;
-    cluster.create_claim("a", &[]);
-    eventually("the claim is bound", || cluster.is_bound("a")).await;
-    assert_eq!((cluster.driver.count("CreateVolume"), holder()), (1, json!("first")));
+    eventually("the watches run", || {
+        ["WATCH persistentvolumeclaims", "WATCH persistentvolumes", "WATCH storageclasses"]
+            .map(|it| cluster.api.count(it))
+            == [1; 3]
+    })
+    .await;
+    let before = reads();
+    cluster.create_claim("data", &[]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert_eq!(reads(), before);
 
-    let stopped = Instant::now();
-    first.stop().await;
-    cluster.create_claim("b", &[]);
-    eventually("the claim is bound", || cluster.is_bound("b")).await;
-    assert!(stopped.elapsed() < Duration::from_secs(2), "{:?}", stopped.elapsed());
-    assert_eq!((holder(), &lease()["spec"]["leaseTransitions"]), (json!("second"), &json!(2)));
-    second.stop().await;
-    assert_eq!(holder(), "");
+    // The nodes are known now, except this one.
+    cluster.add_node("node-3", "c");
+    cluster.create_claim("new", &[]);
+    cluster.select_node("new", Some("node-3"));
+    eventually("the claim is bound", || cluster.is_bound("new")).await;
+    assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
 }

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
 use csi_identity::proto::csi::v1::controller_server::Controller;
+use csi_identity::proto::csi::v1::group_controller_server::GroupController;
 use csi_identity::proto::csi::v1::list_snapshots_response::Entry;
 use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
-use csi_identity::{ControllerCapability, NodeCapability, Plugin};
+use csi_identity::{ControllerCapability, NodeCapability, Plugin, ReadinessHandle};
 use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
@@ -19,7 +20,8 @@ pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 #[derive(Clone)]
 pub(crate) struct Driver {
     state: Arc<Mutex<State>>,
-    /// CreateVolume waits until it is open.
+    pub(crate) readiness: ReadinessHandle,
+    /// Calls that create, attach and expand volumes wait until it is open.
     gate: watch::Sender<bool>,
 }
 
@@ -37,6 +39,8 @@ struct State {
     /// The last ones that came with a call.
     secrets: HashMap<String, String>,
     errors: VecDeque<Status>,
+    /// What the last calls had in `grpc-timeout`, `max_entries` and `snapshot_ids`.
+    seen: HashMap<&'static str, String>,
 }
 
 impl Driver {
@@ -45,14 +49,19 @@ impl Driver {
         socket: &Path,
         more: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
-        let driver = Self { state: Arc::default(), gate: watch::Sender::new(true) };
+        let plugin = Plugin::new(NAME, "1.2.3").unwrap();
+        let driver = Self {
+            state: Arc::default(),
+            readiness: plugin.readiness(),
+            gate: watch::Sender::new(true),
+        };
         let capabilities = [
             ControllerCapability::CreateDeleteVolume,
             ControllerCapability::CreateDeleteSnapshot,
             ControllerCapability::GetCapacity,
             ControllerCapability::ListSnapshots,
         ];
-        let plugin = Plugin::new(NAME, "1.2.3").unwrap();
+        let plugin = plugin.group_controller(driver.clone());
         let capabilities = capabilities.into_iter().chain(more.iter().copied());
         let plugin = plugin.controller_with(capabilities, driver.clone());
         let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
@@ -69,7 +78,7 @@ impl Driver {
         self.lock().errors.extend(errors);
     }
 
-    /// Lets CreateVolume hang.
+    /// Lets calls hang.
     pub(crate) fn close(&self) {
         self.gate.send_replace(false);
     }
@@ -120,6 +129,23 @@ impl Driver {
         self.lock().calls.iter().filter(|it| **it == call).count()
     }
 
+    pub(crate) fn seen(&self, field: &str) -> String {
+        self.lock().seen.get(field).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn put_into_group(&self, snapshot: &str) {
+        self.lock().snapshots.get_mut(snapshot).unwrap().group_snapshot_id = "group".to_owned();
+    }
+
+    /// Counts a call, waits until the gate is open, and fails if the test wants that.
+    async fn enter<T>(&self, call: &'static str, request: Request<T>) -> Result<T, Status> {
+        let limit = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
+        self.lock().seen.insert("grpc-timeout", limit.to_owned());
+        self.lock().calls.push(call);
+        self.gate.subscribe().wait_for(|is_open| *is_open).await.unwrap();
+        self.lock().errors.pop_front().map_or(Ok(request.into_inner()), Err)
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
@@ -131,13 +157,8 @@ impl Controller for Driver {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
-        let request = request.into_inner();
-        self.lock().calls.push("CreateVolume");
-        self.gate.subscribe().wait_for(|is_open| *is_open).await.unwrap();
+        let request = self.enter("CreateVolume", request).await?;
         let mut state = self.lock();
-        if let Some(error) = state.errors.pop_front() {
-            return Err(error);
-        }
         state.secrets = request.secrets;
         state.attributes = request.mutable_parameters;
         let size = request.capacity_range.unwrap_or_default().required_bytes;
@@ -166,12 +187,8 @@ impl Controller for Driver {
         &self,
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Result<Response<ControllerPublishVolumeResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.enter("ControllerPublishVolume", request).await?;
         let mut state = self.lock();
-        state.calls.push("ControllerPublishVolume");
-        if let Some(error) = state.errors.pop_front() {
-            return Err(error);
-        }
         state.secrets = request.secrets;
         state.attached.insert(request.volume_id, request.node_id.clone());
         let publish_context = [("node".to_owned(), request.node_id)].into();
@@ -190,9 +207,10 @@ impl Controller for Driver {
 
     async fn list_volumes(
         &self,
-        _: Request<ListVolumesRequest>,
+        request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let state = self.lock();
+        let mut state = self.lock();
+        state.seen.insert("max_entries", request.get_ref().max_entries.to_string());
         let entries = state.attached.iter().map(|(volume, node)| list_volumes_response::Entry {
             volume: Some(Volume { volume_id: volume.clone(), ..Volume::default() }),
             status: Some(list_volumes_response::VolumeStatus {
@@ -261,8 +279,8 @@ impl Controller for Driver {
         &self,
         request: Request<ControllerExpandVolumeRequest>,
     ) -> Result<Response<ControllerExpandVolumeResponse>, Status> {
-        self.lock().calls.push("ControllerExpandVolume");
-        let capacity_bytes = request.into_inner().capacity_range.unwrap().required_bytes;
+        let request = self.enter("ControllerExpandVolume", request).await?;
+        let capacity_bytes = request.capacity_range.unwrap().required_bytes;
         if capacity_bytes > 100 << 30 {
             return Err(Status::out_of_range("too large"));
         }
@@ -275,6 +293,7 @@ impl Controller for Driver {
         &self,
         _: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
+        self.lock().calls.push("GetCapacity");
         let used: i64 = self.lock().volumes.values().sum();
         let answer =
             GetCapacityResponse { available_capacity: (100 << 30) - used, ..Default::default() };
@@ -284,3 +303,54 @@ impl Controller for Driver {
 
 /// The kubelet is not there, so nobody calls it.
 impl Node for Driver {}
+
+#[tonic::async_trait]
+impl GroupController for Driver {
+    async fn group_controller_get_capabilities(
+        &self,
+        _: Request<GroupControllerGetCapabilitiesRequest>,
+    ) -> Result<Response<GroupControllerGetCapabilitiesResponse>, Status> {
+        use group_controller_service_capability::{Rpc, Type, rpc};
+        let rpc = Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() };
+        let capabilities = vec![GroupControllerServiceCapability { r#type: Some(Type::Rpc(rpc)) }];
+        Ok(Response::new(GroupControllerGetCapabilitiesResponse { capabilities }))
+    }
+
+    /// An error comes after the work is done.
+    async fn create_volume_group_snapshot(
+        &self,
+        request: Request<CreateVolumeGroupSnapshotRequest>,
+    ) -> Result<Response<CreateVolumeGroupSnapshotResponse>, Status> {
+        request.get_ref().source_volume_ids.iter().for_each(|volume| self.add_snapshot(volume));
+        let request = self.enter("CreateVolumeGroupSnapshot", request).await?;
+        let snapshots = self.lock().snapshots.values().cloned().collect();
+        let group_snapshot = Some(VolumeGroupSnapshot {
+            group_snapshot_id: request.name,
+            snapshots,
+            creation_time: None,
+            ready_to_use: true,
+        });
+        Ok(Response::new(CreateVolumeGroupSnapshotResponse { group_snapshot }))
+    }
+
+    async fn get_volume_group_snapshot(
+        &self,
+        request: Request<GetVolumeGroupSnapshotRequest>,
+    ) -> Result<Response<GetVolumeGroupSnapshotResponse>, Status> {
+        let request = request.into_inner();
+        self.lock().secrets = request.secrets;
+        self.lock().seen.insert("snapshot_ids", request.snapshot_ids.join(","));
+        let group_snapshot = Some(VolumeGroupSnapshot { ready_to_use: true, ..Default::default() });
+        Ok(Response::new(GetVolumeGroupSnapshotResponse { group_snapshot }))
+    }
+
+    async fn delete_volume_group_snapshot(
+        &self,
+        request: Request<DeleteVolumeGroupSnapshotRequest>,
+    ) -> Result<Response<DeleteVolumeGroupSnapshotResponse>, Status> {
+        let (request, mut state) = (request.into_inner(), self.lock());
+        state.snapshots.retain(|_, snapshot| !request.snapshot_ids.contains(&snapshot.snapshot_id));
+        state.secrets = request.secrets;
+        Ok(Response::new(DeleteVolumeGroupSnapshotResponse {}))
+    }
+}

@@ -3,6 +3,7 @@
 use csi_controllers::Controller;
 use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
+use tonic::Status;
 
 use crate::{Cluster, crash_everywhere, driver, eventually};
 
@@ -13,7 +14,7 @@ async fn start(size: &str) -> Cluster {
     start_with(&[], size).await
 }
 
-async fn start_with(capabilities: &[ControllerCapability], size: &str) -> Cluster {
+pub(crate) async fn start_with(capabilities: &[ControllerCapability], size: &str) -> Cluster {
     let mut cluster = Cluster::start_with(capabilities).await;
     cluster.options.controllers = vec![Controller::Resizer];
     put_volume(&cluster, "data", size);
@@ -166,4 +167,42 @@ async fn drivers_can_expand_volumes_themselves() {
     cluster.api.patch("persistentvolumeclaims", "data", &less);
     let expanded = (Value::Null, json!("3Gi"));
     eventually("a smaller one is not", || progress(&cluster, "data") == expanded).await;
+}
+
+#[tokio::test]
+async fn a_size_that_is_corrected_during_the_call_counts() {
+    let cluster = start_with(&[ControllerCapability::ExpandVolume], "10Ti").await;
+    // The claim was moved to this volume.
+    let annotations = json!({"volume.kubernetes.io/storage-provisioner": "former.acme.io"});
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "data",
+        &json!({"metadata": {"annotations": annotations}}),
+    );
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the call has begun", || cluster.driver.count("ControllerExpandVolume") == 1).await;
+    let less = json!({"spec": {"resources": {"requests": {"storage": "5Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &less);
+    cluster.driver.open();
+    eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("5Gi"))).await;
+    assert_eq!(cluster.driver.count("ControllerExpandVolume"), 2);
+}
+
+#[tokio::test]
+async fn a_volume_in_use_waits_for_its_pod() {
+    for waits in [true, false] {
+        let mut cluster = start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
+        cluster.set(&format!("--retry-interval-max=20ms --handle-volume-inuse-error={waits}"));
+        let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
+        cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
+        cluster.driver.fail([Status::failed_precondition("in use")]);
+        cluster.run_controllers();
+        if waits {
+            cluster.wait_for_event("VolumeResizeFailed", "while pod job uses it").await;
+            assert_eq!(cluster.driver.count("ControllerExpandVolume"), 1);
+            cluster.api.patch("pods", "job", &json!({"status": {"phase": "Succeeded"}}));
+        }
+        eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
+    }
 }

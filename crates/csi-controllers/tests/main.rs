@@ -7,12 +7,19 @@ mod claims;
 mod cluster;
 mod driver;
 mod expansion;
+mod groups;
+mod leaders;
+mod nodes;
+mod readiness;
+mod settings;
 mod snapshots;
+mod waiting;
 
 use std::time::Duration;
 
-use csi_controllers::{Controller, Options};
-use csi_identity::{ControllerCapability, Endpoint, Metrics};
+use clap::{Args, FromArgMatches};
+use csi_controllers::{Controller, Options, Settings};
+use csi_identity::{ControllerCapability, Endpoint, Metrics, Monitor};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -22,6 +29,7 @@ use tokio::time::{sleep, timeout};
 use crate::api_server::{ApiServer, Crash};
 use crate::driver::Driver;
 
+const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// A cluster with one node, a driver, and a StorageClass `disk`.
@@ -30,8 +38,9 @@ struct Cluster {
     driver: Driver,
     plugin: csi_identity::Options,
     options: Options,
+    settings: Settings,
     folder: TempDir,
-    _running: oneshot::Sender<()>,
+    running: oneshot::Sender<()>,
 }
 
 impl Cluster {
@@ -54,7 +63,8 @@ impl Cluster {
             state_dir: Some(folder.path().to_owned()),
             ..Options::default()
         };
-        let cluster = Self { api, driver, plugin, options, folder, _running: running };
+        let cluster =
+            Self { api, driver, plugin, options, settings: Settings::default(), folder, running };
         cluster.api.put(
             "storageclasses",
             json!({
@@ -68,6 +78,13 @@ impl Cluster {
         cluster
     }
 
+    fn set(&mut self, flags: &str) {
+        let command = Settings::augment_args(clap::Command::new("").no_binary_name(true));
+        self.settings =
+            Settings::from_arg_matches(&command.try_get_matches_from(flags.split(' ')).unwrap())
+                .unwrap();
+    }
+
     /// Runs the controllers until they are aborted, which is like a crash.
     fn run_controllers(&self) -> AbortHandle {
         self.run_with(Metrics::default())
@@ -75,8 +92,10 @@ impl Cluster {
 
     fn run_with(&self, metrics: Metrics) -> AbortHandle {
         let (plugin, options) = (self.plugin.clone(), self.options.clone());
+        let (monitor, settings) =
+            (Monitor::new(plugin.endpoint.clone(), LIMIT, metrics), self.settings.clone());
         let run = async move {
-            let result = csi_controllers::run(metrics, &plugin, &options).await;
+            let result = csi_controllers::run_with(monitor, &plugin, options, settings).await;
             panic!("{result:?}");
         };
         tokio::spawn(run).abort_handle()
@@ -101,8 +120,7 @@ impl Cluster {
     }
 
     fn delete_claim(&self, name: &str) {
-        let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
-        self.api.patch("persistentvolumeclaims", name, &now);
+        self.api.delete("persistentvolumeclaims", name);
     }
 
     /// Deletes the only claim, and waits until its volume has gone with it.
@@ -122,6 +140,32 @@ impl Cluster {
         let mut events = self.api.all("events");
         events.retain(|event| event["reason"] == reason);
         events.iter().map(|event| event["message"].as_str().unwrap().to_owned()).collect()
+    }
+
+    async fn wait_for_event(&self, reason: &str, part: &str) {
+        eventually(&format!("{reason}: {part}"), || self.events(reason).concat().contains(part))
+            .await;
+    }
+
+    fn claim(&self, name: &str) -> Value {
+        self.api.get("persistentvolumeclaims", name).unwrap_or_default()
+    }
+
+    fn selected_node(&self, claim: &str) -> Value {
+        self.claim(claim)["metadata"]["annotations"][SELECTED_NODE].take()
+    }
+
+    fn select_node(&self, claim: &str, node: Option<&str>) {
+        let change = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
+        self.api.patch("persistentvolumeclaims", claim, &change);
+    }
+
+    /// Adds a node on which the driver runs.
+    fn add_node(&self, name: &str, place: &str) {
+        let (key, id) = (driver::TOPOLOGY_KEY, format!("id of {name}"));
+        self.api.put("nodes", json!({"metadata": {"name": name, "labels": {key: place}}}));
+        let drivers = json!([{"name": driver::NAME, "nodeID": id, "topologyKeys": [key]}]);
+        self.api.put("csinodes", json!({"metadata": {"name": name}, "spec": {"drivers": drivers}}));
     }
 
     /// Volumes that the controllers still have to finish.

@@ -11,7 +11,7 @@ const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
 const BEING_CREATED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 
 /// A snapshot as the snapshot-controller wants it, with changes.
-async fn start(change: impl FnOnce(&mut Value)) -> Cluster {
+pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> Cluster {
     let mut cluster = Cluster::start().await;
     cluster.options.controllers = vec![Controller::Snapshotter];
     cluster.api.put("volumesnapshotclasses", json!({"metadata": {"name": "disk"}}));
@@ -139,8 +139,8 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
     let cluster = start(|content| content["metadata"]["labels"] = json!({})).await;
     let before = content(&cluster);
     cluster.run_controllers();
-    let has_looked = || cluster.api.count("GET persistentvolumes") > 0;
-    eventually("the volume is looked for", has_looked).await;
+    let has_looked = || cluster.api.count("WATCH volumesnapshotcontents") == 2;
+    eventually("the watches run", has_looked).await;
     assert_eq!(content(&cluster), before);
 
     let place = json!({"key": driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
@@ -159,7 +159,25 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
         },
     });
     cluster.api.put("persistentvolumes", volume);
-    cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"annotations": {"look": "again"}}}));
     let is_ready = || content(&cluster)["status"]["readyToUse"] == true;
     eventually("the snapshot is ready", is_ready).await;
+}
+
+#[tokio::test]
+async fn an_imported_member_keeps_its_id_and_its_group() {
+    let cluster = start(|content| {
+        // The driver answers with another spelling.
+        content["spec"]["source"] = json!({"snapshotHandle": "old"});
+        content["metadata"]["finalizers"] =
+            json!(["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"]);
+    })
+    .await;
+    cluster.driver.add_snapshot("old");
+    cluster.driver.put_into_group("old");
+    cluster.run_controllers();
+    eventually("the snapshot is ready", || is_ready(&cluster)).await;
+    assert_eq!(content(&cluster)["status"]["snapshotHandle"], "old");
+    delete(&cluster);
+    eventually("its object is gone", || content(&cluster).is_null()).await;
+    assert_eq!(cluster.driver.count("DeleteSnapshot"), 0);
 }

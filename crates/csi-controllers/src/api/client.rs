@@ -1,17 +1,31 @@
 //! The connection to the API server.
 
+mod throttle;
+
+use std::sync::Arc;
 use std::time::Duration;
 
+use http::header::{HeaderValue, USER_AGENT};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube::client::ConfigExt;
 use kube::client::retry::RetryPolicy;
 use kube::{Client, Config};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 use tower::limit::ConcurrencyLimitLayer;
 use tower::retry::RetryLayer;
 use tower::timeout::TimeoutLayer;
-use tower::{BoxError, ServiceBuilder};
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceBuilder, ServiceExt};
+
+pub(crate) use self::throttle::Throttle;
+
+/// Its first part is the field manager of what we write.
+const AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
 
 /// Until the answer begins. A watch may then stay open.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -26,8 +40,19 @@ const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_s
 
 /// Prepares the connection to an API server that the controllers use.
 ///
-/// It asks as often as there is work, and less often if the server wants it.
+/// It asks as often as there is work, and less often if the server wants it. It obeys the proxy and
+/// the impersonation of a kubeconfig.
 pub fn connect(config: Config) -> kube::Result<Client> {
+    connect_throttled(config, None)
+}
+
+pub(crate) fn connect_throttled(
+    mut config: Config,
+    throttle: Option<Throttle>,
+) -> kube::Result<Client> {
+    if config.headers.iter().all(|(name, _)| name != USER_AGENT) {
+        config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
+    }
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
@@ -35,6 +60,36 @@ pub fn connect(config: Config) -> kube::Result<Client> {
     connector.set_keepalive(Some(KEEPALIVE));
     connector.set_keepalive_interval(Some(KEEPALIVE));
     connector.set_keepalive_retries(Some(2));
+    // kube's own builder knows proxies too, but has no TCP keepalive.
+    let connector = match &config.proxy_url {
+        None => {
+            BoxCloneSyncService::new(connector.map_response(Into::into).map_err(BoxError::from))
+        }
+        Some(url) => {
+            let unknown =
+                || kube::Error::ProxyProtocolUnsupported { proxy_url: url.clone().into() };
+            let proxy = Matcher::builder().all(url.to_string()).build();
+            let proxy = proxy.intercept(&config.cluster_url).ok_or_else(unknown)?;
+            match proxy.uri().scheme_str() {
+                Some("http" | "https") => {
+                    let connector = config.rustls_https_connector_with_connector(connector)?;
+                    let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
+                    if let Some(login) = proxy.basic_auth() {
+                        tunnel = tunnel.with_auth(login.clone());
+                    }
+                    BoxCloneSyncService::new(tunnel.map_err(BoxError::from))
+                }
+                Some("socks5" | "socks5h") => {
+                    let mut socks = SocksV5::new(proxy.uri().clone(), connector);
+                    if let Some((user, password)) = proxy.raw_auth() {
+                        socks = socks.with_auth(user.to_owned(), password.to_owned());
+                    }
+                    BoxCloneSyncService::new(socks.map_response(Into::into).map_err(BoxError::from))
+                }
+                _ => return Err(unknown()),
+            }
+        }
+    };
     let connector = config.rustls_https_connector_with_connector(connector)?;
     let http = legacy::Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
@@ -43,10 +98,22 @@ pub fn connect(config: Config) -> kube::Result<Client> {
     let [first, longest] = RETRY_AFTER;
     let retries = RetryPolicy::new(first, longest, RETRIES, true)
         .map_err(|it| kube::Error::Service(it.into()))?;
+    let throttle = Arc::new(throttle.map(Mutex::new));
+    let wait = move |request| {
+        let time = Option::as_ref(&throttle).map(|it| it.lock().take(Instant::now()));
+        async move {
+            if let Some(time) = time.filter(|it| !it.is_zero()) {
+                sleep(time).await;
+            }
+            Ok::<_, BoxError>(request)
+        }
+    };
     let service = ServiceBuilder::new()
         .layer(ConcurrencyLimitLayer::new(MAX_REQUESTS))
+        .filter_async(wait)
         .layer(TimeoutLayer::new(TIME_LIMIT))
         .layer(config.base_uri_layer())
+        .layer(config.extra_headers_layer()?)
         .layer(RetryLayer::new(retries))
         .option_layer(config.auth_layer()?)
         .map_err(BoxError::from)

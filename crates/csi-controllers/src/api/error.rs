@@ -3,7 +3,9 @@
 use std::error::Error as StdError;
 use std::iter::successors;
 
+use csi_identity::code_name;
 use kube::core::Status;
+use tonic::Code;
 
 /// Why the work on an object did not finish, and so what happens next.
 #[derive(Debug, thiserror::Error)]
@@ -14,15 +16,36 @@ pub(crate) enum Error {
     /// Somebody else changed the object. Look at it again at once.
     #[error("the object has changed")]
     Conflict,
-    /// The same attempt failed a short time ago. Wait for the rest of its pause.
-    #[error("waiting after a failure")]
+    /// It is too early for the next attempt.
+    #[error("waiting for the next attempt")]
     Paused,
     /// The API server is away or in trouble. Try again soon, however long that lasts.
     #[error("{0}")]
     Unreachable(String),
-    /// Try again after a pause, which grows with each failure.
+    /// Nothing is wrong, but something takes time. Ask again after a backoff.
+    #[error("{0}")]
+    Pending(&'static str),
+    /// Report it, and try again after a backoff.
     #[error("{0}")]
     Failed(String),
+    /// The same, because of a missing right.
+    #[error("API server: {0}")]
+    Forbidden(String),
+    /// The same, because of the driver's answer.
+    #[error("{code}: {1}", code = code_name(*.0))]
+    Driver(Code, String),
+}
+
+impl From<String> for Error {
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
+    }
+}
+
+impl From<&str> for Error {
+    fn from(reason: &str) -> Self {
+        Self::Failed(reason.to_owned())
+    }
 }
 
 impl From<kube::Error> for Error {
@@ -30,6 +53,7 @@ impl From<kube::Error> for Error {
         match error {
             kube::Error::Api(status) if status.is_not_found() => Self::Gone,
             kube::Error::Api(status) if status.is_conflict() => Self::Conflict,
+            kube::Error::Api(status) if status.code == 403 => Self::Forbidden(status.message),
             kube::Error::Api(status) if status.code < 500 && status.code != 429 => {
                 Self::refused(&status)
             }
@@ -40,6 +64,11 @@ impl From<kube::Error> for Error {
 }
 
 impl Error {
+    /// The gRPC code, if the driver has answered with this error.
+    pub(crate) fn code(&self) -> Option<Code> {
+        if let Self::Driver(code, _) = self { Some(*code) } else { None }
+    }
+
     /// Why an object could not be changed although it could be read. An admission webhook that is away
     /// causes the same error as a fault of the whole API server, but only for some objects.
     pub(crate) fn of_change(error: kube::Error) -> Self {

@@ -3,59 +3,114 @@
 //! They need only rights that the sidecars of Kubernetes have too: create, list and patch.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Once;
 
+use futures_util::{StreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
+use tokio::sync::mpsc;
 
 /// Limits of the API server, in bytes.
 const MAX_NAME: usize = 253;
 const MAX_NOTE: usize = 1024;
+/// Further events are dropped, as by the sidecars. Half of the room is kept for warnings.
+const MAX_WAITING: usize = 2000;
+/// Events must not take the connections that the work needs.
+const WRITERS: usize = 2;
 
 #[derive(Clone, Copy, Debug, Hash)]
-pub(crate) enum Kind {
+enum Kind {
     Normal,
     Warning,
 }
 
 /// Writes events in the name of a driver.
 #[derive(Clone)]
-pub(crate) struct Events {
-    pub(crate) client: Client,
-    pub(crate) driver: String,
-    /// Name of the node, or of this replica.
-    pub(crate) instance: String,
+pub(crate) struct Events(mpsc::Sender<Note>);
+
+struct Note {
+    about: ObjectReference,
+    kind: Kind,
+    reason: &'static str,
+    text: String,
+    time: Time,
 }
 
 impl Events {
-    /// Writes an event in the background. If the same one is already there, it counts up.
-    pub(crate) fn write(
-        &self,
-        about: &ObjectReference,
-        kind: Kind,
-        reason: &'static str,
-        note: &str,
-    ) {
-        let event = self.event(about.clone(), kind, reason, note);
-        let client = self.client.clone();
+    /// Writes events in the background until all clones are dropped. The `instance` is the name of the
+    /// node, or of this replica.
+    pub(crate) fn start(client: Client, driver: String, instance: String) -> Self {
+        let (sender, mut notes) = mpsc::channel(MAX_WAITING);
         tokio::spawn(async move {
-            if let Err(error) = publish(client, &event).await {
-                let about = event.involved_object.name;
-                tracing::debug!(reason, about, %error, "cannot write an event");
-            }
+            let writer = Writer { client, driver, instance, refused: Once::new() };
+            let notes = stream::poll_fn(|context| notes.poll_recv(context));
+            notes.for_each_concurrent(WRITERS, |note| writer.write(note)).await;
         });
+        Self(sender)
+    }
+
+    pub(crate) fn normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
+        if self.0.capacity() > MAX_WAITING / 2 {
+            self.send(about, Kind::Normal, reason, text);
+        }
+    }
+
+    pub(crate) fn warning(
+        &self,
+        about: ObjectReference,
+        reason: &'static str,
+        text: &impl ToString,
+    ) {
+        self.send(about, Kind::Warning, reason, &text.to_string());
+    }
+
+    fn send(&self, about: ObjectReference, kind: Kind, reason: &'static str, text: &str) {
+        let (text, time) = (shorten(text).to_owned(), Time(Timestamp::now()));
+        // A warning is in the log too, and comes again with the next attempt.
+        _ = self.0.try_send(Note { about, kind, reason, text, time });
+    }
+}
+
+/// As much of a message as the API server takes in an event or a status.
+pub(crate) fn shorten(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_NOTE)]
+}
+
+struct Writer {
+    client: Client,
+    driver: String,
+    instance: String,
+    refused: Once,
+}
+
+impl Writer {
+    /// If the same event is already there, it counts up.
+    async fn write(&self, note: Note) {
+        let event = self.event(note);
+        match publish(self.client.clone(), &event).await {
+            Ok(()) => {}
+            // A namespace that is being deleted takes no events.
+            Err(kube::Error::Api(status))
+                if status.code == 403 && !status.message.contains("being terminated") =>
+            {
+                self.refused
+                    .call_once(|| tracing::warn!("cannot write events: {}", status.message));
+            }
+            Err(error) => tracing::debug!(event.reason, %error, "cannot write an event"),
+        }
     }
 
     /// The same event always has the same name, so that nothing has to be remembered.
-    fn event(&self, about: ObjectReference, kind: Kind, reason: &str, note: &str) -> Event {
+    fn event(&self, note: Note) -> Event {
+        let Note { about, kind, reason, text, time: now } = note;
         let mut hasher = DefaultHasher::new();
-        (&about.uid, kind, reason, note, &self.instance).hash(&mut hasher);
+        (&about.uid, kind, reason, &text, &self.instance).hash(&mut hasher);
         let object = about.name.as_deref().unwrap_or_default();
         let object = &object[..object.len().min(MAX_NAME - 17)];
-        let now = Time(Timestamp::now());
         Event {
             metadata: ObjectMeta {
                 name: Some(format!(
@@ -70,7 +125,7 @@ impl Events {
             first_timestamp: Some(now.clone()),
             involved_object: about,
             last_timestamp: Some(now),
-            message: Some(note[..note.floor_char_boundary(MAX_NOTE)].to_owned()),
+            message: Some(text),
             reason: Some(reason.to_owned()),
             source: Some(EventSource {
                 component: Some(self.driver.clone()),

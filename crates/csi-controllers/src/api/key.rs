@@ -1,12 +1,17 @@
-//! Namespace and name of an object.
+//! Names objects.
 
 use std::fmt;
 
-use kube::{Resource, ResourceExt};
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::{Api, Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::api::error::Error;
+
 /// Where an object is. Objects that belong to no namespace have an empty one.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
 pub(crate) struct Key {
     pub(crate) namespace: String,
     pub(crate) name: String,
@@ -24,5 +29,56 @@ impl fmt::Display for Key {
             write!(f, "{}/", self.namespace)?;
         }
         f.write_str(&self.name)
+    }
+}
+
+/// An object, as opposed to a later one with the same name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Id {
+    pub(crate) key: Key,
+    pub(crate) uid: Option<String>,
+}
+
+impl Id {
+    pub(crate) fn of(object: &impl Resource) -> Self {
+        Self { key: Key::of(object), uid: object.uid() }
+    }
+
+    /// Any object with this name and no namespace.
+    pub(crate) fn named(name: &str) -> Self {
+        Self { key: Key { namespace: String::new(), name: name.to_owned() }, uid: None }
+    }
+
+    /// Reads the object, which has a namespace. It is gone too if another one has its name now.
+    pub(crate) async fn read<K>(&self, client: &Client) -> Result<K, Error>
+    where
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+            + Clone
+            + DeserializeOwned
+            + fmt::Debug,
+    {
+        let object =
+            Api::<K>::namespaced(client.clone(), &self.key.namespace).get(&self.key.name).await?;
+        if object.meta().uid == self.uid { Ok(object) } else { Err(Error::Gone) }
+    }
+
+    /// What an event about the object refers to.
+    pub(crate) fn reference<K: Resource>(&self, kind: &K::DynamicType) -> ObjectReference {
+        ObjectReference {
+            api_version: Some(K::api_version(kind).into()),
+            kind: Some(K::kind(kind).into()),
+            namespace: Some(self.key.namespace.clone()).filter(|it| !it.is_empty()),
+            name: Some(self.key.name.clone()),
+            uid: self.uid.clone(),
+            ..ObjectReference::default()
+        }
+    }
+}
+
+impl From<&ObjectReference> for Id {
+    fn from(reference: &ObjectReference) -> Self {
+        let [namespace, name] =
+            [&reference.namespace, &reference.name].map(|it| it.clone().unwrap_or_default());
+        Self { key: Key { namespace, name }, uid: reference.uid.clone() }
     }
 }

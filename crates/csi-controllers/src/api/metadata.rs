@@ -6,33 +6,62 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::api::error::Error;
-use crate::api::key::Key;
+use crate::api::key::Id;
 
-/// Sets whether an object has a finalizer.
-///
-/// Does nothing if the object is gone, or another one has its name now.
-pub(crate) async fn set_finalizer<K>(
-    objects: &Api<PartialObjectMeta<K>>,
-    name: &str,
-    uid: Option<&str>,
+/// Sets whether an object of a built-in kind has a finalizer. The API server merges the lists, so this
+/// takes one request and has no conflicts.
+pub(crate) async fn merge_finalizer<K>(
+    client: &Client,
+    object: &K,
     finalizer: &str,
     is_wanted: bool,
 ) -> Result<(), Error>
 where
     K: Resource<DynamicType = ()> + Clone + Debug,
 {
+    if object.finalizers().iter().any(|it| it == finalizer) == is_wanted {
+        return Ok(());
+    }
+    let field = if is_wanted { "finalizers" } else { "$deleteFromPrimitiveList/finalizers" };
+    let patch = Patch::Strategic(json!({"metadata": {"uid": object.uid(), field: [finalizer]}}));
+    let objects = Api::<PartialObjectMeta<K>>::all(client.clone());
+    match objects
+        .patch(&object.name_any(), &PatchParams::default(), &patch)
+        .await
+        .map_err(Error::from)
+    {
+        Err(Error::Gone) if is_wanted => Err(Error::Conflict),
+        Ok(_) | Err(Error::Gone) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Sets whether a custom resource has a finalizer.
+///
+/// Does nothing if the object is gone, or another one has its name now.
+pub(crate) async fn set_finalizer<K>(
+    objects: &Api<K>,
+    name: &str,
+    uid: Option<&str>,
+    finalizer: &str,
+    is_wanted: bool,
+) -> Result<(), Error>
+where
+    K: Resource + Clone + Debug + DeserializeOwned,
+{
     loop {
         let Some(mut object) = objects.get_opt(name).await? else { return Ok(()) };
         if object.uid().as_deref() != uid
-            || !change_finalizer(&mut object.metadata, finalizer, is_wanted)
+            || !change_finalizer(object.meta_mut(), finalizer, is_wanted)
         {
             return Ok(());
         }
         // With the version, the API server refuses the patch if the object has changed since.
-        let ObjectMeta { resource_version, finalizers, .. } = object.metadata;
+        let ObjectMeta { resource_version, finalizers, .. } = object.meta();
         let patch = json!({"metadata": {
             "resourceVersion": resource_version,
             "finalizers": finalizers,
@@ -45,21 +74,23 @@ where
 
 /// The same for any change, which says whether it was needed. Writes the whole object: charts allow
 /// external-provisioner to update claims and VolumeSnapshots, but not to patch them.
+///
+/// Returns whether it has changed the object.
 pub(crate) async fn update<K: Resource<DynamicType = ()>>(
     client: &Client,
-    key: &Key,
-    uid: Option<&str>,
+    id: &Id,
     change: impl Fn(&mut ObjectMeta) -> bool,
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
+    let Id { key, uid } = id;
     let kind = ApiResource::erase::<K>(&());
     let objects = Api::<DynamicObject>::namespaced_with(client.clone(), &key.namespace, &kind);
     loop {
-        let Some(mut object) = objects.get_opt(&key.name).await? else { return Ok(()) };
-        if object.uid().as_deref() != uid || !change(&mut object.metadata) {
-            return Ok(());
+        let Some(mut object) = objects.get_opt(&key.name).await? else { return Ok(false) };
+        if object.metadata.uid != *uid || !change(&mut object.metadata) {
+            return Ok(false);
         }
         if is_written(objects.replace(&key.name, &PostParams::default(), &object).await)? {
-            return Ok(());
+            return Ok(true);
         }
     }
 }

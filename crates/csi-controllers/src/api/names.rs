@@ -21,6 +21,15 @@ pub(crate) fn object_name(name: &str) -> String {
     name
 }
 
+/// Reads an annotation or a feature gate, in the spellings of Go.
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
 /// Parameters of classes with this prefix tell Kubernetes something. The others are for the driver.
 pub(crate) const RESERVED: &str = "csi.storage.k8s.io/";
 /// On a claim: its StorageClass. It has been a field for a long time, but this still comes first.

@@ -1,27 +1,30 @@
-//! VolumeSnapshots and their contents. They are no part of Kubernetes itself, so k8s-openapi has no
-//! types for them.
+//! VolumeSnapshots, and the contents of snapshots and groups. They are custom resources, so
+//! k8s-openapi has no types for them.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::{ClusterResourceScope, Metadata, NamespaceResourceScope, Resource};
-use serde::{Deserialize, Serialize};
+use k8s_openapi::{ClusterResourceScope, Metadata, NamespaceResourceScope};
+use kube::Resource;
+use kube::api::ApiResource;
+use serde::Deserialize;
+use serde_json::Value;
 
 pub(crate) const GROUP: &str = "snapshot.storage.k8s.io";
-pub(crate) const API_VERSION: &str = "snapshot.storage.k8s.io/v1";
 
 /// What a user asks for, with the fields that are needed here.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct VolumeSnapshot {
     pub(crate) metadata: ObjectMeta,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
+    pub(crate) spec: Value,
     pub(crate) status: Option<VolumeSnapshotStatus>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct VolumeSnapshotStatus {
     pub(crate) bound_volume_snapshot_content_name: Option<String>,
@@ -29,86 +32,142 @@ pub(crate) struct VolumeSnapshotStatus {
     pub(crate) restore_size: Option<Quantity>,
 }
 
-/// The snapshot in the driver, with the fields that are needed here.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct VolumeSnapshotContent {
+/// A VolumeSnapshotContent or a VolumeGroupSnapshotContent, with the fields that are needed here.
+///
+/// Fields may be missing: one object that cannot be read would keep all others from being watched.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Content {
     pub(crate) metadata: ObjectMeta,
-    pub(crate) spec: VolumeSnapshotContentSpec,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) status: Option<VolumeSnapshotContentStatus>,
+    pub(crate) spec: ContentSpec,
+    pub(crate) status: Option<ContentStatus>,
 }
 
-// Fields may be missing: one object that cannot be read would keep all others from being watched.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct VolumeSnapshotContentSpec {
+pub(crate) struct ContentSpec {
     pub(crate) deletion_policy: String,
     pub(crate) driver: String,
-    pub(crate) source: VolumeSnapshotContentSource,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source: ContentSource,
     pub(crate) source_volume_mode: Option<String>,
-    pub(crate) volume_snapshot_class_name: Option<String>,
-    pub(crate) volume_snapshot_ref: ObjectReference,
+    #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
+    pub(crate) class: Option<String>,
+    /// The object that a user has created for it.
+    #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
+    pub(crate) user: ObjectReference,
 }
 
-/// Has either the volume to make a snapshot of, or a snapshot that somebody has made.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+/// Has one of its fields: the volumes to make it of, or what exists already.
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct VolumeSnapshotContentSource {
+pub(crate) struct ContentSource {
     pub(crate) volume_handle: Option<String>,
+    pub(crate) volume_handles: Vec<String>,
     pub(crate) snapshot_handle: Option<String>,
+    pub(crate) group_snapshot_handles: Option<GroupHandles>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct VolumeSnapshotContentStatus {
+pub(crate) struct GroupHandles {
+    pub(crate) volume_group_snapshot_handle: String,
+    pub(crate) volume_snapshot_handles: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ContentStatus {
     pub(crate) snapshot_handle: Option<String>,
-    /// In nanoseconds since 1970.
-    pub(crate) creation_time: Option<i64>,
+    pub(crate) volume_group_snapshot_handle: Option<String>,
+    pub(crate) volume_snapshot_info_list: Vec<Member>,
+    /// Nanoseconds since 1970 for a snapshot, a date for a group.
+    pub(crate) creation_time: Value,
     pub(crate) ready_to_use: Option<bool>,
     pub(crate) restore_size: Option<i64>,
-    pub(crate) error: Option<VolumeSnapshotError>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(crate) struct VolumeSnapshotError {
-    pub(crate) message: Option<String>,
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Member {
+    pub(crate) snapshot_handle: String,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(crate) struct VolumeSnapshotClass {
-    pub(crate) metadata: ObjectMeta,
-    #[serde(default)]
-    pub(crate) parameters: BTreeMap<String, String>,
+/// Which resource of the API server a [`Content`] is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Kind {
+    #[default]
+    Single,
+    /// With the version of its API.
+    Group(&'static str),
 }
 
-/// Makes a type an object of the API server.
-macro_rules! object {
-    ($type:ident, $plural:literal, $scope:ty) => {
-        impl Resource for $type {
-            const API_VERSION: &'static str = API_VERSION;
-            const GROUP: &'static str = GROUP;
-            const KIND: &'static str = stringify!($type);
-            const VERSION: &'static str = "v1";
-            const URL_PATH_SEGMENT: &'static str = $plural;
-            type Scope = $scope;
+impl Kind {
+    /// The resource of its classes.
+    pub(crate) fn class(self) -> ApiResource {
+        let kind = Content::kind(&self).replace("Content", "Class");
+        ApiResource {
+            plural: kind.to_lowercase() + "es",
+            kind,
+            ..ApiResource::erase::<Content>(&self)
         }
-
-        impl Metadata for $type {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
-    };
+    }
 }
 
-object!(VolumeSnapshot, "volumesnapshots", NamespaceResourceScope);
-object!(VolumeSnapshotClass, "volumesnapshotclasses", ClusterResourceScope);
-object!(VolumeSnapshotContent, "volumesnapshotcontents", ClusterResourceScope);
+impl Resource for Content {
+    type DynamicType = Kind;
+    type Scope = ClusterResourceScope;
+
+    fn kind(kind: &Kind) -> Cow<'_, str> {
+        match kind {
+            Kind::Single => "VolumeSnapshotContent".into(),
+            Kind::Group(_) => "VolumeGroupSnapshotContent".into(),
+        }
+    }
+
+    fn group(kind: &Kind) -> Cow<'_, str> {
+        match kind {
+            Kind::Single => GROUP.into(),
+            Kind::Group(_) => "groupsnapshot.storage.k8s.io".into(),
+        }
+    }
+
+    fn version(kind: &Kind) -> Cow<'_, str> {
+        match *kind {
+            Kind::Single => "v1".into(),
+            Kind::Group(version) => version.into(),
+        }
+    }
+
+    fn plural(kind: &Kind) -> Cow<'_, str> {
+        (Self::kind(kind).to_lowercase() + "s").into()
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+impl k8s_openapi::Resource for VolumeSnapshot {
+    const API_VERSION: &str = "snapshot.storage.k8s.io/v1";
+    const GROUP: &str = GROUP;
+    const KIND: &str = "VolumeSnapshot";
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "volumesnapshots";
+    type Scope = NamespaceResourceScope;
+}
+
+impl Metadata for VolumeSnapshot {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}

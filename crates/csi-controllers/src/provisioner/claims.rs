@@ -1,432 +1,264 @@
-//! Creates volumes for claims: the job of external-provisioner.
+//! Finds the claims that need a volume, and collects what it is made from.
 
-mod order;
-mod placement;
-mod protection;
-mod source;
-mod unfinished;
+mod creation;
+mod home;
+mod seen;
 
-use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use csi_identity::ControllerCapability::ModifyVolume;
-use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::api::PostParams;
-use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Event;
-use kube::{Api, Client, ResourceExt};
-use tokio::time::sleep;
-use tonic::Code;
+use kube::{Api, Resource, ResourceExt};
 
-use self::order::Order;
-use self::placement::needs_node;
-use self::protection::{INTERVAL, needs_release};
-use self::source::{DataSource, Source, Target};
-use self::unfinished::Unfinished;
+use self::seen::Seen;
+use super::classes::{Classes, is_immediate};
+use super::nodes;
+use super::order::{Order, class_name, is_pending, requested_bytes, volume_name};
+use super::protection::Protection;
+use super::source::{DataSource, Source, Target};
+use super::unfinished::Unfinished;
 use crate::api::error::Error;
-use crate::api::events::Kind;
-use crate::api::key::Key;
-use crate::api::metadata::update;
-use crate::api::names::{BIND_COMPLETED, SELECTED_NODE};
+use crate::api::key::Id;
+use crate::api::names::SELECTED_NODE;
 use crate::runtime::context::Context;
-use crate::runtime::plugin::{UNCERTAIN, describe};
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
 use crate::volumes::attributes;
-use crate::volumes::driver::Driver;
+use crate::volumes::driver::{Driver, Scope};
 use crate::volumes::ownership::Owner;
-use crate::volumes::secrets;
-use crate::volumes::topology::{Locations, TopologyRequest};
+use crate::volumes::topology::{Locations, Places, TopologyRequest};
 
-/// What a driver calls invalid will stay so until somebody changes the StorageClass.
-const PAUSE_AFTER_INVALID: Duration = Duration::from_secs(5 * 60);
-
-/// Creates volumes as long as the controllers run. A directory is for those that have been begun.
-pub(crate) fn start(
+pub(super) fn start(
     context: &Context,
     watches: &mut Watches,
-    dir: Option<PathBuf>,
-) -> io::Result<()> {
-    let unfinished = Unfinished::open(dir)?;
-    let begun = unfinished.keys();
-    let queue = Arc::new(Queue::new(
-        "claims",
-        &context.stats,
-        Claims { context: context.clone(), unfinished, locations: Locations::default() },
-    ));
-    begun.into_iter().for_each(|claim| queue.add(claim));
+    unfinished: &Unfinished,
+    classes: &Classes,
+    locations: &Arc<Locations>,
+    protection: Arc<Protection>,
+) {
+    let claims = Claims {
+        context: context.clone(),
+        unfinished: unfinished.clone(),
+        classes: classes.clone(),
+        locations: Arc::clone(locations),
+        protection,
+        seen: Seen::watch(context, watches),
+    };
+    let queue = Queue::start(context, watches, Arc::new(claims));
+    unfinished.claims().into_iter().for_each(|claim| queue.add(claim));
 
-    let (driver, claims) = (Arc::clone(&context.driver), Arc::clone(&queue));
-    watches.claims.push(Box::new(move |event| match event {
-        Event::Apply(claim) | Event::InitApply(claim)
-            if needs_volume(claim, &driver)
-                || needs_node(claim, &driver)
-                || needs_release(claim, &driver) =>
-        {
-            claims.add(Key::of(claim));
-        }
-        Event::Delete(claim) => claims.wake(&Key::of(claim)),
-        _ => {}
-    }));
-    if context.driver.node().is_none() {
-        let queue = Arc::clone(&queue);
-        watches.others.push(Box::pin(async move {
-            loop {
-                if let Err(error) = queue.worker().release_snapshots().await {
-                    tracing::debug!("cannot look for protected VolumeSnapshots: {error}");
-                }
-                sleep(INTERVAL).await;
+    let (driver, unfinished, claims) =
+        (Arc::clone(&context.driver), unfinished.clone(), queue.clone());
+    watches.claims.push(Box::new(move |event| {
+        if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
+            let (id, is_deleted) = (Id::of(claim), matches!(event, Event::Delete(_)));
+            let is_needed = !is_deleted && needs_volume(claim, &driver);
+            if is_needed || !unfinished.has(&id) {
+                claims.set(id, is_needed);
             }
-        }));
-    }
+        }
+    }));
     // A claim may wait for its StorageClass, or for a better one.
-    watches.classes.push(Box::new(move |_| queue.wake_all()));
-    Ok(())
+    let driver = Arc::clone(&context.driver);
+    watches.classes.push(Box::new(move |event| {
+if matches!(event, Event::Apply(class) | Event::InitApply(class) if driver.owns_class(class)) { queue.wake_all(); }
+}));
 }
 
-/// Creates the volumes of claims, on a node of those for which the scheduler has chosen it.
 struct Claims {
     context: Context,
     unfinished: Unfinished,
-    locations: Locations,
+    classes: Classes,
+    locations: Arc<Locations>,
+    protection: Arc<Protection>,
+    seen: Seen,
 }
 
-/// Whether this driver has to create the volume of a claim, as far as its metadata tells.
+/// Whether this process has to create the volume of a claim. On a node, it has to be the selected one.
 fn needs_volume(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
-    is_unbound(claim) && driver.owner_of_claim(claim) == Some(Owner::Us)
+    is_pending(claim) && driver.owner_of_claim(claim) == Some(Owner::Us)
 }
 
-fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
-    !claim.annotations().contains_key(BIND_COMPLETED)
+/// What a claim needs that has no volume.
+enum Step {
+    WaitForScheduler,
+    /// Another program fills the volume from an object of this kind.
+    WaitForPopulator(String),
+    Create,
+}
+
+fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> Step {
+    if !is_immediate(class) && !claim.annotations().contains_key(SELECTED_NODE) {
+        return Step::WaitForScheduler;
+    }
+    match claim.spec.as_ref().map(DataSource::of) {
+        Some(Ok(DataSource::Populator(kind))) => Step::WaitForPopulator(kind),
+        _ => Step::Create,
+    }
 }
 
 impl Worker for Claims {
-    async fn work(&self, key: &Key, attempts: &mut Attempts) -> Result<(), Error> {
-        // Its volume may exist already, even if the claim is gone.
-        if let Some(order) = self.unfinished.get(key) {
-            if self.is_saved(&order).await? {
-                self.forget(&order).await?;
-            } else {
-                self.create(&order, attempts).await?;
+    const NAME: &str = "claims";
+    const BY_UID: bool = true;
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let Context { client, driver, config, stats, .. } = &self.context;
+        let (start, seen) = (Instant::now(), self.seen.take(id));
+        let (labels, result) = match self.unfinished.get(id) {
+            Some(order) => (
+                labels(order.class.name_any(), Some(&order.spec)),
+                Box::pin(self.resume(order, attempts)).await,
+            ),
+            None => {
+                let is_seen = seen.is_some();
+                let claim = match seen {
+                    Some(claim) => claim,
+                    None => id.read(client).await?,
+                };
+                // Kubernetes may not have bound its volume yet.
+                let name = volume_name(&claim, &config.cluster);
+                let may_exist = !is_seen || self.seen.may_have_volume(&name);
+                if !needs_volume(&claim, driver)
+                    || (may_exist && self.saved(&name).await?.is_some())
+                {
+                    return Ok(());
+                }
+                (
+                    labels(class_name(&claim), claim.spec.as_ref()),
+                    Box::pin(self.provision(claim, attempts)).await,
+                )
             }
+        };
+        // What the watch has shown meanwhile may be from before our own changes.
+        self.seen.take(id);
+        match result {
+            Ok(true) => stats.created.succeed(&labels, start.elapsed()),
+            Err(Error::Failed(_) | Error::Forbidden(_) | Error::Driver(..)) => {
+                stats.created.fail(&labels);
+            }
+            _ => {}
         }
-        // Another claim may have the name now.
-        match self.find_order(key, attempts).await? {
-            Some(order) => self.create(&order, attempts).await,
-            None => Ok(()),
-        }
+        result.map(drop)
     }
+
+    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+        let about = id.reference::<PersistentVolumeClaim>(&());
+        self.context.events.warning(about, "ProvisioningFailed", error);
+    }
+}
+
+/// StorageClass and kind of source, for metrics.
+fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static str, String); 2] {
+    let source = spec.and_then(|spec| Some(spec.data_source.as_ref()?.kind.clone()));
+    [("class", class), ("source", source.unwrap_or_default())]
 }
 
 impl Claims {
-    /// Looks whether a claim needs a volume, and collects what it is made from.
-    async fn find_order(&self, key: &Key, attempts: &mut Attempts) -> Result<Option<Order>, Error> {
-        let Context { client, driver, events, settings, .. } = &self.context;
-        let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &key.namespace);
-        let claim = claims.get(&key.name).await?;
-        if needs_release(&claim, driver) {
-            return self.release_claim(&claim, attempts).await.map(|()| None);
-        }
-        let needs_node = needs_node(&claim, driver);
-        let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-        if claim.metadata.deletion_timestamp.is_some()
-            || !(needs_node || needs_volume(&claim, driver))
-            // It names a volume that exists already.
-            || volume.is_some_and(|volume| !volume.is_empty())
-        {
-            return Ok(None);
-        }
-
-        let mut order = Order::new(claim, StorageClass::default(), settings);
-        // Kubernetes may not have bound it yet.
-        if self.is_saved(&order).await? {
-            return Ok(None);
-        }
-        let class = order.spec.storage_class_name.clone().unwrap_or_default();
-        let found = Api::<StorageClass>::all(client.clone()).get_opt(&class).await?;
-        order.class = found.unwrap_or_default();
-        attempts.begin(&order.attempt())?;
-        if order.class.metadata.uid.is_none() {
-            return Err(self.fail(&order, format!("StorageClass {class} does not exist")));
-        }
-        if !driver.owns_class(&order.class) {
-            return Ok(None);
-        }
-        if needs_node {
-            return self.take(&order).await.map(|()| None);
-        }
-        if driver.node().is_none() && !self.find_places(&mut order).await? {
-            return Ok(None);
-        }
-        order.find_secrets().map_err(|reason| self.fail(&order, reason))?;
-        if let Some(class) = order.attributes_class().filter(|_| driver.can(ModifyVolume)) {
-            let attributes = attributes::parameters(client, driver, class).await?;
-            order.attributes = attributes.map_err(|reason| self.fail(&order, reason))?;
-        }
-        match DataSource::of(&order.spec).map_err(|reason| self.fail(&order, reason))? {
-            DataSource::Nothing => {}
-            DataSource::Copy(kind, name) => {
-                let size = order.size().map_err(|reason| self.fail(&order, reason))?;
-                let target = Target { driver, namespace: &key.namespace, size, mode: order.mode() };
-                let source = Source::find(client, kind, &name, target).await?;
-                order.source = Some(source.map_err(|reason| self.fail(&order, reason))?);
-            }
-            DataSource::Populator(kind) => {
+    /// Returns whether a volume was created.
+    async fn provision(
+        &self,
+        claim: PersistentVolumeClaim,
+        attempts: &mut Attempts,
+    ) -> Result<bool, Error> {
+        let class = self.classes.get(&class_name(&claim)).await?;
+        match next_step(&claim, &class) {
+            Step::WaitForScheduler => Ok(false),
+            Step::WaitForPopulator(kind) => {
                 let note = format!("Waiting for another program to fill the volume from a {kind}");
-                events.write(&order.claim, Kind::Normal, "Provisioning", &note);
-                return Ok(None);
+                self.context.events.normal(claim.object_ref(&()), "Provisioning", &note);
+                Ok(false)
+            }
+            Step::Create => {
+                attempts.begin("create", &(class.uid(), claim.annotations().get(SELECTED_NODE)))?;
+                self.create(&self.collect(claim, class, attempts).await?, attempts).await
             }
         }
-        Ok(Some(order))
     }
 
-    /// Finds out where a volume may be. False if the scheduler has to choose a node first.
-    async fn find_places(&self, order: &mut Order) -> Result<bool, Error> {
-        let Context { client, driver, settings, .. } = &self.context;
-        if order.node.is_none() && !order.is_immediate() {
-            return Ok(false);
+    /// Repeats a call whose result is uncertain. Its volume may exist, even if the claim is gone.
+    async fn resume(&self, mut order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
+        let Context { client, driver, .. } = &self.context;
+        let class = self.classes.get(&order.class.name_any()).await.ok();
+        attempts.begin(
+            "create",
+            &(class.as_ref().unwrap_or(&order.class).uid(), order.node.as_ref()),
+        )?;
+        let saved = self.saved(&order.name).await?;
+        // If another node has made a volume meanwhile, ours has to be found and deleted.
+        if saved.is_some_and(|it| driver.owner_of_volume(&it) != Owner::OtherNode) {
+            return self.protection.end(&order).await.map(|()| false);
         }
-        if !driver.has_topology() {
-            return Ok(true);
+        // The old class may name a pool that will never answer.
+        if let Some(class) = class.filter(|it| it.uid() != order.class.uid())
+            && let Ok(claim) = order.id().read(client).await
+            && needs_volume(&claim, driver)
+            && matches!(next_step(&claim, &class), Step::Create)
+        {
+            order = Order { is_new: order.is_new, ..self.collect(claim, class, attempts).await? };
         }
-        let only = order.node.as_deref().filter(|_| settings.strict_topology);
-        let locations = self.locations.get(client, &driver.name, only).await?;
-        let wanted = TopologyRequest {
+        self.create(&order, attempts).await
+    }
+
+    /// Reads the other objects that a volume is made from.
+    async fn collect(
+        &self,
+        mut claim: PersistentVolumeClaim,
+        class: StorageClass,
+        attempts: &Attempts,
+    ) -> Result<Order, Error> {
+        let Context { client, driver, config, .. } = &self.context;
+        if !config.features.attributes_classes {
+            claim.spec.get_or_insert_default().volume_attributes_class_name = None;
+        }
+        let order = Order::new(claim, class, &config.cluster)?;
+        let places = self.places(&order, attempts).await?;
+        let attributes = match order.attributes_class() {
+            Some(class) => attributes::parameters(client, driver, class).await?,
+            None => Default::default(),
+        };
+        let target = Target {
+            driver,
+            namespace: order.claim.namespace.as_deref().unwrap_or_default(),
+            size: requested_bytes(&order.spec)?,
+            mode: order.mode(),
+            may_convert: !config.settings.prevent_volume_mode_conversion,
+        };
+        let source = match DataSource::of(&order.spec)? {
+            DataSource::Copy(kind, name) => {
+                Some(Box::pin(Source::find(client, kind, &name, target)).await?)
+            }
+            DataSource::Nothing | DataSource::Populator(_) => None,
+        };
+        Ok(Order { places, attributes, source, ..order })
+    }
+
+    /// Where a volume may be. A claim whose node will never have a topology goes back to the scheduler.
+    async fn places(&self, order: &Order, attempts: &Attempts) -> Result<Option<Places>, Error> {
+        let Context { client, driver, config, .. } = &self.context;
+        if driver.scope != (Scope::Cluster { has_topology: true }) {
+            return Ok(None);
+        }
+        let request = TopologyRequest {
             claim: order.claim.name.as_deref().unwrap_or_default(),
             node: order.node.as_deref(),
             allowed: order.class.allowed_topologies.as_deref().unwrap_or_default(),
-            is_strict: settings.strict_topology,
-            is_immediate: settings.immediate_topology,
+            is_strict: config.cluster.strict_topology,
+            is_immediate: config.cluster.immediate_topology,
         };
-        match (wanted.choose(&locations), &order.node) {
-            (Ok(places), _) => {
-                order.places = places;
-                Ok(true)
-            }
-            (Err(reason), Some(node)) if !exists(client, node).await? => {
-                self.reschedule(order, reason).await.map(|()| false)
-            }
-            (Err(reason), _) => Err(self.fail(order, reason)),
-        }
-    }
-
-    /// Whether the API server has the PersistentVolume of an order.
-    async fn is_saved(&self, order: &Order) -> Result<bool, Error> {
-        let client = self.context.client.clone();
-        let volumes = Api::<PartialObjectMeta<PersistentVolume>>::all(client);
-        Ok(volumes.get_opt(&order.name).await?.is_some())
-    }
-
-    async fn create(&self, order: &Order, attempts: &mut Attempts) -> Result<(), Error> {
-        attempts.begin(&order.attempt())?;
-        let Context { client, plugin, driver, settings, events, stats, .. } = &self.context;
-        let mut request =
-            order.request(driver, settings).map_err(|reason| self.fail(order, reason))?;
-        let secrets = secrets::read(client, order.secrets.provisioner.as_ref()).await;
-        request.secrets = secrets.map_err(|error| self.explain(order, error))?;
-        let is_first = self.unfinished.get(&order.key()).is_none();
-        self.unfinished.add(order).await.map_err(|error| {
-            self.fail(order, format!("cannot write to the directory of the driver: {error}"))
-        })?;
-        if let Some(source) = &order.source
-            && let Err(error) = source.protect(client, true).await
+        let places = self.locations.choose(client, driver, request).await;
+        if let (Err(Error::Failed(_)), Some(node)) = (&places, &order.node)
+            && let Some(reason) = nodes::problem(&self.context, node, attempts.age()).await?
         {
-            if is_first {
-                self.forget(order).await?;
-            }
-            return Err(self.explain(order, error));
+            return Err(nodes::reschedule(client, &order.id(), node, reason).await);
         }
-        let place = driver.node().map(|node| format!(" on node {}", node.name));
-        let note = format!("Creating a volume{}", place.unwrap_or_default());
-        events.write(&order.claim, Kind::Normal, "Provisioning", &note);
-        let start = Instant::now();
-        let status = match plugin.call(plugin.controller().create_volume(request)).await {
-            Ok(answer) => {
-                self.save(order, answer.volume.unwrap_or_default()).await?;
-                stats.created.succeed(&order.labels(), start.elapsed());
-                return Ok(());
-            }
-            Err(status) => status,
-        };
-
-        let reason = describe(&status);
-        let outcome = Outcome::of(status.code(), order.can_move(driver));
-        if outcome != Outcome::Uncertain {
-            self.forget(order).await?;
-        }
-        match outcome {
-            Outcome::Uncertain => Err(self.fail(order, format!("{reason} (asking again)"))),
-            Outcome::Failed => Err(self.fail(order, reason)),
-            Outcome::Invalid => {
-                attempts.pause_for(PAUSE_AFTER_INVALID);
-                Err(self.fail(order, reason))
-            }
-            Outcome::NoSpace => self.reschedule(order, reason).await,
-        }
+        places
     }
 
-    /// Saves a new volume in the API server, where Kubernetes binds it to the claim.
-    async fn save(&self, order: &Order, created: Volume) -> Result<(), Error> {
-        let Context { client, driver, settings, events, .. } = &self.context;
-        let (size, wanted) = (created.capacity_bytes, order.size().unwrap_or_default());
-        if size != 0 && size < wanted {
-            let reason = format!("the volume has {size} bytes instead of {wanted}");
-            return self.discard(order, created, reason).await;
-        }
-        if order.source.is_some() && created.content_source.is_none() {
-            let reason = "the driver has created an empty volume instead of a copy".to_owned();
-            return self.discard(order, created, reason).await;
-        }
-        let volume = order.volume(driver, settings, created);
-        let volumes = Api::<PersistentVolume>::all(client.clone());
-        match volumes.create(&PostParams::default(), &volume).await {
-            Err(kube::Error::Api(status)) if status.is_already_exists() => {}
-            Err(error) => {
-                return Err(match Error::of_change(error) {
-                    error @ Error::Unreachable(_) => error,
-                    error => self.fail(order, format!("cannot save the volume: {error}")),
-                });
-            }
-            Ok(_) => {}
-        }
-        self.forget(order).await?;
-        let (name, claim) = (&order.name, order.key());
-        tracing::info!(volume = name, %claim, "volume created");
-        let note = format!("Successfully provisioned volume {name}");
-        events.write(&order.claim, Kind::Normal, "ProvisioningSucceeded", &note);
-        Ok(())
-    }
-
-    /// Deletes a new volume that is not what the claim asks for.
-    async fn discard(&self, order: &Order, created: Volume, reason: String) -> Result<(), Error> {
-        let plugin = &self.context.plugin;
-        // After a restart, nobody knows whether the volume has been used meanwhile.
-        if order.is_new {
-            let secrets =
-                secrets::read(&self.context.client, order.secrets.provisioner.as_ref()).await?;
-            let request = DeleteVolumeRequest { volume_id: created.volume_id, secrets };
-            match plugin.call(plugin.controller().delete_volume(request)).await {
-                Ok(_) => self.forget(order).await?,
-                // It is still unfinished, so the next attempt gets it again and deletes it.
-                Err(status) => {
-                    let (volume, error) = (&order.name, describe(&status));
-                    tracing::warn!(volume, "cannot delete a wrong volume: {error}");
-                }
-            }
-        }
-        Err(self.fail(order, reason))
-    }
-
-    /// Lets the scheduler choose another node. Fails if no scheduler will.
-    async fn reschedule(&self, order: &Order, reason: String) -> Result<(), Error> {
-        let reason = format!("{reason} (asking the scheduler for another node)");
-        let error = self.fail(order, reason);
-        let (client, key, uid) = (&self.context.client, order.key(), order.claim.uid.as_deref());
-        let given_back = update::<PersistentVolumeClaim>(client, &key, uid, |claim| {
-            let annotations = claim.annotations.get_or_insert_default();
-            let is_ours = annotations.get(SELECTED_NODE) == order.node.as_ref();
-            is_ours && annotations.remove(SELECTED_NODE).is_some()
-        });
-        given_back.await.map_err(|error| self.explain(order, error))?;
-        // This node would take it again at once.
-        if order.is_immediate() { Err(error) } else { Ok(()) }
-    }
-
-    /// Ends the work on a volume whose fate is certain.
-    async fn forget(&self, order: &Order) -> Result<(), Error> {
-        if let Some(source) = &order.source
-            && !self.unfinished.is_copied(|claim, it| it == source && *claim != order.key())
-        {
-            source.protect(&self.context.client, false).await?;
-        }
-        let removed = self.unfinished.remove(order);
-        removed.map_err(|error| Error::Failed(format!("cannot remove a file: {error}")))?;
-        // Whatever has happened, the scheduler wants to know about it.
-        self.context.space_changed.notify_one();
-        Ok(())
-    }
-
-    /// Writes on the claim what is missing, unless the API server is away.
-    fn explain(&self, order: &Order, error: Error) -> Error {
-        match error {
-            Error::Failed(reason) => self.fail(order, reason),
-            error => error,
-        }
-    }
-
-    /// Writes on the claim why it still waits.
-    fn fail(&self, order: &Order, reason: String) -> Error {
-        self.context.events.write(&order.claim, Kind::Warning, "ProvisioningFailed", &reason);
-        self.context.stats.created.fail(&order.labels());
-        Error::Failed(reason)
-    }
-}
-
-/// Whether there is a node with this name.
-async fn exists(client: &Client, node: &str) -> Result<bool, Error> {
-    let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone());
-    Ok(nodes.get_opt(node).await?.is_some())
-}
-
-/// What an error of CreateVolume means.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
-    /// The volume may have been created, or still be.
-    Uncertain,
-    /// There is no volume. The next attempt may succeed.
-    Failed,
-    /// There is no volume, and the same call will fail again.
-    Invalid,
-    /// There is no volume, but another node may have room for it.
-    NoSpace,
-}
-
-impl Outcome {
-    fn of(code: Code, can_move: bool) -> Self {
-        match code {
-            Code::InvalidArgument => Self::Invalid,
-            Code::ResourceExhausted if can_move => Self::NoSpace,
-            Code::ResourceExhausted => Self::Failed,
-            code if UNCERTAIN.contains(&code) => Self::Uncertain,
-            _ => Self::Failed,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-
-    use super::*;
-
-    /// The codes and what follows are those of external-provisioner's own test.
-    #[test]
-    fn errors_of_create_volume() {
-        for (code, expected) in [
-            (Code::Cancelled, Outcome::Uncertain),
-            (Code::DeadlineExceeded, Outcome::Uncertain),
-            (Code::Unavailable, Outcome::Uncertain),
-            (Code::Aborted, Outcome::Uncertain),
-            (Code::InvalidArgument, Outcome::Invalid),
-            (Code::Unknown, Outcome::Failed),
-            (Code::NotFound, Outcome::Failed),
-            (Code::AlreadyExists, Outcome::Failed),
-            (Code::PermissionDenied, Outcome::Failed),
-            (Code::FailedPrecondition, Outcome::Failed),
-            (Code::OutOfRange, Outcome::Failed),
-            (Code::Unimplemented, Outcome::Failed),
-            (Code::Internal, Outcome::Failed),
-            (Code::DataLoss, Outcome::Failed),
-            (Code::Unauthenticated, Outcome::Failed),
-        ] {
-            for can_move in [true, false] {
-                assert_eq!(Outcome::of(code, can_move), expected, "{code:?}");
-            }
-        }
-        assert_eq!(Outcome::of(Code::ResourceExhausted, true), Outcome::NoSpace);
-        assert_eq!(Outcome::of(Code::ResourceExhausted, false), Outcome::Failed);
+    async fn saved(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, Error> {
+        Ok(Api::all(self.context.client.clone()).get_opt(volume).await?.map(Box::new))
     }
 }

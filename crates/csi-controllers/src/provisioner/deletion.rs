@@ -1,7 +1,6 @@
-//! Deletes volumes whose claims are gone: the other half of external-provisioner's job.
+//! Deletes volumes whose claims are gone.
 
 use std::collections::{BTreeMap, HashMap};
-use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,81 +9,57 @@ use csi_proto::csi::v1::DeleteVolumeRequest;
 use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
-use kube::core::PartialObjectMeta;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::runtime::watcher::Event;
 use kube::{Api, Resource, ResourceExt};
 use serde_json::json;
-use tokio::time::sleep;
 use tonic::Code;
 
 use crate::api::error::Error;
-use crate::api::events::Kind;
-use crate::api::key::Key;
-use crate::api::metadata::set_finalizer;
+use crate::api::key::Id;
+use crate::api::metadata::merge_finalizer;
 use crate::api::names::{DELETION_SECRET, FINALIZER};
-use crate::api::pages;
 use crate::runtime::context::Context;
-use crate::runtime::plugin::describe;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
+use crate::volumes::access;
 use crate::volumes::attached::AttachedVolumes;
 use crate::volumes::driver::Driver;
-use crate::volumes::secrets::{self, Secrets, Values};
+use crate::volumes::secrets::{self, Values};
+use crate::volumes::space::Change;
 
-const PAUSE: Duration = Duration::from_secs(5);
 /// A volume is released a moment before the kubelet has unmounted it.
 const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
-const PAUSE_FOR_UNMOUNT: Duration = Duration::from_millis(500);
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Usually a change comes first.
-const PAUSE_FOR_DETACH: Duration = Duration::from_secs(60);
+const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Deletes volumes as long as the controllers run.
-pub(crate) fn start(context: &Context, watches: &mut Watches) {
-    // On a node, the kubelet has to release them first.
-    let is_attached = context.driver.can(ControllerCapability::PublishUnpublishVolume);
-    let used = is_attached.then(|| watches.used());
-    let worker = Deletion { context: context.clone(), used };
-    let queue = Arc::new(Queue::new("deletion", &context.stats, worker));
-    if is_attached {
-        let queue = Arc::clone(&queue);
-        watches.attachments.push(Box::new(move |event| match event {
-            Event::Delete(attachment) => {
-                if let Some(volume) = &attachment.spec.source.persistent_volume_name {
-                    queue.wake(&Key { namespace: String::new(), name: volume.clone() });
-                }
-            }
-            Event::InitDone => queue.wake_all(),
-            _ => {}
-        }));
+/// The step that changes only the metadata of a PersistentVolume.
+const UPDATE: &str = "update";
+
+pub(super) fn start(context: &Context, watches: &mut Watches) {
+    let attaches = context.driver.can(ControllerCapability::PublishUnpublishVolume);
+    let worker =
+        Deletion { context: context.clone(), attached: attaches.then(|| watches.attached()) };
+    let queue = Queue::start(context, watches, Arc::new(worker));
+    if attaches {
+        queue.wake_detached_volumes(watches);
     }
-    let driver = Arc::clone(&context.driver);
+    let (driver, protects) =
+        (Arc::clone(&context.driver), context.config.features.volume_finalizer);
     watches.volumes.push(Box::new(move |event| match event {
-        Event::Apply(volume) | Event::InitApply(volume)
-            if next_step(volume, &driver) != Step::Nothing =>
-        {
-            queue.add(Key::of(volume));
+        Event::Apply(volume) | Event::InitApply(volume) => {
+            queue.set(Id::of(volume), next_step(volume, &driver, protects) != Step::Nothing);
         }
-        _ => {}
-    }));
-    if context.driver.node().is_none() {
-        return;
-    }
-    let context = context.clone();
-    watches.others.push(Box::pin(async move {
-        while let Err(error) = adopt_volumes(&context).await {
-            tracing::warn!("cannot look for volumes of external-provisioner: {error}");
-            sleep(PAUSE).await;
-        }
-        pending().await
+        Event::Delete(volume) => queue.set(Id::of(volume), false),
+        Event::Init | Event::InitDone => {}
     }));
 }
 
-/// Deletes the volumes that are taken care of here.
 struct Deletion {
     context: Context,
     /// Which volumes are attached, if the driver attaches them.
-    used: Option<AttachedVolumes>,
+    attached: Option<AttachedVolumes>,
 }
 
 /// What a volume needs.
@@ -96,10 +71,12 @@ enum Step {
     /// Its PersistentVolume may go, and the volume stays.
     Release,
     Delete,
+    /// Without the labels of this node, all nodes get its changes.
+    Label,
 }
 
 /// Decides what a volume needs. Nothing, if it is not surely taken care of here.
-fn next_step(volume: &PersistentVolume, driver: &Driver) -> Step {
+fn next_step(volume: &PersistentVolume, driver: &Driver, protects: bool) -> Step {
     let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else { return Step::Nothing };
     if !driver.may_delete(volume) {
         return Step::Nothing;
@@ -108,44 +85,68 @@ fn next_step(volume: &PersistentVolume, driver: &Driver) -> Step {
     let is_being_deleted = volume.metadata.deletion_timestamp.is_some();
     match (spec.persistent_volume_reclaim_policy.as_deref(), status.phase.as_deref()) {
         (Some("Delete"), Some("Released")) if is_protected || !is_being_deleted => Step::Delete,
-        (Some("Delete"), Some("Bound")) if !is_protected && !is_being_deleted => Step::Protect,
+        (Some("Delete"), Some("Bound")) if protects && !is_protected && !is_being_deleted => {
+            Step::Protect
+        }
         (Some("Retain" | "Recycle"), _) if is_protected => Step::Release,
+        _ if driver.node().is_some()
+            && !driver.labels().keys().any(|it| volume.labels().contains_key(it)) =>
+        {
+            Step::Label
+        }
         _ => Step::Nothing,
     }
 }
 
 impl Worker for Deletion {
-    async fn work(&self, key: &Key, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, driver, .. } = &self.context;
+    const NAME: &str = "deletion";
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let Context { client, driver, config, events, .. } = &self.context;
+        let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), &id.key.name);
         // What the watch has seen may be old, and a deleted volume does not come back.
-        let volume = Api::<PersistentVolume>::all(client.clone()).get(&key.name).await?;
-        let uid = volume.metadata.uid.as_deref();
-        let metadata = Api::<PartialObjectMeta<PersistentVolume>>::all(client.clone());
-        let is_used = self.used.as_ref().map_or(Some(false), |used| used.has(&key.name));
-        match next_step(&volume, driver) {
+        let volume = volumes.get(name).await?;
+        let step = next_step(&volume, driver, config.features.volume_finalizer);
+        if let (Step::Delete, Some(attached)) = (step, &self.attached)
+            && attached.has(client, name).await?
+        {
+            attempts.begin("wait", &id.uid)?;
+            events.normal(
+                volume.object_ref(&()),
+                "VolumeDelete",
+                "Waiting until the volume is detached",
+            );
+            return Err(attempts.wait(DETACH_POLL_INTERVAL));
+        }
+        match step {
             Step::Nothing => Ok(()),
-            Step::Protect => set_finalizer(&metadata, &key.name, uid, FINALIZER, true).await,
-            Step::Release => set_finalizer(&metadata, &key.name, uid, FINALIZER, false).await,
-            Step::Delete if is_used != Some(false) => {
-                if is_used == Some(true) {
-                    let (about, note) =
-                        (volume.object_ref(&()), "Waiting until the volume is detached");
-                    self.context.events.write(&about, Kind::Normal, "VolumeDelete", note);
-                }
-                attempts.pause_for(PAUSE_FOR_DETACH);
-                Err(Error::Paused)
+            Step::Protect | Step::Release => {
+                attempts.begin(UPDATE, &(&id.uid, step == Step::Protect))?;
+                merge_finalizer(client, &volume, FINALIZER, step == Step::Protect).await
+            }
+            Step::Label => {
+                attempts.begin(UPDATE, &id.uid)?;
+                let patch = json!({"metadata": {"uid": volume.uid(), "labels": driver.labels()}});
+                Ok(volumes
+                    .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+                    .await
+                    .map(drop)?)
             }
             Step::Delete => {
-                attempts.begin(&uid)?;
+                attempts.begin("delete", &id.uid)?;
                 self.delete(&volume, attempts).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });
                 let parameters = DeleteParams { preconditions, ..DeleteParams::default() };
-                let deleted = metadata.delete(&key.name, &parameters).await;
-                deleted.map_err(Error::of_change)?;
-                set_finalizer(&metadata, &key.name, uid, FINALIZER, false).await
+                volumes.delete(name, &parameters).await.map_err(Error::of_change)?;
+                merge_finalizer(client, &volume, FINALIZER, false).await
             }
         }
+    }
+
+    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
+        let reason = if step == UPDATE { "VolumeFailedUpdate" } else { "VolumeFailedDelete" };
+        self.context.events.warning(id.reference::<PersistentVolume>(&()), reason, error);
     }
 }
 
@@ -156,37 +157,33 @@ impl Deletion {
         volume: &PersistentVolume,
         attempts: &mut Attempts,
     ) -> Result<(), Error> {
-        let Context { client, plugin, events, stats, .. } = &self.context;
-        let start = Instant::now();
-        let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
-        let labels = [("class", class.unwrap_or_default())];
-        let csi = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
-        let volume_id = csi.map(|csi| csi.volume_handle.clone()).unwrap_or_default();
-        let secrets = match secrets::read(client, self.secret(volume).await?.as_ref()).await {
+        let Context { client, plugin, stats, presence, space, .. } = &self.context;
+        presence.check_ready()?;
+        let (start, (spec, csi)) = (Instant::now(), access::csi_volume(volume)?);
+        let labels = [("class", spec.storage_class_name.unwrap_or_default())];
+        let (secrets, missing) = match secrets::read(client, self.secret(volume).await?.as_ref())
+            .await
+        {
             // It may have gone with the claim's namespace, and not every driver needs it here.
-            Err(Error::Failed(reason)) => {
-                let volume = volume.name_any();
-                tracing::warn!(volume, "deleting the volume without its secret: {reason}");
-                HashMap::new()
+            Err(error @ (Error::Failed(_) | Error::Forbidden(_))) => {
+                tracing::warn!(volume = volume.name_any(), "deleting without the secret: {error}");
+                (HashMap::new(), format!(" ({error})"))
             }
-            secrets => secrets?,
+            secrets => (secrets?, String::new()),
         };
-        let request = DeleteVolumeRequest { volume_id, secrets };
-        if let Err(status) = plugin.call(plugin.controller().delete_volume(request)).await {
-            if status.code() == Code::FailedPrecondition
+        let request = DeleteVolumeRequest { volume_id: csi.volume_handle, secrets };
+        if let Err(error) = plugin.call(plugin.controller().delete_volume(request)).await {
+            if error.code() == Some(Code::FailedPrecondition)
                 && is_just_released(volume, Timestamp::now())
             {
-                attempts.pause_for(PAUSE_FOR_UNMOUNT);
-                return Err(Error::Paused);
+                return Err(attempts.wait(UNMOUNT_POLL_INTERVAL));
             }
-            let reason = describe(&status);
-            events.write(&volume.object_ref(&()), Kind::Warning, "VolumeFailedDelete", &reason);
             stats.deleted.fail(&labels);
-            return Err(Error::Failed(reason));
+            return Err(format!("{error}{missing}").into());
         }
         stats.deleted.succeed(&labels, start.elapsed());
         tracing::info!(volume = volume.name_any(), "volume deleted");
-        self.context.space_changed.notify_one();
+        space.add(Change::of(volume));
         Ok(())
     }
 
@@ -208,8 +205,7 @@ impl Deletion {
             claim: claim.name.as_deref().unwrap_or_default(),
             annotations: &BTreeMap::new(),
         };
-        let secrets = Secrets::of(&class.parameters.unwrap_or_default(), &values);
-        Ok(secrets.map_err(Error::Failed)?.provisioner)
+        Ok(secrets::for_provisioner(&class.parameters.unwrap_or_default(), &values)?)
     }
 }
 
@@ -217,26 +213,6 @@ fn is_just_released(volume: &PersistentVolume, now: Timestamp) -> bool {
     let status = volume.status.as_ref();
     let released = status.and_then(|status| status.last_phase_transition_time.as_ref());
     released.is_some_and(|time| now.duration_since(time.0).unsigned_abs() < TIME_TO_UNMOUNT)
-}
-
-/// Labels the volumes of this node that somebody else has made, so that they are watched too.
-async fn adopt_volumes(context: &Context) -> Result<(), Error> {
-    let driver = &context.driver;
-    let volumes = Api::<PersistentVolume>::all(context.client.clone());
-    let labels = driver.labels();
-    let unlabelled = labels.keys().map(|key| format!("!{key}")).collect::<Vec<_>>().join(",");
-    let mut own = Vec::new();
-    pages::for_each(&volumes, ListParams::default().labels(&unlabelled), |volume| {
-        if driver.may_delete(&volume) {
-            own.push((volume.name_any(), volume.uid()));
-        }
-    })
-    .await?;
-    for (name, uid) in own {
-        let patch = Patch::Merge(json!({"metadata": {"uid": uid, "labels": labels}}));
-        volumes.patch(&name, &PatchParams::default(), &patch).await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -251,6 +227,7 @@ mod tests {
         let mut volume = json!({
             "metadata": {
                 "finalizers": ["kubernetes.io/pv-protection", FINALIZER],
+                "labels": driver.labels(),
                 "annotations": {PROVISIONED_BY: "loop.csi.internal"},
             },
             "spec": {
@@ -263,7 +240,7 @@ mod tests {
             "status": {"phase": phase},
         });
         change(&mut volume);
-        next_step(&from_value(volume).unwrap(), &driver)
+        next_step(&from_value(volume).unwrap(), &driver, true)
     }
 
     fn unprotected(volume: &mut Value) {
@@ -296,6 +273,7 @@ mod tests {
             ("Bound", "Delete", being_deleted, Step::Nothing),
             ("Bound", "Delete", unprotected, Step::Protect),
             ("Bound", "Retain", |_| {}, Step::Release),
+            ("Bound", "Delete", |it| it["metadata"]["labels"] = Value::Null, Step::Label),
             ("Available", "Delete", |_| {}, Step::Nothing),
             ("Pending", "Delete", |_| {}, Step::Nothing),
             ("Failed", "Delete", |_| {}, Step::Nothing),

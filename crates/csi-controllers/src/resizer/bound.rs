@@ -1,91 +1,114 @@
-//! Volumes that have a claim.
+//! Claims that have a volume of this driver.
+
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use kube::{Api, Client};
+use kube::api::{Patch, PatchParams};
+use kube::runtime::watcher::Event;
+use kube::{Api, Client, ResourceExt};
+use serde_json::{Value, json};
 
 use crate::api::error::Error;
-use crate::volumes::driver::Driver;
+use crate::api::index::Index;
+use crate::api::key::Id;
+use crate::runtime::context::Context;
+use crate::runtime::queue::Queue;
+use crate::runtime::watch::Watches;
 use crate::volumes::ownership::Owner;
 
-/// Whether the volume of a claim may be one of this driver that is taken care of here.
+/// Adds the claims to a queue that need work, and whose volume may be ours.
 ///
-/// Somebody may have written the PersistentVolume, so that the claim does not say whose it is.
-pub(crate) fn may_be_ours(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
-    match driver.owner_of_claim(claim) {
-        Some(owner) => owner == Owner::Us,
-        None => claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound")),
+/// Only the volume says whose it is: a claim that was moved to another one keeps its annotations.
+pub(super) fn watch(
+    context: &Context,
+    watches: &mut Watches,
+    queue: &Queue,
+    needs_work: fn(&PersistentVolumeClaim) -> bool,
+) {
+    // Not all nodes should read each claim, so each knows the volumes that were made for another one.
+    let moved = Index::<()>::default();
+    if context.driver.node().is_some() {
+        let (moved, queue) = (moved.clone(), queue.clone());
+        watches.volumes.push(Box::new(move |event| {
+            let is_new = moved.update(event, |volume| moved_claim(volume).map(drop));
+            if let (true, Event::Apply(volume)) = (is_new, event) {
+                moved_claim(volume).into_iter().for_each(|claim| queue.add(claim));
+            }
+        }));
     }
+    let (driver, queue) = (Arc::clone(&context.driver), queue.clone());
+    watches.claims.push(Box::new(move |event| match event {
+        Event::Apply(claim) | Event::InitApply(claim) => {
+            let may_be_ours = driver.node().is_none()
+                || driver.owner_of_claim(claim) == Some(Owner::Us)
+                || moved.get(volume_name(claim)).is_some();
+            queue.set(Id::of(claim), may_be_ours && needs_work(claim));
+        }
+        Event::Delete(claim) => queue.set(Id::of(claim), false),
+        Event::Init | Event::InitDone => {}
+    }));
 }
 
-/// The volume of a claim, if it is one of this driver that is taken care of here.
-pub(crate) async fn find_volume(
-    client: &Client,
+/// The claim of a volume, unless the volume has its name from it.
+fn moved_claim(volume: &PersistentVolume) -> Option<Id> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    (!volume.name_any().ends_with(&format!("-{}", claim.uid.as_ref()?))).then(|| claim.into())
+}
+
+fn volume_name(claim: &PersistentVolumeClaim) -> &str {
+    claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
+}
+
+/// The volume of a claim, if it is ours.
+pub(super) async fn find_volume(
+    context: &Context,
     claim: &PersistentVolumeClaim,
-    driver: &Driver,
 ) -> Result<Option<PersistentVolume>, Error> {
-    let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
-    if name.is_empty() {
+    if volume_name(claim).is_empty() {
         return Ok(None);
     }
-    let volume = Api::<PersistentVolume>::all(client.clone()).get(name).await?;
-    Ok(belongs_to(&volume, claim, driver).then_some(volume))
+    let volume =
+        Api::<PersistentVolume>::all(context.client.clone()).get(volume_name(claim)).await?;
+    let bound_to = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    let is_ours = context.driver.owner_of_volume(&volume) == Owner::Us
+        && bound_to.is_some_and(|it| it.uid == claim.metadata.uid);
+    Ok(is_ours.then_some(volume))
 }
 
-fn belongs_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
-    let Some(spec) = &volume.spec else { return false };
-    driver.owner_of_volume(volume) == Owner::Us
-        && spec.claim_ref.as_ref().is_some_and(|bound| bound.uid == claim.metadata.uid)
+pub(super) async fn patch_volume(
+    client: &Client,
+    volume: &PersistentVolume,
+    mut patch: Value,
+) -> Result<(), Error> {
+    patch["metadata"]["uid"] = json!(volume.metadata.uid);
+    let volumes = Api::<PersistentVolume>::all(client.clone());
+    volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, from_value, json};
+/// Merges a patch into the status of a claim.
+pub(super) async fn patch_status(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+    patch: Value,
+) -> Result<PersistentVolumeClaim, Error> {
+    let claims = Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
+    Ok(claims
+        .patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+        .await?)
+}
 
-    use super::*;
-    use crate::api::names::{PROVISIONERS, SELECTED_NODE};
-
-    #[test]
-    fn foreign_volumes_are_left_alone() {
-        let driver = Driver::example();
-        let claim = from_value(json!({"metadata": {"uid": "c1"}})).unwrap();
-        let own = json!({
-            "metadata": {},
-            "spec": {
-                "claimRef": {"uid": "c1"},
-                "csi": {"driver": "loop.csi.internal", "volumeHandle": "v1"},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [
-                    {"matchExpressions": [{"key": "node", "operator": "In", "values": ["node-1"]}]}
-                ]}},
-            },
-        });
-        assert!(belongs_to(&from_value(own.clone()).unwrap(), &claim, &driver));
-        let changes: [fn(&mut Value); 4] = [
-            |it| it["spec"]["csi"]["driver"] = json!("other.csi.internal"),
-            |it| it["spec"]["nodeAffinity"] = Value::Null,
-            |it| it["spec"]["claimRef"] = Value::Null,
-            |it| it["spec"]["claimRef"]["uid"] = json!("another claim of this name"),
-        ];
-        for (index, change) in changes.into_iter().enumerate() {
-            let mut foreign = own.clone();
-            change(&mut foreign);
-            assert!(!belongs_to(&from_value(foreign).unwrap(), &claim, &driver), "{index}");
-        }
+/// Saves what the driver has answered, also if the claim has changed during the call. Otherwise the
+/// call would count as still running, and be repeated although the user wants something else by now.
+pub(super) async fn save_result(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+    patch: impl Fn(&PersistentVolumeClaim) -> Value,
+) -> Result<(), Error> {
+    let mut result = patch_status(client, claim, patch(claim)).await;
+    while let Err(Error::Conflict) = result {
+        let claim = Id::of(claim).read(client).await?;
+        result = patch_status(client, &claim, patch(&claim)).await;
     }
-
-    #[test]
-    fn claims_that_are_worth_a_look() {
-        let [key, _] = PROVISIONERS;
-        for (annotations, phase, expected) in [
-            (json!({key: "loop.csi.internal", SELECTED_NODE: "node-1"}), "Bound", true),
-            (json!({key: "loop.csi.internal", SELECTED_NODE: "node-2"}), "Bound", false),
-            (json!({key: "other.csi.internal", SELECTED_NODE: "node-1"}), "Bound", false),
-            (json!({}), "Bound", true),
-            (json!({}), "Pending", false),
-        ] {
-            let claim =
-                json!({"metadata": {"annotations": annotations}, "status": {"phase": phase}});
-            let claim = from_value(claim).unwrap();
-            assert_eq!(may_be_ours(&claim, &Driver::example()), expected, "{annotations} {phase}");
-        }
-    }
+    result.map(drop)
 }

@@ -2,42 +2,46 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use kube::api::{Patch, PatchParams};
-use kube::{Api, Client, ResourceExt};
-use serde_json::Value;
-use tokio::sync::Notify;
+use kube::Client;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
-use crate::ClusterOptions;
-use crate::api::error::Error;
 use crate::api::events::Events;
+use crate::config::Config;
 use crate::runtime::plugin::Plugin;
+use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
 use crate::volumes::driver::Driver;
+use crate::volumes::space::SpaceChanges;
 
 #[derive(Clone)]
 pub(crate) struct Context {
     /// The API server.
     pub(crate) client: Client,
+    /// With the time limit of this controller.
     pub(crate) plugin: Plugin,
+    /// On how many objects each queue of this controller works at once.
+    pub(crate) workers: usize,
     pub(crate) driver: Arc<Driver>,
-    pub(crate) settings: ClusterOptions,
+    pub(crate) presence: Presence,
+    pub(crate) config: Arc<Config>,
     pub(crate) events: Events,
     pub(crate) stats: Stats,
-    /// Tell it when a volume or snapshot was created, deleted or expanded.
-    pub(crate) space_changed: Arc<Notify>,
+    pub(crate) busy: Busy,
+    pub(crate) space: Arc<SpaceChanges>,
 }
 
-impl Context {
-    /// Merges a patch into the status of a claim.
-    pub(crate) async fn patch_status(
-        &self,
-        claim: &PersistentVolumeClaim,
-        patch: &Value,
-    ) -> Result<PersistentVolumeClaim, Error> {
-        let namespace = claim.namespace().unwrap_or_default();
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &namespace);
-        let (name, options) = (claim.name_any(), PatchParams::default());
-        Ok(claims.patch_status(&name, &options, &Patch::Merge(patch)).await?)
+/// The work on objects that is going on, including its calls to the driver.
+#[derive(Clone, Default)]
+pub(crate) struct Busy(Arc<RwLock<()>>);
+
+impl Busy {
+    /// Work counts until the guard is dropped.
+    pub(crate) async fn enter(&self) -> OwnedRwLockReadGuard<()> {
+        Arc::clone(&self.0).read_owned().await
+    }
+
+    /// Waits until all work has ended. Meanwhile, none begins.
+    pub(crate) async fn drain(&self) {
+        drop(self.0.write().await);
     }
 }

@@ -1,24 +1,34 @@
 //! Calls the driver over its socket.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::any::type_name;
+use std::panic::AssertUnwindSafe;
+use std::time::{Duration, Instant};
 
-use csi_identity::{Counted, Metrics, code_name};
+use csi_identity::{Counted, Metrics};
 use csi_proto::csi::v1::controller_client::ControllerClient;
 use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
+use csi_proto::csi::v1::group_controller_client::GroupControllerClient;
 use csi_proto::csi::v1::identity_client::IdentityClient;
 use csi_proto::csi::v1::node_client::NodeClient;
 use csi_proto::csi::v1::plugin_capability::Type as PluginType;
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::{
-    ControllerGetCapabilitiesRequest, GetPluginCapabilitiesRequest, GetPluginInfoRequest,
-    NodeGetInfoRequest, ProbeRequest,
+    ControllerGetCapabilitiesRequest, GetCapacityRequest, GetCapacityResponse,
+    GetPluginCapabilitiesRequest, GetPluginInfoRequest, GroupControllerGetCapabilitiesRequest,
+    NodeGetInfoRequest, ProbeRequest, Topology,
 };
+use futures_util::FutureExt;
 use grpc_socket::{Channel, ConnectOptions, Endpoint};
+use k8s_openapi::api::storage::v1::StorageClass;
 use tokio::time::timeout;
-use tonic::{Code, Response, Status};
+use tonic::service::interceptor::{InterceptedService, Interceptor};
+use tonic::{Code, Request, Response, Status};
 
-use crate::Options;
+use crate::Controller;
+use crate::api::error::Error;
+use crate::config::{Config, Deployment};
 use crate::volumes::driver::{Driver, Node, Scope};
+use crate::volumes::parameters::for_driver;
 
 /// After these errors, a driver may still be busy with the call, or have done it.
 pub(crate) const UNCERTAIN: [Code; 5] = [
@@ -29,53 +39,108 @@ pub(crate) const UNCERTAIN: [Code; 5] = [
     Code::Aborted,
 ];
 
+/// After the deadline, so that the driver's own answer arrives.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
+
 /// A connection to a driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Plugin {
-    channel: Counted<Channel>,
+    channel: Channel,
     metrics: Metrics,
     time_limit: Duration,
 }
 
+type Connection = InterceptedService<Counted<Channel>, Deadline>;
+
+/// Sends the time limit as `grpc-timeout`. Some drivers plan their work by it.
+pub(crate) struct Deadline(Duration);
+
+impl Interceptor for Deadline {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.set_timeout(self.0);
+        Ok(request)
+    }
+}
+
 impl Plugin {
     /// Connects at the first call. Each call may take `time_limit`.
-    pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: &Metrics) -> Self {
-        let channel = Channel::new(endpoint, &ConnectOptions::default());
-        Self { channel: metrics.count(channel), metrics: metrics.clone(), time_limit }
+    pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
+        Self { channel: Channel::new(endpoint, &ConnectOptions::default()), metrics, time_limit }
     }
 
-    /// Gives each call at least this much time.
-    pub(crate) fn wait_at_least(self, time_limit: Duration) -> Self {
-        Self { time_limit: self.time_limit.max(time_limit), ..self }
+    pub(crate) fn with_time_limit(&self, time_limit: Duration) -> Self {
+        Self { time_limit, ..self.clone() }
     }
 
-    pub(crate) fn controller(&self) -> ControllerClient<Counted<Channel>> {
-        ControllerClient::new(self.channel.clone())
+    pub(crate) fn controller(&self) -> ControllerClient<Connection> {
+        ControllerClient::new(self.connection())
     }
 
-    pub(crate) fn node(&self) -> NodeClient<Counted<Channel>> {
-        NodeClient::new(self.channel.clone())
+    pub(crate) fn group_controller(&self) -> GroupControllerClient<Connection> {
+        GroupControllerClient::new(self.connection())
     }
 
-    /// Waits for an answer, but not too long.
+    pub(crate) fn node(&self) -> NodeClient<Connection> {
+        NodeClient::new(self.connection())
+    }
+
+    fn connection(&self) -> Connection {
+        InterceptedService::new(self.metrics.count(self.channel.clone()), Deadline(self.time_limit))
+    }
+
+    /// Waits until the connection is lost.
+    pub(crate) async fn closed(&self) {
+        self.channel.closed().await;
+    }
+
+    /// Waits for an answer, but not too long. Each error is an [`Error::Driver`].
     pub(crate) async fn call<T>(
         &self,
         answer: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, Status> {
-        match timeout(self.time_limit, answer).await {
-            Ok(answer) => Ok(answer?.into_inner()),
-            Err(_) => {
-                let reason = format!("no answer within {:?}", self.time_limit);
-                Err(Status::deadline_exceeded(reason))
+    ) -> Result<T, Error> {
+        let (start, limit) = (Instant::now(), self.time_limit);
+        // tonic panics if the details of an error are not what they should be.
+        let answer = timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()).await;
+        let method = type_name::<T>().rsplit(':').next().map(|it| it.trim_end_matches("Response"));
+        let (code, message) = match answer {
+            Ok(Ok(Ok(answer))) => {
+                tracing::debug!(method, took = ?start.elapsed(), "driver answered");
+                return Ok(answer.into_inner());
             }
-        }
+            // Many drivers answer INTERNAL when their deadline passes, while their storage goes on.
+            Ok(Ok(Err(status))) if start.elapsed() >= limit => (
+                Code::DeadlineExceeded,
+                format!("no result within {limit:?}: {}", status.message()),
+            ),
+            Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),
+            Ok(Err(_)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
+            Err(_) => (Code::DeadlineExceeded, format!("no answer within {limit:?}")),
+        };
+        Err(Error::Driver(code, message))
     }
 
-    /// Asks the driver what it is. Fails until it is ready.
-    pub(crate) async fn describe(&self, options: &Options) -> Result<Driver, Status> {
-        let mut identity = IdentityClient::new(self.channel.clone());
-        if self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false) {
-            return Err(Status::unavailable("the driver is still starting"));
+    /// Asks how much room there is for volumes of a class.
+    pub(crate) async fn capacity(
+        &self,
+        class: &StorageClass,
+        segment: Option<&Topology>,
+    ) -> Result<GetCapacityResponse, Error> {
+        // A wrong parameter is reported on the claim, which needs a node with capacity for that.
+        let request = GetCapacityRequest {
+            parameters: for_driver(class.parameters.iter().flatten()),
+            accessible_topology: segment.cloned(),
+            ..GetCapacityRequest::default()
+        };
+        self.call(self.controller().get_capacity(request)).await
+    }
+
+    /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
+    pub(crate) async fn describe(&self, config: &Config) -> Result<Driver, Error> {
+        let mut identity = IdentityClient::new(self.connection());
+        if !config.settings.gate_on_readiness
+            && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false)
+        {
+            return Err("the driver is still starting".into());
         }
         let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
         self.metrics.set_plugin(&info);
@@ -83,50 +148,66 @@ impl Plugin {
 
         let request = GetPluginCapabilitiesRequest {};
         let answer = self.call(identity.get_plugin_capabilities(request)).await?;
-        let has_topology = answer.capabilities.iter().any(|capability| match &capability.r#type {
-            Some(PluginType::Service(service)) => {
-                service.r#type() == Service::VolumeAccessibilityConstraints
-            }
-            _ => false,
-        });
+        let mut services = answer.capabilities.iter().map(|capability| capability.r#type);
+        let has_topology = services.any(|it| matches!(it, Some(PluginType::Service(it)) if it.r#type() == Service::VolumeAccessibilityConstraints));
         let request = ControllerGetCapabilitiesRequest {};
         let answer = match self.call(self.controller().controller_get_capabilities(request)).await {
             // It has no Controller service, and volumes that need none.
-            Err(status) if status.code() == Code::Unimplemented => Default::default(),
+            Err(Error::Driver(Code::Unimplemented, _)) => Default::default(),
             answer => answer?,
         };
         let capabilities = answer.capabilities.into_iter().filter_map(|capability| {
             let ControllerType::Rpc(rpc) = capability.r#type?;
             Some(rpc.r#type())
         });
-        let capabilities = capabilities.collect();
+        let mut capabilities: Vec<_> = capabilities.collect();
+        // Another order is not a change.
+        capabilities.sort();
 
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let identity = format!("{}-{}-{name}", now.as_millis(), now.subsec_nanos() % 10_000);
-        if let Some(settings) = &options.cluster {
-            let has_topology = has_topology && !settings.ignore_topology;
-            return Ok(Driver {
-                name,
-                scope: Scope::Cluster { has_topology },
-                capabilities,
-                identity,
-            });
-        }
-        let info = self.call(self.node().node_get_info(NodeGetInfoRequest::default())).await?;
-        let node = Node {
-            name: options.node_name.clone().unwrap_or(info.node_id),
-            topology: info.accessible_topology.unwrap_or_default(),
+        let mut identity = format!("{}-{name}", config.process_id);
+        let scope = if config.deployment == Deployment::Node {
+            let node = self.describe_node(config, has_topology).await?;
+            identity = format!("{identity}-{}", node.name);
+            Scope::Node(node)
+        } else {
+            Scope::Cluster { has_topology: has_topology && !config.cluster.ignore_topology }
         };
-        if !has_topology || node.topology.segments.is_empty() {
-            // Pods could use a volume on other nodes too, and no node would delete it.
-            return Err(Status::failed_precondition("volumes on a node need a topology"));
-        }
-        let identity = format!("{identity}-{}", node.name);
-        Ok(Driver { name, scope: Scope::Node(node), capabilities, identity })
+        let wants_groups = config.runs(Controller::Snapshotter) && config.features.group_snapshots;
+        let has_groups = wants_groups && self.has_groups().await?;
+        Ok(Driver { name, scope, capabilities, has_groups, identity })
     }
-}
 
-/// An error of the driver for events and logs.
-pub(crate) fn describe(status: &Status) -> String {
-    format!("{}: {}", code_name(status.code()), status.message())
+    /// Asks the service itself, as csi-snapshotter does: not each driver that has it declares it.
+    async fn has_groups(&self) -> Result<bool, Error> {
+        use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
+        let request = GroupControllerGetCapabilitiesRequest {};
+        let answer = match self
+            .call(self.group_controller().group_controller_get_capabilities(request))
+            .await
+        {
+            Err(Error::Driver(code, _)) if !UNCERTAIN.contains(&code) => return Ok(false),
+            answer => answer?,
+        };
+        let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
+        Ok(all.any(|Type::Rpc(it)| it.r#type() == rpc::Type::CreateDeleteGetVolumeGroupSnapshot))
+    }
+
+    async fn describe_node(&self, config: &Config, has_topology: bool) -> Result<Node, Error> {
+        let name = config.options.node_name.clone();
+        // csi-snapshotter finds the snapshots of its node by their label alone.
+        if config.settings.node_deployment
+            && config.options.controllers == [Controller::Snapshotter]
+            && let Some(name) = name
+        {
+            return Ok(Node { name, topology: Default::default() });
+        }
+        let hint = "to manage the volumes of all nodes, set --leader-election";
+        let info = self.call(self.node().node_get_info(NodeGetInfoRequest::default())).await;
+        let info = info.map_err(|error| format!("NodeGetInfo: {error}; {hint}"))?;
+        match info.accessible_topology.filter(|it| has_topology && !it.segments.is_empty()) {
+            Some(topology) => Ok(Node { name: name.unwrap_or(info.node_id), topology }),
+            // Pods could use a volume on other nodes too, and no node would delete it.
+            None => Err(format!("volumes on a node need a topology; {hint}").into()),
+        }
+    }
 }

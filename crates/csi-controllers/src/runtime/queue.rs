@@ -1,268 +1,177 @@
-//! Works on objects: each has its own task while there is something to do, and its own pause after a
-//! failure.
+//! Works on a limited number of objects at once, retries with a backoff, and reports failures.
+//!
+//! kube's `Controller` would need a store of all objects. This queue knows only the names of those
+//! with work to do.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::hash::{DefaultHasher, Hash, Hasher};
+mod attempts;
+mod schedule;
+
+use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+pub(crate) use self::attempts::Attempts;
+use self::attempts::Backoff;
+use self::schedule::Schedule;
 use crate::api::error::Error;
-use crate::api::key::Key;
+use crate::api::key::Id;
+use crate::runtime::context::Context;
 use crate::runtime::stats::Stats;
-
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5 * 60);
-const PAUSE_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
-/// Whoever changed the object may do so again at once.
-const PAUSE_AFTER_CONFLICT: Duration = Duration::from_millis(20);
+use crate::runtime::watch::Watches;
 
 /// What a controller does with one object.
 pub(crate) trait Worker: Send + Sync + 'static {
+    /// What it is called in metrics.
+    const NAME: &str;
+    /// Whether the work on a deleted object goes on while a new one has its name.
+    const BY_UID: bool = false;
+
     /// Reads the object and does what is missing.
     ///
-    /// Called after each change, and again after a failure. A change can come during the pause after
-    /// a failure, so [`Attempts::begin`] has to stand before everything that must not be repeated
-    /// too often.
+    /// Called after each change, and again after a failure. A change can come during the backoff, so
+    /// [`Attempts::begin`] has to stand before everything that must not be repeated too often.
     fn work(
         &self,
-        key: &Key,
+        id: &Id,
         attempts: &mut Attempts,
     ) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// Tells the user why `work` has failed. The `step` is the last one that was begun, or empty.
+    fn report(&self, id: &Id, step: &'static str, error: &Error)
+    -> impl Future<Output = ()> + Send;
 }
 
-/// The objects that a [`Worker`] is busy with. Dropping it ends the work at once.
-pub(crate) struct Queue<W>(Arc<Shared<W>>);
+/// The objects that a [`Worker`] has to look at. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Queue(Arc<Shared>);
 
-struct Shared<W> {
-    worker: W,
-    /// What the controller is called in metrics.
+struct Shared {
     name: &'static str,
     stats: Stats,
-    tasks: Mutex<HashMap<Key, Task>>,
+    schedule: Mutex<Schedule>,
+    changed: Notify,
 }
 
-struct Task {
-    changed: Arc<Notify>,
-    handle: AbortHandle,
-}
-
-impl<W: Worker> Queue<W> {
-    pub(crate) fn new(name: &'static str, stats: &Stats, worker: W) -> Self {
-        let (stats, tasks) = (stats.clone(), Mutex::default());
-        Self(Arc::new(Shared { worker, name, stats, tasks }))
-    }
-
-    pub(crate) fn worker(&self) -> &W {
-        &self.0.worker
+impl Queue {
+    /// Lets a worker work as long as the watches run.
+    pub(crate) fn start<W: Worker>(
+        context: &Context,
+        watches: &mut Watches,
+        worker: Arc<W>,
+    ) -> Self {
+        let (schedule, stats) = (Mutex::new(Schedule::new(W::BY_UID)), context.stats.clone());
+        let queue =
+            Self(Arc::new(Shared { name: W::NAME, stats, schedule, changed: Notify::new() }));
+        watches.spawn(queue.clone().run(context.clone(), worker));
+        queue
     }
 
     /// Looks at an object that has changed.
-    pub(crate) fn add(&self, key: Key) {
-        match lock(&self.0.tasks).entry(key) {
-            Entry::Occupied(task) => task.get().changed.notify_one(),
-            Entry::Vacant(entry) => {
-                let changed = Arc::new(Notify::new());
-                let work = Arc::clone(&self.0).run(entry.key().clone(), Arc::clone(&changed));
-                entry.insert(Task { changed, handle: tokio::spawn(work).abort_handle() });
-            }
+    pub(crate) fn add(&self, id: Id) {
+        self.change(|schedule| schedule.add(id, Instant::now()));
+    }
+
+    /// Looks at an object if its latest version needs work, and otherwise saves that request.
+    pub(crate) fn set(&self, id: Id, needs_work: bool) {
+        if needs_work {
+            self.add(id);
+        } else if self.0.schedule.lock().cancel(&id) {
+            self.0.stats.set_waiting(self.0.name, &id.key, false);
         }
     }
 
-    /// Looks again at an object, if there is still something to do.
-    pub(crate) fn wake(&self, key: &Key) {
-        if let Some(task) = lock(&self.0.tasks).get(key) {
-            task.changed.notify_one();
-        }
+    /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
+    pub(crate) fn wake_detached_volumes(&self, watches: &mut Watches) {
+        let queue = self.clone();
+        watches.attachments.push(Box::new(move |event| match event {
+            Event::Delete(attachment) => {
+                if let Some(volume) = &attachment.spec.source.persistent_volume_name {
+                    queue.change(|schedule| schedule.wake(&Id::named(volume), Instant::now()));
+                }
+            }
+            Event::InitDone => queue.wake_all(),
+            _ => {}
+        }));
     }
 
     /// Looks again at all objects that wait, because something else has changed that they need.
     pub(crate) fn wake_all(&self) {
-        lock(&self.0.tasks).values().for_each(|task| task.changed.notify_one());
+        self.change(|schedule| schedule.wake_all(Instant::now()));
     }
-}
 
-impl<W> Drop for Queue<W> {
-    fn drop(&mut self) {
-        lock(&self.0.tasks).values().for_each(|task| task.handle.abort());
+    fn change(&self, change: impl FnOnce(&mut Schedule)) {
+        change(&mut self.0.schedule.lock());
+        self.0.changed.notify_one();
     }
-}
 
-impl<W: Worker> Shared<W> {
-    /// Works on one object until there is nothing left to do.
-    async fn run(self: Arc<Self>, key: Key, changed: Arc<Notify>) {
-        let mut attempts = Attempts::default();
+    async fn run<W: Worker>(self, context: Context, worker: Arc<W>) -> Infallible {
+        let Context { config, busy, workers, mut presence, .. } = context;
+        let first = config.settings.retry_interval_start;
+        let backoff = Backoff { first, longest: config.longest_backoff() };
+        let mut running = JoinSet::new();
         loop {
-            // One object that nobody expected must not stop the work on all others.
-            let work = AssertUnwindSafe(self.worker.work(&key, &mut attempts)).catch_unwind();
-            match work.await.unwrap_or_else(|_| Err(Error::Failed("panic".to_owned()))) {
-                Ok(()) | Err(Error::Gone) => {
-                    self.stats.set_waiting(self.name, &key, false);
-                    let mut tasks = lock(&self.tasks);
-                    if changed.notified().now_or_never().is_none() {
-                        tasks.remove(&key);
-                        return;
-                    }
-                    attempts = Attempts::default();
-                    continue;
-                }
-                Err(Error::Conflict) => attempts.pause_for(PAUSE_AFTER_CONFLICT),
-                Err(Error::Paused) => {}
-                Err(Error::Unreachable(reason)) => {
-                    self.stats.set_waiting(self.name, &key, true);
-                    attempts.pause_for(PAUSE_WITHOUT_API_SERVER);
-                    // Every object has this problem, and the watches report it.
-                    tracing::debug!(object = %key, "{reason}");
-                }
-                Err(Error::Failed(reason)) => {
-                    self.stats.set_waiting(self.name, &key, true);
-                    let pause = attempts.fail();
-                    tracing::warn!(object = %key, retry_in = ?pause, "{reason}");
-                }
+            while running.len() < workers {
+                let guard = busy.enter().await;
+                let Some((id, attempts)) = self.0.schedule.lock().begin(Instant::now()) else {
+                    break;
+                };
+                let work = self.clone().attempt(Arc::clone(&worker), id, attempts, backoff);
+                running.spawn(work.map(|()| drop(guard)));
             }
+            let due = self.0.schedule.lock().next_due().filter(|_| running.len() < workers);
             tokio::select! {
-                () = sleep_until(attempts.paused_until) => {}
-                () = changed.notified() => {}
+                Some(_) = running.join_next() => {}
+                () = self.0.changed.notified() => {}
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+                () = presence.recovered() => self.change(|it| it.end_backoffs(Instant::now())),
             }
         }
     }
-}
 
-/// The failed attempts to do what one object needs.
-#[derive(Debug)]
-pub(crate) struct Attempts {
-    last: Option<u64>,
-    failures: u32,
-    paused_until: Instant,
-}
-
-impl Default for Attempts {
-    fn default() -> Self {
-        Self { last: None, failures: 0, paused_until: Instant::now() }
-    }
-}
-
-impl Attempts {
-    /// Fails while the pause after the same attempt lasts. Another one may begin at once.
-    pub(crate) fn begin(&mut self, attempt: &impl Hash) -> Result<(), Error> {
-        let mut hasher = DefaultHasher::new();
-        attempt.hash(&mut hasher);
-        let attempt = Some(hasher.finish());
-        if self.last != attempt {
-            *self = Self { last: attempt, ..Self::default() };
+    async fn attempt<W: Worker>(
+        self,
+        worker: Arc<W>,
+        id: Arc<Id>,
+        mut attempts: Attempts,
+        backoff: Backoff,
+    ) {
+        // One unexpected object must not stop the work on all others.
+        let result = AssertUnwindSafe(worker.work(&id, &mut attempts)).catch_unwind().await;
+        let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
+        let error = result.err().filter(|error| !matches!(error, Error::Gone));
+        if !matches!(error, Some(Error::Conflict | Error::Paused)) {
+            self.0.stats.set_waiting(W::NAME, &id.key, error.is_some());
         }
-        if Instant::now() < self.paused_until { Err(Error::Paused) } else { Ok(()) }
-    }
-
-    /// Keeps the next attempt of the same kind from beginning for at least this time.
-    pub(crate) fn pause_for(&mut self, pause: Duration) {
-        self.paused_until = self.paused_until.max(Instant::now() + pause);
-    }
-
-    fn fail(&mut self) -> Duration {
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(self.failures));
-        self.failures += 1;
-        self.pause_for(pause.min(LONGEST_PAUSE));
-        self.paused_until - Instant::now()
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-#[cfg(test)]
-mod tests {
-    use csi_identity::Metrics;
-    use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-
-    use super::*;
-
-    /// Fails as often as asked, and says when it was called.
-    struct Scripted {
-        results: Mutex<Vec<Result<(), Error>>>,
-        calls: UnboundedSender<Duration>,
-        start: Instant,
-    }
-
-    impl Worker for Scripted {
-        async fn work(&self, _: &Key, attempts: &mut Attempts) -> Result<(), Error> {
-            attempts.begin(&"same")?;
-            self.calls.send(self.start.elapsed()).unwrap();
-            let result = lock(&self.results).pop();
-            if result.is_none() {
-                panic!("one object that nobody expected");
+        if let Some(error) = &error {
+            let (controller, object) = (W::NAME, &id.key);
+            if attempts.fail(error, backoff) {
+                let rest = attempts.paused_until() - Instant::now();
+                let retry_in = Duration::new(rest.as_secs(), rest.subsec_millis() * 1_000_000);
+                tracing::warn!(controller, %object, ?retry_in, "{error}");
+                _ = AssertUnwindSafe(worker.report(&id, attempts.step(), error))
+                    .catch_unwind()
+                    .await;
+            } else {
+                tracing::debug!(controller, %object, "{error}");
             }
-            result.unwrap()
         }
+        self.0.schedule.lock().end(&id, error.map(|_| attempts), Instant::now());
     }
+}
 
-    fn scripted(results: Vec<Result<(), Error>>) -> (Queue<Scripted>, UnboundedReceiver<Duration>) {
-        let (calls, called) = unbounded_channel();
-        let stats = Stats::new(&Metrics::default());
-        let results = Mutex::new(results.into_iter().rev().collect());
-        (Queue::new("test", &stats, Scripted { results, calls, start: Instant::now() }), called)
-    }
-
-    fn key() -> Key {
-        Key { namespace: "default".to_owned(), name: "data".to_owned() }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn pauses_grow_and_changes_do_not_shorten_them() {
-        let failed = || Err(Error::Failed("disk is full".to_owned()));
-        let (queue, mut called) =
-            scripted(vec![failed(), failed(), Err(Error::Conflict), failed(), Ok(())]);
-        queue.add(key());
-        let mut seconds = Vec::new();
-        for _ in 0..5 {
-            seconds.push(called.recv().await.unwrap().as_secs());
-            queue.add(key());
-            queue.wake_all();
+impl Drop for Shared {
+    fn drop(&mut self) {
+        // They wait for the next leader now.
+        for id in self.schedule.get_mut().ids() {
+            self.stats.set_waiting(self.name, &id.key, false);
         }
-        assert_eq!(seconds, [0, 1, 3, 3, 7]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_outage_of_the_api_server_does_not_lengthen_the_pauses() {
-        let away = || Err(Error::Unreachable("connection refused".to_owned()));
-        let mut results: Vec<_> = (0..30).map(|_| away()).collect();
-        results.push(Ok(()));
-        let (queue, mut called) = scripted(results);
-        queue.add(key());
-        for number in 0..=30 {
-            assert_eq!(called.recv().await.unwrap(), PAUSE_WITHOUT_API_SERVER * number);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn works_again_after_a_panic_and_ends_when_nothing_is_left() {
-        let (queue, mut called) = scripted(vec![]);
-        queue.add(key());
-        called.recv().await.unwrap();
-        lock(&queue.0.worker.results).push(Ok(()));
-        assert_eq!(called.recv().await.unwrap().as_secs(), 1);
-        while !lock(&queue.0.tasks).is_empty() {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn another_attempt_needs_no_pause() {
-        let mut attempts = Attempts::default();
-        attempts.begin(&"10 GiB").unwrap();
-        assert_eq!(attempts.fail(), FIRST_PAUSE);
-        assert!(matches!(attempts.begin(&"10 GiB"), Err(Error::Paused)));
-        attempts.begin(&"5 GiB").unwrap();
-        for _ in 0..40 {
-            attempts.fail();
-        }
-        assert_eq!(attempts.fail(), LONGEST_PAUSE);
     }
 }

@@ -73,11 +73,6 @@ impl Stats {
             self.waiting.remove(&labels);
         }
     }
-
-    /// After a restart of the controllers.
-    pub(crate) fn forget_waiting(&self) {
-        self.waiting.clear();
-    }
 }
 
 impl<const N: usize> Outcomes<N>

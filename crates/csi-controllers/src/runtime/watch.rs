@@ -1,111 +1,140 @@
-//! Watches objects of the API server without keeping them.
+//! The watches that controllers share.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
 use std::future::pending;
-use std::pin::{Pin, pin};
-use std::time::Duration;
+use std::mem::take;
+use std::sync::Arc;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
-use kube::core::PartialObjectMeta;
-use kube::runtime::watcher::{Config, Event, watcher};
-use kube::{Api, Resource};
+use kube::runtime::watcher::Event;
+use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
-use tokio::time::sleep;
 
-use crate::api::error::with_causes;
-use crate::api::pages::PAGE_SIZE;
-use crate::runtime::context::Context;
+use crate::api::index::Index;
+use crate::api::watch::{Listener, Start, watch};
+use crate::runtime::peers::Peers;
+use crate::volumes::access::csi_volume;
 use crate::volumes::attached::AttachedVolumes;
-
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
 
 /// Who wants to know of which changes, and what else the controllers do all the time.
-#[derive(Default)]
 pub(crate) struct Watches {
     /// All claims in the cluster.
     pub(crate) claims: Listeners<PersistentVolumeClaim>,
     /// The volumes of this driver on this node, or all volumes in the cluster.
     pub(crate) volumes: Listeners<PersistentVolume>,
-    /// All StorageClasses, only their metadata.
-    pub(crate) classes: Listeners<PartialObjectMeta<StorageClass>>,
-    /// All VolumeAttachments.
+    pub(crate) classes: Listeners<StorageClass>,
     pub(crate) attachments: Listeners<VolumeAttachment>,
-    pub(crate) others: Vec<Endless>,
-    used: Option<AttachedVolumes>,
+    client: Client,
+    driver: Arc<Driver>,
+    tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
+    attached: Option<AttachedVolumes>,
+    peers: Option<Peers>,
 }
 
-/// They must not block. After a break of the watch, they get objects again that have not changed.
-pub(crate) type Listeners<K> = Vec<Box<dyn Fn(&Event<K>) + Send>>;
-
-/// Something that runs as long as the controllers.
-pub(crate) type Endless = Pin<Box<dyn Future<Output = Infallible> + Send>>;
+/// They get each event in this order.
+pub(crate) type Listeners<K> = Vec<Listener<K>>;
 
 impl Watches {
-    /// Which volumes are attached. Each change is known here before the listeners that are added later.
-    pub(crate) fn used(&mut self) -> AttachedVolumes {
-        let attachments = &mut self.attachments;
-        let used = self.used.get_or_insert_with(|| {
-            let used = AttachedVolumes::default();
-            let listener = used.clone();
-            attachments.push(Box::new(move |event| listener.update(event)));
-            used
-        });
-        used.clone()
+    pub(crate) fn new(client: Client, driver: Arc<Driver>) -> Self {
+        let (claims, volumes, classes, attachments, tasks) = Default::default();
+        Self {
+            claims,
+            volumes,
+            classes,
+            attachments,
+            client,
+            driver,
+            tasks,
+            attached: None,
+            peers: None,
+        }
     }
 
-    /// Runs what was asked for. Never returns, but panics if one of the listeners does.
-    pub(crate) async fn run(self, context: &Context) -> ! {
-        let Context { client, driver, .. } = context;
-        let mut all = self.others;
-        if !self.claims.is_empty() {
-            all.push(Box::pin(watch(Api::all(client.clone()), None, self.claims)));
+    /// Runs something as long as the controllers.
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
+        self.tasks.push(Box::pin(task));
+    }
+
+    /// Which volumes are attached. Each change is known here before the listeners that are added later.
+    pub(crate) fn attached(&mut self) -> AttachedVolumes {
+        let attached = self.attached.get_or_insert_with(|| {
+            let attached = AttachedVolumes::default();
+            let listener = attached.clone();
+            self.attachments.push(Box::new(move |event| listener.update(event)));
+            attached
+        });
+        attached.clone()
+    }
+
+    /// What the driver calls our volumes, by the name of their PersistentVolume.
+    pub(crate) fn handles(&mut self) -> Index<String> {
+        let handles = Index::default();
+        let (known, driver) = (handles.clone(), Arc::clone(&self.driver));
+        self.volumes.push(Box::new(move |event| {
+            known.update(event, |volume| {
+                let own = Some(volume).filter(|it| driver.owner_of_volume(it) == Owner::Us)?;
+                Some(csi_volume(own).ok()?.1.volume_handle)
+            });
+        }));
+        handles
+    }
+
+    pub(crate) fn peers(&mut self) -> Peers {
+        let peers = self.peers.get_or_insert_with(|| {
+            let (peers, task) = Peers::follow(self.client.clone(), Arc::clone(&self.driver));
+            self.tasks.push(Box::pin(task));
+            peers
+        });
+        peers.clone()
+    }
+
+    /// Runs what was asked for. Panics if one of the listeners does.
+    pub(crate) async fn run(mut self) -> Infallible {
+        let (claims, volumes) = (take(&mut self.claims), Arc::new(take(&mut self.volumes)));
+        let (classes, attachments) = (take(&mut self.classes), take(&mut self.attachments));
+        self.watch(None, Start::List, classes.into(), |_| true);
+        self.watch(None, Start::List, attachments.into(), |_| true);
+        let driver = Arc::clone(&self.driver);
+        if driver.node().is_none() {
+            self.watch(None, Start::List, volumes, |_| true);
+            self.watch(None, Start::List, claims.into(), |_| true);
+        } else {
+            self.watch(None, Start::Stream, claims.into(), |_| true);
+            self.watch(Some(driver.selector()), Start::Stream, Arc::clone(&volumes), |_| true);
+            // People and the sidecars write volumes without our labels.
+            let labels: Vec<_> = driver.labels().keys().map(|key| format!("!{key}")).collect();
+            self.watch(Some(labels.join(",")), Start::Stream, volumes, move |event| {
+                matches!(event, Event::Apply(it) if driver.owner_of_volume(it) == Owner::Us)
+            });
         }
-        if !self.volumes.is_empty() {
-            let labels = driver.node().is_some().then(|| driver.selector());
-            all.push(Box::pin(watch(Api::all(client.clone()), labels, self.volumes)));
-        }
-        if !self.classes.is_empty() {
-            all.push(Box::pin(watch(Api::all(client.clone()), None, self.classes)));
-        }
-        if !self.attachments.is_empty() {
-            all.push(Box::pin(watch(Api::all(client.clone()), None, self.attachments)));
-        }
-        join_all(all).await;
-        // Nobody has asked for anything.
+        self.tasks.next().await;
         pending().await
     }
-}
 
-/// Tells all listeners of each event. When the watch breaks, it starts again.
-pub(crate) async fn watch<K>(
-    objects: Api<K>,
-    labels: Option<String>,
-    listeners: Listeners<K>,
-) -> Infallible
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    let config = Config { label_selector: labels, ..Config::default().page_size(PAGE_SIZE) };
-    let mut events = pin!(watcher(objects, config));
-    let mut pause = FIRST_PAUSE;
-    loop {
-        match events.next().await {
-            Some(Ok(event)) => {
-                pause = FIRST_PAUSE;
-                listeners.iter().for_each(|listener| listener(&event));
-            }
-            Some(Err(error)) => {
-                let error = with_causes(&error);
-                tracing::warn!(retry_in = ?pause, "cannot watch {}: {error}", K::plural(&()));
-                sleep(pause).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
-            }
-            None => unreachable!("a watcher of kube-rs has no end"),
+    fn watch<K>(
+        &mut self,
+        labels: Option<String>,
+        start: Start,
+        listeners: Arc<Listeners<K>>,
+        is_wanted: impl Fn(&Event<K>) -> bool + Send + Sync + 'static,
+    ) where
+        K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + Sync + 'static,
+    {
+        if listeners.is_empty() {
+            return;
         }
+        let tell = move |event: &Event<K>| {
+            if is_wanted(event) {
+                listeners.iter().for_each(|listener| listener(event));
+            }
+        };
+        self.spawn(watch(Api::all(self.client.clone()), labels, start, Box::new(tell)));
     }
 }

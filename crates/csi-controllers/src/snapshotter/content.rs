@@ -1,209 +1,255 @@
-//! What a VolumeSnapshotContent says about its snapshot, and what has to be written there.
+//! What a content says about its snapshot or group, and what has to be written there.
 
-use csi_proto::csi::v1::{CreateSnapshotRequest, Snapshot};
+use std::collections::{BTreeMap, HashMap};
+
+use csi_proto::csi::v1::Snapshot;
 use k8s_openapi::api::core::v1::{ObjectReference, SecretReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use crate::ClusterOptions;
+use super::calls::{Answer, Handle, Volumes};
+use super::names::{GROUP, IMPORTED_MEMBER, MEMBER, Names, SECRETS, SINGLE};
 use crate::api::names::{RESERVED, generated_name};
-use crate::api::snapshots::{
-    VolumeSnapshotClass, VolumeSnapshotContent, VolumeSnapshotContentSource,
-};
+use crate::api::snapshots::Content;
+use crate::config::Config;
 use crate::volumes::driver::Driver;
 use crate::volumes::ownership::Owner;
+use crate::volumes::parameters::{find_unknown, for_driver};
 use crate::volumes::secrets;
 
-pub(super) const FINALIZER: &str =
-    "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
-/// There while it is uncertain whether the driver has created the snapshot. It is an annotation for
-/// csi-snapshotter, and a label because the snapshot-controller overwrites annotations by older ones.
-const BEING_CREATED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
-/// Written by the snapshot-controller: the VolumeSnapshot is being deleted.
-const BEING_DELETED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
-/// Written by the snapshot-controller. It is the secret for all calls.
-const SECRET: [&str; 2] = [
-    "snapshot.storage.kubernetes.io/deletion-secret-name",
-    "snapshot.storage.kubernetes.io/deletion-secret-namespace",
-];
-/// Parameters from which the snapshot-controller makes them.
-const SECRET_PARAMETERS: [&str; 2] = [
-    "csi.storage.k8s.io/snapshotter-secret-name",
-    "csi.storage.k8s.io/snapshotter-secret-namespace",
-];
-const GROUP: &str = "groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle";
-
-/// Where a snapshot comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Where a snapshot or group comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source<'a> {
-    /// The driver has to make a snapshot of this volume.
-    Volume(&'a str),
-    /// Somebody has made this snapshot already.
-    Snapshot(&'a str),
+    New(Volumes<'a>),
+    Existing(Handle<'a>),
 }
 
-/// What a snapshot needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a content needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step<'a> {
     Nothing,
-    /// Find out whether this node has it, which nobody has said.
-    Adopt(Source<'a>),
+    /// Find out whether this node has it.
+    Adopt,
     /// Create it, or find out whether it is ready.
     Make(Source<'a>),
     /// It is ready, but still marked as unfinished.
     Unmark,
-    /// Let the object go, and before that the snapshot, if it has one that nobody wants to keep.
-    Delete {
-        snapshot_id: Option<&'a str>,
-    },
+    /// Remove the finalizer, and before that maybe something in the driver.
+    Delete(Option<Handle<'a>>),
 }
 
-impl VolumeSnapshotContent {
+impl Content {
     pub(super) fn next_step(&self, driver: &Driver) -> Step<'_> {
-        let annotations = self.annotations();
-        let owner = driver.owner_of_content(&self.spec.driver, self);
-        // Snapshots of groups are not supported.
-        if matches!(owner, Owner::OtherDriver | Owner::OtherNode) || annotations.contains_key(GROUP)
-        {
+        let (owner, names) = (driver.owner_of_content(&self.spec.driver, self), self.names());
+        let (Owner::Us | Owner::SomeNode, Some(source)) = (owner, self.source()) else {
             return Step::Nothing;
-        }
-        let VolumeSnapshotContentSource { volume_handle, snapshot_handle } = &self.spec.source;
-        let source = match (volume_handle, snapshot_handle) {
-            (Some(volume), None) => Source::Volume(volume),
-            (None, Some(snapshot)) => Source::Snapshot(snapshot),
-            _ => return Step::Nothing,
         };
-        let is_ours = owner == Owner::Us;
-        let status = self.status.as_ref();
         let is_unfinished = self.is_unfinished();
-        let is_unbound = matches!(source, Source::Snapshot(_)) && self.snapshot_uid().is_none();
+        let is_unbound = matches!(source, Source::Existing(_)) && self.user_uid().is_none();
         if self.metadata.deletion_timestamp.is_some()
             && !is_unfinished
-            && (is_unbound || annotations.contains_key(BEING_DELETED))
+            && (is_unbound || self.annotations().contains_key(names.being_deleted))
         {
-            if !self.finalizers().iter().any(|it| it == FINALIZER) {
+            if !self.finalizers().iter().any(|it| it == names.finalizer) {
                 return Step::Nothing;
             }
-            if self.spec.deletion_policy != "Delete" {
-                // Any node may let it go, also if its snapshot is nowhere.
-                return Step::Delete { snapshot_id: None };
+            // Any node may do this, also if the snapshot is nowhere. A member goes with its group.
+            if self.spec.deletion_policy != "Delete" || self.is_member() {
+                return Step::Delete(None);
             }
-            if is_ours {
-                let snapshot_id = status.and_then(|status| status.snapshot_handle.as_deref());
-                return Step::Delete { snapshot_id };
+            if owner == Owner::Us {
+                return Step::Delete(self.handle());
             }
         }
-        if !is_ours {
-            return Step::Adopt(source);
+        if owner != Owner::Us {
+            return Step::Adopt;
         }
-        if status.is_some_and(|status| status.ready_to_use == Some(true)) {
+        if self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true)) {
             return if is_unfinished { Step::Unmark } else { Step::Nothing };
+        }
+        if self.is_made_with_group() {
+            return self.handle().map_or(Step::Nothing, |it| Step::Make(Source::Existing(it)));
         }
         Step::Make(source)
     }
 
-    /// Whether the driver may have created the snapshot without our knowing.
-    pub(super) fn is_unfinished(&self) -> bool {
-        [self.labels(), self.annotations()].iter().any(|it| it.contains_key(BEING_CREATED))
+    pub(super) fn source(&self) -> Option<Source<'_>> {
+        let source = &self.spec.source;
+        Some(
+            match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
+                (Some(volume), None, None) => Source::New(Volumes::Single(volume)),
+                (None, Some(id), None) => Source::Existing(Handle::Single(id)),
+                (None, None, Some(it)) => Source::Existing(Handle::Group(
+                    &it.volume_group_snapshot_handle,
+                    it.volume_snapshot_handles.clone(),
+                )),
+                (None, None, None) if self.is_group() => {
+                    Source::New(Volumes::Group(&source.volume_handles))
+                }
+                _ => return None,
+            },
+        )
     }
 
-    /// Marks the snapshot as unfinished, or as finished.
+    /// What the driver calls it, once that is saved.
+    pub(super) fn handle(&self) -> Option<Handle<'_>> {
+        let status = self.status.as_ref()?;
+        if !self.is_group() {
+            return status.snapshot_handle.as_deref().map(Handle::Single);
+        }
+        let members = match &self.spec.source.group_snapshot_handles {
+            Some(imported) => imported.volume_snapshot_handles.clone(),
+            None => status
+                .volume_snapshot_info_list
+                .iter()
+                .map(|it| it.snapshot_handle.clone())
+                .collect(),
+        };
+        Some(Handle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
+    }
+
+    pub(super) fn names(&self) -> Names {
+        if self.is_group() { GROUP } else { SINGLE }
+    }
+
+    /// Whether it is a single snapshot that belongs to a group.
+    pub(super) fn is_member(&self) -> bool {
+        let has_group =
+            self.status.as_ref().is_some_and(|it| it.volume_group_snapshot_handle.is_some());
+        !self.is_group()
+            && (has_group
+                || self.annotations().contains_key(MEMBER)
+                || self.labels().contains_key(IMPORTED_MEMBER))
+    }
+
+    /// Whether it is a member whose object the snapshot-controller has created.
+    pub(super) fn is_made_with_group(&self) -> bool {
+        self.is_member() && self.spec.source.volume_handle.is_some()
+    }
+
+    /// Whether the driver may have created it without our knowing.
+    pub(super) fn is_unfinished(&self) -> bool {
+        [self.labels(), self.annotations()]
+            .iter()
+            .any(|it| it.contains_key(self.names().being_created))
+    }
+
+    /// Marks it as unfinished, or as finished.
     pub(super) fn mark(&self, is_unfinished: bool) -> Value {
-        let mark = json!({BEING_CREATED: is_unfinished.then_some("yes")});
+        let mark = json!({self.names().being_created: is_unfinished.then_some("yes")});
         json!({"metadata": {"uid": self.metadata.uid, "labels": mark, "annotations": mark}})
     }
 
-    /// The VolumeSnapshot that this belongs to. None if nobody has asked for it yet.
-    fn snapshot_uid(&self) -> Option<&str> {
-        self.spec.volume_snapshot_ref.uid.as_deref().filter(|uid| !uid.is_empty())
-    }
-
-    /// The call for the driver. Fails if the snapshot cannot be what its class asks for.
+    /// Name and parameters for the driver. Fails if it cannot be what its class asks for.
     pub(super) fn request(
         &self,
-        volume_id: &str,
-        class: Option<VolumeSnapshotClass>,
-        settings: &ClusterOptions,
-    ) -> Result<CreateSnapshotRequest, String> {
-        let Some(mut class) = class else {
-            let name = self.spec.volume_snapshot_class_name.as_deref().unwrap_or_default();
-            return Err(format!("VolumeSnapshotClass {name:?} does not exist"));
-        };
-        class.parameters.retain(|key, _| !SECRET_PARAMETERS.contains(&&**key));
-        if let Some(key) = class.parameters.keys().find(|key| key.starts_with(RESERVED)) {
-            return Err(format!("parameter {key} of the VolumeSnapshotClass is not supported"));
+        class: &BTreeMap<String, String>,
+        config: &Config,
+    ) -> Result<(String, HashMap<String, String>), String> {
+        let Config { cluster, settings, .. } = config;
+        if let Some(key) = find_unknown(class, &[], &SECRETS) {
+            return Err(format!("the class has an unknown parameter {key}"));
         }
-        let Some(uid) = self.snapshot_uid() else {
-            return Err("no VolumeSnapshot belongs to it".to_owned());
+        let object = self.names().object;
+        let uid = self.user_uid().ok_or_else(|| format!("no {object} belongs to it"))?;
+        let mut parameters = for_driver(class);
+        if cluster.extra_create_metadata {
+            let ObjectReference { name, namespace, .. } = self.spec.user.clone();
+            let names = [
+                ("/name", name),
+                ("/namespace", namespace),
+                ("content/name", self.metadata.name.clone()),
+            ];
+            parameters.extend(
+                names.map(|(key, it)| (format!("{RESERVED}{object}{key}"), it.unwrap_or_default())),
+            );
+        }
+        let (prefix, digits) = if self.is_group() {
+            (
+                &settings.groupsnapshot_name_prefix,
+                settings.groupsnapshot_name_uuid_length.try_into().ok(),
+            )
+        } else {
+            (&cluster.snapshot_name_prefix, cluster.snapshot_name_digits)
         };
-        Ok(CreateSnapshotRequest {
-            source_volume_id: volume_id.to_owned(),
-            name: generated_name(
-                &settings.snapshot_name_prefix,
-                uid,
-                settings.snapshot_name_digits,
-            ),
-            parameters: class.parameters.into_iter().collect(),
-            ..CreateSnapshotRequest::default()
-        })
+        Ok((generated_name(prefix, uid, digits), parameters))
     }
 
-    /// Tells the driver what Kubernetes calls the snapshot.
-    pub(super) fn metadata_parameters(&self) -> [(String, String); 3] {
-        let ObjectReference { name, namespace, .. } = self.spec.volume_snapshot_ref.clone();
-        [
-            ("volumesnapshot/name", name.unwrap_or_default()),
-            ("volumesnapshot/namespace", namespace.unwrap_or_default()),
-            ("volumesnapshotcontent/name", self.name_any()),
-        ]
-        .map(|(key, name)| (format!("{RESERVED}{key}"), name))
-    }
-
-    /// The secret that the driver needs to create and delete the snapshot.
+    /// The secret that the driver needs to create and delete it.
     pub(super) fn secret(&self) -> Option<SecretReference> {
-        secrets::annotated(self, SECRET)
+        secrets::annotated(self, self.names().secret)
     }
 
-    /// Saves what the driver says about the snapshot. What is known already does not change.
-    pub(super) fn save(&self, snapshot: &Snapshot) -> Value {
-        let old = self.status.as_ref();
-        let created = match snapshot.creation_time {
-            Some(time) => time.seconds * 1_000_000_000 + i64::from(time.nanos),
-            None => i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or_default(),
-        };
-        let size = Some(snapshot.size_bytes).filter(|size| *size > 0);
-        let handle = old.and_then(|old| old.snapshot_handle.as_deref());
-        let mut status = json!({
-            "snapshotHandle": handle.unwrap_or(&snapshot.snapshot_id),
-            "readyToUse": snapshot.ready_to_use,
-            "creationTime": old.and_then(|old| old.creation_time).unwrap_or(created),
-            "restoreSize": old.and_then(|old| old.restore_size).or(size),
-        });
+    /// What has to change in the status after an answer. What is known already stays.
+    pub(super) fn status_for(&self, answer: &Answer) -> Value {
+        let (old, snapshot) = (self.status.clone().unwrap_or_default(), &answer.snapshot);
+        let mut status = json!({"readyToUse": snapshot.ready_to_use});
         if snapshot.ready_to_use {
             status["error"] = Value::Null;
         }
-        json!({"status": status})
-    }
-
-    /// Saves that the snapshot is gone, so that nobody copies it while its object still exists.
-    pub(super) fn save_deletion() -> Value {
-        let fields = ["snapshotHandle", "readyToUse", "creationTime", "restoreSize"];
-        let status: Value = fields.iter().map(|field| (*field, Value::Null)).collect();
-        json!({"status": status})
-    }
-
-    /// Saves why the snapshot is not ready. The snapshot-controller copies it to where users look.
-    /// None if the same is there already.
-    pub(super) fn save_error(&self, message: &str) -> Option<Value> {
-        let error = self.status.as_ref().and_then(|status| status.error.as_ref());
-        if error.and_then(|error| error.message.as_deref()) == Some(message) {
-            return None;
+        if self.handle().is_none() {
+            status[self.names().handle] = json!(snapshot.snapshot_id);
         }
-        let error = json!({"message": message, "time": Time(Timestamp::now())});
-        Some(json!({"status": {"readyToUse": false, "error": error}}))
+        if let Some(time) = creation_time(snapshot)
+            .filter(|_| old.creation_time.is_null() || old.creation_time == 0)
+        {
+            status["creationTime"] =
+                if self.is_group() { json!(Time(time)) } else { json!(nanoseconds(time)) };
+        }
+        if old.restore_size.is_none() && snapshot.size_bytes > 0 {
+            status["restoreSize"] = json!(snapshot.size_bytes);
+        }
+        if !answer.members.is_empty() {
+            status["volumeSnapshotInfoList"] = answer.members.iter().map(member).collect();
+        }
+        status
     }
+
+    /// Says that it is gone, so that it is not copied while its object still exists.
+    pub(super) fn status_after_deletion(&self) -> Value {
+        let fields = [self.names().handle, "readyToUse", "creationTime", "restoreSize"];
+        fields.into_iter().map(|field| (field, Value::Null)).collect()
+    }
+
+    fn is_group(&self) -> bool {
+        !self.spec.source.volume_handles.is_empty()
+            || self.spec.source.group_snapshot_handles.is_some()
+    }
+
+    /// The VolumeSnapshot or VolumeGroupSnapshot that this is bound to.
+    fn user_uid(&self) -> Option<&str> {
+        self.spec.user.uid.as_deref().filter(|uid| !uid.is_empty())
+    }
+}
+
+fn member(snapshot: &Snapshot) -> Value {
+    let mut member = json!({
+        "volumeHandle": snapshot.source_volume_id,
+        "snapshotHandle": snapshot.snapshot_id,
+        "readyToUse": snapshot.ready_to_use,
+    });
+    if let Some(time) = creation_time(snapshot) {
+        member["creationTime"] = json!(nanoseconds(time));
+    }
+    if snapshot.size_bytes > 0 {
+        member["restoreSize"] = json!(snapshot.size_bytes);
+    }
+    member
+}
+
+/// None if a later answer may have it: some drivers say 0 until the snapshot is ready.
+fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
+    match snapshot.creation_time {
+        Some(time) if time.seconds > 0 => Timestamp::new(time.seconds, time.nanos).ok(),
+        Some(_) if !snapshot.ready_to_use => None,
+        _ => Some(Timestamp::now()),
+    }
+}
+
+fn nanoseconds(time: Timestamp) -> Option<i64> {
+    time.as_nanosecond().try_into().ok()
 }
 
 #[cfg(test)]
@@ -214,14 +260,14 @@ mod tests {
     use crate::api::names::MANAGED_BY;
 
     /// A content as the snapshot-controller writes it, with changes.
-    fn content(change: impl FnOnce(&mut Value)) -> VolumeSnapshotContent {
+    fn content(change: impl FnOnce(&mut Value)) -> Content {
         let mut content = json!({
             "metadata": {
                 "name": "snapcontent-f0e1",
                 "uid": "c0de",
                 "labels": {MANAGED_BY: "node-1"},
                 "annotations": {},
-                "finalizers": [FINALIZER],
+                "finalizers": [SINGLE.finalizer],
             },
             "spec": {
                 "deletionPolicy": "Delete",
@@ -241,26 +287,30 @@ mod tests {
         content["status"] = status;
     }
 
+    fn in_group(content: &mut Value) {
+        content["metadata"]["annotations"][MEMBER] = json!("group");
+    }
+
     fn failed(content: &mut Value) {
         content["status"] = json!({"readyToUse": false, "error": {"message": "no"}});
     }
 
     fn being_created(content: &mut Value) {
-        let patch = from_value::<VolumeSnapshotContent>(content.clone()).unwrap().mark(true);
+        let patch = from_value::<Content>(content.clone()).unwrap().mark(true);
         for field in ["labels", "annotations"] {
-            content["metadata"][field][BEING_CREATED] =
-                patch["metadata"][field][BEING_CREATED].clone();
+            content["metadata"][field][SINGLE.being_created] =
+                patch["metadata"][field][SINGLE.being_created].clone();
         }
     }
 
     fn being_deleted(content: &mut Value) {
         content["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
-        content["metadata"]["annotations"][BEING_DELETED] = json!("yes");
+        content["metadata"]["annotations"][SINGLE.being_deleted] = json!("yes");
     }
 
     fn only_marked_as_deleted(content: &mut Value) {
         being_deleted(content);
-        content["metadata"]["annotations"] = json!({BEING_DELETED: "yes"});
+        content["metadata"]["annotations"] = json!({SINGLE.being_deleted: "yes"});
     }
 
     fn written_by_hand(content: &mut Value) {
@@ -273,27 +323,28 @@ mod tests {
     #[test]
     fn steps() {
         type Changes = &'static [fn(&mut Value)];
-        let create = Step::Make(Source::Volume("node-1/pvc-1"));
-        let cases: [(Changes, Step<'_>); 20] = [
-            (&[], create),
-            (&[being_created], create),
-            (&[failed], create),
-            (&[ready, |it| it["status"]["readyToUse"] = json!(false)], create),
+        let volume = "node-1/pvc-1".to_owned();
+        let create = || Step::Make(Source::New(Volumes::Single(&volume)));
+        let cases: [(Changes, Step<'_>); 22] = [
+            (&[], create()),
+            (&[being_created], create()),
+            (&[failed], create()),
+            (&[ready, |it| it["status"]["readyToUse"] = json!(false)], create()),
             (&[ready, being_created], Step::Unmark),
             (&[ready], Step::Nothing),
             // Deletion
-            (&[ready, being_deleted], Step::Delete { snapshot_id: Some("s1") }),
+            (&[ready, being_deleted], Step::Delete(Some(Handle::Single("s1")))),
             (
                 &[ready, being_deleted, |it| it["spec"]["deletionPolicy"] = json!("Retain")],
-                Step::Delete { snapshot_id: None },
+                Step::Delete(None),
             ),
-            (&[failed, being_deleted], Step::Delete { snapshot_id: None }),
-            (&[being_deleted], Step::Delete { snapshot_id: None }),
+            (&[failed, being_deleted], Step::Delete(None)),
+            (&[being_deleted], Step::Delete(None)),
             // It is uncertain whether there is a snapshot.
-            (&[being_deleted, being_created], create),
-            (&[failed, being_deleted, being_created], create),
+            (&[being_deleted, being_created], create()),
+            (&[failed, being_deleted, being_created], create()),
             // The snapshot-controller has overwritten our annotation.
-            (&[failed, being_created, only_marked_as_deleted], create),
+            (&[failed, being_created, only_marked_as_deleted], create()),
             (&[ready, being_deleted, being_created], Step::Unmark),
             (
                 &[ready, being_deleted, |it| it["metadata"]["finalizers"] = json!(null)],
@@ -307,7 +358,12 @@ mod tests {
             // Others
             (&[|it| it["metadata"]["labels"][MANAGED_BY] = json!("node-2")], Step::Nothing),
             (&[|it| it["spec"]["driver"] = json!("other")], Step::Nothing),
-            (&[|it| it["metadata"]["annotations"][GROUP] = json!("group")], Step::Nothing),
+            (&[in_group], Step::Nothing),
+            (&[in_group, ready, being_deleted], Step::Delete(None)),
+            (
+                &[in_group, |it| it["status"] = json!({"snapshotHandle": "s1"})],
+                Step::Make(Source::Existing(Handle::Single("s1"))),
+            ),
             (&[|it| it["spec"] = json!({"driver": "loop.csi.internal"})], Step::Nothing),
         ];
         for (index, (changes, expected)) in cases.into_iter().enumerate() {
@@ -324,91 +380,60 @@ mod tests {
         };
         let labelled: fn(&mut Value) =
             |it| it["metadata"]["labels"] = json!({MANAGED_BY: "node-1"});
-        assert_eq!(step(&[written_by_hand]), r#"Adopt(Snapshot("s1"))"#);
-        assert_eq!(step(&[written_by_hand, labelled]), r#"Make(Snapshot("s1"))"#);
+        assert_eq!(step(&[written_by_hand]), "Adopt");
+        assert_eq!(step(&[written_by_hand, labelled]), r#"Make(Existing(Single("s1")))"#);
         assert_eq!(step(&[written_by_hand, labelled, ready]), "Nothing");
         // The snapshot stays if nothing has protected it.
         assert_eq!(step(&[written_by_hand, labelled, ready, being_deleted]), "Nothing");
         let protected: fn(&mut Value) = |it| {
-            it["metadata"]["finalizers"] = json!([FINALIZER]);
+            it["metadata"]["finalizers"] = json!([SINGLE.finalizer]);
             it["metadata"]["annotations"] = json!(null);
         };
         let deleted = step(&[written_by_hand, labelled, ready, being_deleted, protected]);
-        assert_eq!(deleted, r#"Delete { snapshot_id: Some("s1") }"#);
+        assert_eq!(deleted, r#"Delete(Some(Single("s1")))"#);
         // No node may have it, for example because its ID was mistyped.
         let deleted = step(&[written_by_hand, being_deleted, protected]);
-        assert_eq!(deleted, r#"Adopt(Snapshot("s1"))"#);
+        assert_eq!(deleted, "Adopt");
         let retained = |it: &mut Value| it["spec"]["deletionPolicy"] = json!("Retain");
         let deleted = step(&[written_by_hand, being_deleted, protected, retained]);
-        assert_eq!(deleted, "Delete { snapshot_id: None }");
+        assert_eq!(deleted, "Delete(None)");
     }
 
     #[test]
     fn requests() {
-        let class = |parameters: Value| {
-            let class = json!({"metadata": {"name": "loop"}, "parameters": parameters});
-            Some(from_value::<VolumeSnapshotClass>(class).unwrap())
+        let config = Config::new(&Default::default(), Default::default(), Default::default());
+        let request = |key: &str| {
+            content(|_| {}).request(&from_value(json!({"a": "b", key: "c"})).unwrap(), &config)
         };
-        let request = content(|_| {})
-            .request("v1", class(json!({"a": "b"})), &ClusterOptions::default())
-            .unwrap();
-        let expected = CreateSnapshotRequest {
-            source_volume_id: "v1".into(),
-            name: "snapshot-f0e1".into(),
-            parameters: [("a".into(), "b".into())].into(),
-            ..Default::default()
-        };
-        assert_eq!(request, expected);
-
-        let secret = json!({"csi.storage.k8s.io/snapshotter-list-secret-name": "a"});
-        for (class, expected) in [
-            (None, "VolumeSnapshotClass \"loop\" does not exist"),
-            (
-                class(secret),
-                "parameter csi.storage.k8s.io/snapshotter-list-secret-name of the VolumeSnapshotClass is not supported",
-            ),
-        ] {
-            assert_eq!(
-                content(|_| {}).request("v1", class, &ClusterOptions::default()).unwrap_err(),
-                expected
-            );
+        for secret in
+            ["snapshotter", "snapshotter-list", "group-snapshotter", "group-snapshotter-get"]
+        {
+            let expected = ("snapshot-f0e1".into(), [("a".into(), "b".into())].into());
+            assert_eq!(request(&format!("csi.storage.k8s.io/{secret}-secret-name")), Ok(expected));
         }
+        let key = "csi.storage.k8s.io/snapshoter-secret-name";
+        assert_eq!(request(key), Err(format!("the class has an unknown parameter {key}")));
     }
 
     #[test]
     fn what_is_known_does_not_change() {
-        let mut snapshot = Snapshot {
-            snapshot_id: "s1".into(),
-            size_bytes: 50 << 20,
-            creation_time: Some(std::time::SystemTime::UNIX_EPOCH.into()),
-            ..Snapshot::default()
+        let answer = |seconds, ready_to_use| {
+            let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+            Answer::from(Snapshot {
+                snapshot_id: "s2".into(),
+                size_bytes: 50,
+                creation_time: Some(time.into()),
+                ready_to_use,
+                ..Snapshot::default()
+            })
         };
-        snapshot.creation_time.as_mut().unwrap().seconds = 3;
-        let expected = json!({
-            "snapshotHandle": "s1",
-            "readyToUse": false,
-            "creationTime": 3_000_000_000_u64,
-            "restoreSize": 52_428_800,
-        });
-        assert_eq!(content(|_| {}).save(&snapshot), json!({"status": expected}));
-
-        snapshot = Snapshot { snapshot_id: "s2".into(), ready_to_use: true, ..snapshot };
-        let expected = json!({
-            "snapshotHandle": "s1",
-            "readyToUse": true,
-            "creationTime": 5,
-            "restoreSize": 7,
-            "error": null,
-        });
-        assert_eq!(content(ready).save(&snapshot), json!({"status": expected}));
-    }
-
-    #[test]
-    fn an_error_is_saved_once() {
-        let patch = content(|_| {}).save_error("disk is full").unwrap();
-        assert_eq!(patch["status"]["readyToUse"], false);
-        let same = content(|it| it["status"] = patch["status"].clone());
-        assert_eq!(same.save_error("disk is full"), None);
-        assert!(same.save_error("disk is broken").is_some());
+        let mut expected = json!({"snapshotHandle": "s2", "readyToUse": false, "restoreSize": 50});
+        assert_eq!(content(|_| {}).status_for(&answer(0, false)), expected);
+        expected["creationTime"] = json!(3_000_000_000_u64);
+        assert_eq!(content(|_| {}).status_for(&answer(3, false)), expected);
+        assert_eq!(
+            content(ready).status_for(&answer(3, true)),
+            json!({"readyToUse": true, "error": null})
+        );
     }
 }

@@ -4,9 +4,20 @@ use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::VolumeCapability;
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
-use k8s_openapi::api::core::v1::PersistentVolumeSpec;
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec,
+};
 
 use crate::volumes::driver::Driver;
+
+/// A volume as its driver knows it. Fails if it has no ID there.
+pub(crate) fn csi_volume(
+    volume: &PersistentVolume,
+) -> Result<(PersistentVolumeSpec, CSIPersistentVolumeSource), String> {
+    let spec = volume.spec.clone().unwrap_or_default();
+    let csi = spec.csi.clone().ok_or("the volume is not one of a CSI driver")?;
+    Ok((spec, csi))
+}
 
 /// What a driver has to know about a volume to publish or expand it. The volume may have no file system yet.
 pub(crate) fn capability(

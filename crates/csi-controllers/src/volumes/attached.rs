@@ -1,55 +1,29 @@
 //! Which volumes are attached somewhere.
 
-use std::collections::HashMap;
-use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
 use k8s_openapi::api::storage::v1::VolumeAttachment;
-use kube::ResourceExt;
+use kube::api::ListParams;
 use kube::runtime::watcher::Event;
+use kube::{Api, Client};
 
-/// The PersistentVolumes that VolumeAttachments of all drivers need, by the name of the attachment.
+use crate::api::error::Error;
+use crate::api::index::Index;
+
+/// The PersistentVolumes that VolumeAttachments of all drivers need.
 #[derive(Clone, Default)]
-pub(crate) struct AttachedVolumes(Arc<Mutex<Known>>);
-
-#[derive(Default)]
-struct Known {
-    /// None until all of them are known.
-    volumes: Option<HashMap<String, String>>,
-    /// While the API server lists them again.
-    listed: HashMap<String, String>,
-}
+pub(crate) struct AttachedVolumes(Index<String>);
 
 impl AttachedVolumes {
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
-        let entry = |attachment: &VolumeAttachment| {
-            let volume = attachment.spec.source.persistent_volume_name.clone()?;
-            Some((attachment.name_any(), volume))
-        };
-        let mut known = self.lock();
-        match event {
-            Event::Init => known.listed.clear(),
-            Event::InitApply(attachment) => known.listed.extend(entry(attachment)),
-            Event::InitDone => known.volumes = Some(take(&mut known.listed)),
-            Event::Apply(attachment) => {
-                if let Some(volumes) = &mut known.volumes {
-                    volumes.extend(entry(attachment));
-                }
-            }
-            Event::Delete(attachment) => {
-                if let Some(volumes) = &mut known.volumes {
-                    volumes.remove(&attachment.name_any());
-                }
-            }
+        self.0.update(event, |it| it.spec.source.persistent_volume_name.clone());
+    }
+
+    /// Whether a volume is needed. Fails until all attachments are known.
+    pub(crate) async fn has(&self, client: &Client, volume: &str) -> Result<bool, Error> {
+        if self.0.is_complete() {
+            return Ok(self.0.any(|it| it == volume));
         }
-    }
-
-    /// Whether a volume is needed. None if that is not known yet.
-    pub(crate) fn has(&self, volume: &str) -> Option<bool> {
-        Some(self.lock().volumes.as_ref()?.values().any(|it| it == volume))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        // The user has to know if a missing right is the cause.
+        Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default().limit(1)).await?;
+        Err(Error::Pending("the VolumeAttachments are not known yet"))
     }
 }

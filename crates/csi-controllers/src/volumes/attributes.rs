@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use csi_identity::ControllerCapability;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, Client};
 use serde_json::from_value;
@@ -14,15 +15,18 @@ pub(crate) async fn parameters(
     client: &Client,
     driver: &Driver,
     name: &str,
-) -> Result<Result<BTreeMap<String, String>, String>, Error> {
+) -> Result<BTreeMap<String, String>, Error> {
+    if !driver.can(ControllerCapability::ModifyVolume) {
+        return Err("the driver knows no VolumeAttributesClasses".into());
+    }
     let kind = GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass");
     let kind = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");
     let classes = Api::<DynamicObject>::all_with(client.clone(), &kind);
     let Some(class) = classes.get_opt(name).await? else {
-        return Ok(Err(format!("VolumeAttributesClass {name} does not exist")));
+        return Err(format!("VolumeAttributesClass {name} does not exist").into());
     };
     if class.data["driverName"] != *driver.name {
-        return Ok(Err(format!("VolumeAttributesClass {name} is for another driver")));
+        return Err(format!("VolumeAttributesClass {name} is for another driver").into());
     }
-    Ok(Ok(from_value(class.data["parameters"].clone()).unwrap_or_default()))
+    Ok(from_value(class.data["parameters"].clone()).unwrap_or_default())
 }

@@ -10,12 +10,14 @@ const MANAGER: &str = "external-provisioner";
 const MAX_LABEL: usize = 63;
 
 /// What the decisions depend on.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Driver {
     /// Such as `disk.acme.io`.
     pub(crate) name: String,
     pub(crate) scope: Scope,
     pub(crate) capabilities: Vec<ControllerCapability>,
+    /// Whether it makes snapshots of several volumes at once.
+    pub(crate) has_groups: bool,
     /// Tells volumes of this process from those of others, as external-provisioner does.
     pub(crate) identity: String,
 }
@@ -108,6 +110,7 @@ impl Driver {
                 topology: Topology { segments: [("node".into(), "node-1".into())].into() },
             }),
             capabilities: vec![],
+            has_groups: false,
             identity: String::new(),
         }
     }

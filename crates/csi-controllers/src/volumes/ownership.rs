@@ -1,13 +1,14 @@
 //! Decides whether an object is ours. No other file compares names of drivers or nodes for that.
 
+use csi_proto::csi::v1::Topology;
 use k8s_openapi::api::core::v1::{
-    NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim,
+    NodeSelector, NodeSelectorRequirement, PersistentVolume, PersistentVolumeClaim,
 };
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, StorageClass, VolumeAttachment};
 use kube::ResourceExt;
 
 use crate::api::names::{MANAGED_BY, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE};
-use crate::volumes::driver::{Driver, Node};
+use crate::volumes::driver::Driver;
 
 /// Who manages an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ impl Driver {
         }
         let Some(node) = self.node() else { return Owner::Us };
         match spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) {
-            Some(nodes) if nodes.node_selector_terms.iter().any(|it| node.matches(it)) => Owner::Us,
+            Some(nodes) if selects(nodes, &node.topology) => Owner::Us,
             Some(_) => Owner::OtherNode,
             None => Owner::SomeNode,
         }
@@ -78,22 +79,19 @@ impl Driver {
     }
 }
 
-impl Node {
-    fn matches(&self, term: &NodeSelectorTerm) -> bool {
+/// Whether a volume with a node affinity can be used in a topology segment.
+pub(crate) fn selects(nodes: &NodeSelector, segment: &Topology) -> bool {
+    let is_met = |NodeSelectorRequirement { key, operator, values }: &NodeSelectorRequirement| {
+        // Volumes have no other operators. What is not understood is not ours.
+        operator == "In" && values.iter().flatten().any(|it| segment.segments.get(key) == Some(it))
+    };
+    nodes.node_selector_terms.iter().any(|term| {
         let expressions = term.match_expressions.as_deref().unwrap_or_default();
         // A term without expressions matches no node.
         !expressions.is_empty()
             && term.match_fields.as_ref().is_none_or(Vec::is_empty)
-            && expressions.iter().all(|expression| self.satisfies(expression))
-    }
-
-    fn satisfies(&self, expression: &NodeSelectorRequirement) -> bool {
-        let NodeSelectorRequirement { key, operator, values } = expression;
-        let values = values.as_deref().unwrap_or_default();
-        // Nobody writes other operators for volumes. What is not understood is not ours.
-        operator == "In"
-            && self.topology.segments.get(key).is_some_and(|value| values.contains(value))
-    }
+            && expressions.iter().all(is_met)
+    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,6 @@
-//! The parameters that a driver gets for a volume.
+//! The parameters that a driver gets from a class.
 
-use std::collections::HashMap;
-
-use k8s_openapi::api::storage::v1::StorageClass;
+use std::collections::{BTreeMap, HashMap};
 
 use crate::api::key::Key;
 use crate::api::names::RESERVED;
@@ -14,16 +12,24 @@ pub(crate) fn names_for_driver(claim: &Key, volume: &str) -> [(String, String); 
     names.map(|(key, name)| (format!("{RESERVED}{key}"), name.to_owned()))
 }
 
-/// The parameters that a driver gets. The others tell Kubernetes something.
-pub(crate) fn driver_parameters(class: &StorageClass) -> Result<HashMap<String, String>, String> {
-    let mut parameters = HashMap::new();
-    for (key, value) in class.parameters.iter().flatten() {
-        match key.strip_prefix(RESERVED) {
-            None => drop(parameters.insert(key.clone(), value.clone())),
-            Some("fstype") => {}
-            Some(name) if name.ends_with("secret-name") || name.ends_with("secret-namespace") => {}
-            Some(_) => return Err(format!("the StorageClass has an unknown parameter {key}")),
-        }
-    }
-    Ok(parameters)
+/// The parameters of a class without those that are for Kubernetes.
+pub(crate) fn for_driver<'a>(
+    parameters: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> HashMap<String, String> {
+    let own = parameters.into_iter().filter(|(key, _)| !key.starts_with(RESERVED));
+    own.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+/// Finds a parameter for Kubernetes that neither is a `plain` one, nor names one of some `secrets`.
+/// With a typing error there, a volume would lack its secret.
+pub(crate) fn find_unknown<'a>(
+    parameters: &'a BTreeMap<String, String>,
+    plain: &[&str],
+    secrets: &[&str],
+) -> Option<&'a String> {
+    parameters.keys().find(|key| {
+        let Some(name) = key.strip_prefix(RESERVED) else { return false };
+        let secret = name.strip_suffix("-secret-name").or(name.strip_suffix("-secret-namespace"));
+        !plain.contains(&name) && !secret.is_some_and(|it| secrets.contains(&it))
+    })
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::error::Error;
 use crate::api::names::RESERVED;
+use crate::volumes::parameters::find_unknown;
 
 const MAX_NAMESPACE: usize = 63;
 const MAX_NAME: usize = 253;
@@ -40,9 +41,22 @@ impl Secrets {
         parameters: &BTreeMap<String, String>,
         values: &Values<'_>,
     ) -> Result<Self, String> {
+        let purposes = [
+            "provisioner",
+            "controller-publish",
+            "controller-expand",
+            "controller-modify",
+            "node-stage",
+            "node-publish",
+            "node-expand",
+        ];
+        let plain = ["fstype", "secret-name", "secret-namespace"];
+        if let Some(key) = find_unknown(parameters, &plain, &purposes) {
+            return Err(format!("the StorageClass has an unknown parameter {key}"));
+        }
         let find = |purpose, old_name| reference(parameters, purpose, old_name, values);
         Ok(Self {
-            provisioner: find("provisioner", Some("csiProvisionerSecret"))?,
+            provisioner: for_provisioner(parameters, values)?,
             controller_publish: find("controller-publish", Some("csiControllerPublishSecret"))?,
             controller_expand: find("controller-expand", None)?,
             controller_modify: find("controller-modify", None)?,
@@ -51,6 +65,14 @@ impl Secrets {
             node_expand: find("node-expand", None)?,
         })
     }
+}
+
+/// The secret with which a volume is created and deleted, from the parameters of its class.
+pub(crate) fn for_provisioner(
+    parameters: &BTreeMap<String, String>,
+    values: &Values<'_>,
+) -> Result<Option<SecretReference>, String> {
+    reference(parameters, "provisioner", Some("csiProvisionerSecret"), values)
 }
 
 /// The secret that two annotations name.
@@ -73,7 +95,13 @@ pub(crate) async fn read(
         return Err(Error::Failed(format!("secret {namespace}/{name} does not exist")));
     };
     let data = secret.data.unwrap_or_default().into_iter();
-    Ok(data.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
+    data.map(|(key, value)| match String::from_utf8(value.0) {
+        Ok(value) => Ok((key, value)),
+        Err(_) => {
+            Err(format!("{key} in secret {namespace}/{name} is not UTF-8, as CSI needs").into())
+        }
+    })
+    .collect()
 }
 
 /// The secret for one purpose, or else the one for all.
@@ -83,24 +111,20 @@ fn reference(
     old_name: Option<&str>,
     values: &Values<'_>,
 ) -> Result<Option<SecretReference>, String> {
-    let purpose = format!("{RESERVED}{purpose}-secret");
-    let names = [Some((purpose, "-")), old_name.map(|name| (name.to_owned(), ""))];
-    let default = (format!("{RESERVED}secret"), "-");
-    let mut found = None;
-    for (name, dash) in names.into_iter().flatten().chain([default]) {
-        let keys = match dash {
-            "-" => [format!("{name}-name"), format!("{name}-namespace")],
-            _ => [format!("{name}Name"), format!("{name}Namespace")],
-        };
-        match keys.each_ref().map(|key| parameters.get(key)) {
-            [None, None] => {}
-            [Some(secret), Some(namespace)] => {
-                found = Some((secret, namespace));
-                break;
+    let keys = [("-name", "Name"), ("-namespace", "Namespace")].map(|(new, old)| {
+        let new = format!("{RESERVED}{purpose}-secret{new}");
+        match old_name.map(|name| format!("{name}{old}")).filter(|it| parameters.contains_key(it)) {
+            Some(old) if parameters.contains_key(&new) => {
+                Err(format!("the StorageClass has both {old} and {new}"))
             }
-            _ => return Err(format!("the StorageClass needs both {} and {}", keys[0], keys[1])),
+            old => Ok(old.unwrap_or(new)),
         }
-    }
+    });
+    let [name, namespace] = keys;
+    let found = match both(parameters, [name?, namespace?])? {
+        None => both(parameters, ["name", "namespace"].map(|it| format!("{RESERVED}secret-{it}")))?,
+        found => found,
+    };
     let Some((name, namespace)) = found else { return Ok(None) };
 
     let for_namespace = |key: &str| match key {
@@ -118,19 +142,26 @@ fn reference(
     resolve(expand(name, for_name)?, expand(namespace, for_namespace)?).map(Some)
 }
 
-/// The secret with which a driver looks for a snapshot, from the parameters of its class.
-pub(crate) fn for_listing(
+/// The secret with which a driver looks for a snapshot or a group, from the parameters of its class.
+pub(crate) fn for_lookup(
     parameters: &BTreeMap<String, String>,
-    content: &str,
+    purpose: &str,
+    (placeholder, content): (&str, &str),
 ) -> Result<Option<SecretReference>, String> {
-    let keys = ["name", "namespace"].map(|it| format!("{RESERVED}snapshotter-list-secret-{it}"));
-    let value = |key: &str| (key == "volumesnapshotcontent.name").then_some(content);
+    let keys = ["name", "namespace"].map(|it| format!("{RESERVED}{purpose}-secret-{it}"));
+    let Some((name, namespace)) = both(parameters, keys)? else { return Ok(None) };
+    let value = |key: &str| (key == placeholder).then_some(content);
+    resolve(expand(name, value)?, expand(namespace, value)?).map(Some)
+}
+
+fn both(
+    parameters: &BTreeMap<String, String>,
+    keys: [String; 2],
+) -> Result<Option<(&String, &String)>, String> {
     match keys.each_ref().map(|key| parameters.get(key)) {
         [None, None] => Ok(None),
-        [Some(name), Some(namespace)] => {
-            resolve(expand(name, value)?, expand(namespace, value)?).map(Some)
-        }
-        _ => Err(format!("the VolumeSnapshotClass needs both {} and {}", keys[0], keys[1])),
+        [Some(name), Some(namespace)] => Ok(Some((name, namespace))),
+        _ => Err(format!("the class needs both {} and {}", keys[0], keys[1])),
     }
 }
 
@@ -223,7 +254,15 @@ mod tests {
             assert_eq!(provisioner(parameters.clone()).as_deref(), Ok(expected), "{parameters}");
         }
         for (parameters, expected) in [
-            (json!({name: "a"}), "the StorageClass needs both"),
+            (json!({name: "a"}), "the class needs both"),
+            (
+                json!({"csi.storage.k8s.io/controler-publish-secret-name": "a"}),
+                "the StorageClass has an unknown parameter",
+            ),
+            (
+                json!({name: "a", namespace: "b", "csiProvisionerSecretName": "a"}),
+                "the StorageClass has both",
+            ),
             (json!({name: "", namespace: "b"}), "invalid name"),
             (json!({name: "A", namespace: "b"}), "invalid name"),
             (json!({name: "a", namespace: "b.c"}), "invalid namespace"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use csi_proto::csi::v1::{Topology, TopologyRequirement};
 use k8s_openapi::api::core::v1::{Node, TopologySelectorTerm};
-use k8s_openapi::api::storage::v1::CSINode;
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::api::error::Error;
 use crate::api::pages;
+use crate::volumes::driver::Driver;
 
 /// Many claims often come together, and nodes seldom change.
 const CACHE_TIME: Duration = Duration::from_secs(10);
@@ -42,7 +43,7 @@ impl From<&Places> for TopologyRequirement {
 
 /// A node on which the driver runs.
 #[derive(Clone, Debug)]
-pub(crate) struct Location {
+struct Location {
     node: String,
     /// Which labels say where it is, as the driver has registered them.
     keys: BTreeSet<String>,
@@ -74,7 +75,7 @@ pub(crate) struct TopologyRequest<'a> {
 
 impl TopologyRequest<'_> {
     /// Chooses the places. None if they do not matter.
-    pub(crate) fn choose(self, locations: &[Location]) -> Result<Option<Places>, String> {
+    fn choose(self, locations: &[Location]) -> Result<Option<Places>, String> {
         let node = match self.node {
             None => None,
             Some(name) => {
@@ -89,9 +90,6 @@ impl TopologyRequest<'_> {
         };
         let places = |keys: &BTreeSet<String>| -> Vec<_> {
             locations.iter().filter_map(|it| it.segments(keys)).collect()
-        };
-        let is_part = |place: &Segments, node: &Segments| {
-            place.iter().all(|(key, value)| node.get(key) == Some(value))
         };
         let allowed: BTreeSet<_> = self.allowed.iter().flat_map(combinations).collect();
         let allowed: BTreeSet<_> = match &node {
@@ -129,6 +127,21 @@ impl TopologyRequest<'_> {
         preferred.rotate_left(first);
         Ok(Some(Places { allowed: allowed.into_iter().collect(), preferred }))
     }
+}
+
+/// Fails unless a class allows volumes on the node with this topology.
+pub(crate) fn allows(class: &StorageClass, node: &Topology) -> Result<(), String> {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    if terms.is_empty()
+        || terms.iter().flat_map(combinations).any(|it| is_part(&it, &node.segments))
+    {
+        return Ok(());
+    }
+    Err("the StorageClass does not allow volumes on this node".to_owned())
+}
+
+fn is_part(place: &Segments, node: &Segments) -> bool {
+    place.iter().all(|(key, value)| node.get(key) == Some(value))
 }
 
 /// Each combination of the values that a StorageClass allows.
@@ -183,31 +196,52 @@ impl Locations {
     pub(crate) async fn places(
         &self,
         client: &Client,
-        driver: &str,
+        driver: &Driver,
     ) -> Result<Vec<Topology>, Error> {
-        let locations = self.get(client, driver, None).await?;
+        let locations = self.all(client, driver).await?;
         let known = locations.iter().filter(|it| !it.keys.is_empty());
         let places: BTreeSet<_> = known.filter_map(|it| it.segments(&it.keys)).collect();
         Ok(places.into_iter().map(|segments| Topology { segments }).collect())
     }
 
-    /// All nodes, or only one if that is enough.
-    pub(crate) async fn get(
+    /// Whether a CSINode says nothing new.
+    pub(crate) fn is_current(&self, node: &CSINode, driver: &Driver) -> bool {
+        let (new, known) = (location(None, node, driver), self.known.try_lock());
+        let mut all = known.iter().flat_map(|it| it.iter()).flat_map(|(_, all)| all.iter());
+        all.any(|it| Some(&it.node) == node.metadata.name.as_ref() && it.keys == new.keys)
+    }
+
+    /// Chooses the places of a volume. None if they do not matter.
+    pub(crate) async fn choose(
         &self,
         client: &Client,
-        driver: &str,
-        only: Option<&str>,
-    ) -> Result<Arc<[Location]>, Error> {
+        driver: &Driver,
+        request: TopologyRequest<'_>,
+    ) -> Result<Option<Places>, Error> {
+        if (request.node.is_none() || !request.is_strict)
+            && let places = request.choose(&self.all(client, driver).await?)
+            && (places.is_ok() || request.node.is_none())
+        {
+            return Ok(places?);
+        }
+        // The node alone is enough, or has joined since the last look at all.
+        let name = request.node.unwrap_or_default();
+        let node = Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(name).await?;
+        let drivers = Api::<CSINode>::all(client.clone()).get_opt(name).await?;
+        let own = node
+            .zip(drivers)
+            .map(|(node, drivers)| location(node.metadata.labels, &drivers, driver));
+        let places = request.choose(own.as_slice())?;
+        if request.is_strict {
+            return Ok(places);
+        }
+        self.forget();
+        Ok(request.choose(&self.all(client, driver).await?)?)
+    }
+
+    async fn all(&self, client: &Client, driver: &Driver) -> Result<Arc<[Location]>, Error> {
         let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone());
         let drivers = Api::<CSINode>::all(client.clone());
-        if let Some(name) = only {
-            let (node, drivers) = (nodes.get_opt(name).await?, drivers.get_opt(name).await?);
-            return Ok(node
-                .zip(drivers)
-                .map(|(node, it)| location(node, &it, driver))
-                .into_iter()
-                .collect());
-        }
         // Many claims at once ask only once.
         let mut known = self.known.lock().await;
         if !self.are_old.swap(false, Ordering::Relaxed)
@@ -216,9 +250,10 @@ impl Locations {
         {
             return Ok(Arc::clone(locations));
         }
+        *known = None;
         let (mut labels, mut locations) = (BTreeMap::new(), Vec::new());
         pages::for_each(&nodes, ListParams::default(), |node| {
-            labels.insert(node.name_any(), node);
+            labels.insert(node.name_any(), node.metadata.labels);
         })
         .await?;
         pages::for_each(&drivers, ListParams::default(), |drivers| {
@@ -232,16 +267,16 @@ impl Locations {
     }
 }
 
-fn location(node: PartialObjectMeta<Node>, drivers: &CSINode, driver: &str) -> Location {
-    let registered = drivers.spec.drivers.iter().find(|it| it.name == driver);
+fn location(labels: Option<Segments>, drivers: &CSINode, driver: &Driver) -> Location {
+    let registered = driver.entry_in(drivers);
     let keys: BTreeSet<_> = registered
         .and_then(|it| it.topology_keys.clone())
         .unwrap_or_default()
         .into_iter()
         .collect();
-    let mut labels = node.metadata.labels.unwrap_or_default();
+    let mut labels = labels.unwrap_or_default();
     labels.retain(|key, _| keys.contains(key));
-    Location { node: node.metadata.name.unwrap_or_default(), keys, labels }
+    Location { node: drivers.name_any(), keys, labels }
 }
 
 #[cfg(test)]

@@ -8,22 +8,27 @@ use kube::{Api, Client, ResourceExt};
 use tokio::time::sleep;
 
 use crate::api::error::Error;
+use crate::config::Config;
 
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Finds the object that is some levels above a pod: 1 for its StatefulSet or ReplicaSet, 2 for the
 /// Deployment. Without a number, it is the pod, if its UID is known.
 pub(super) async fn find(
     client: &Client,
-    pod: Option<OwnerReference>,
-    levels: Option<u32>,
+    namespace: &str,
+    config: &Config,
 ) -> Option<OwnerReference> {
+    let (pod, levels) = (config.options.pod(), config.cluster.capacity_owner);
     let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
-    let pod = pod?;
+    let Some(pod) = pod else {
+        tracing::warn!("the CSIStorageCapacities get no owner: $POD_NAME is not set");
+        return None;
+    };
     loop {
-        match climb(client, pod.clone(), levels).await.map_err(Error::from) {
+        match climb(client, namespace, pod.clone(), levels).await.map_err(Error::from) {
             Ok(owner) => return owner,
-            Err(Error::Unreachable(_)) => sleep(PAUSE).await,
+            Err(Error::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
             Err(error) => {
                 tracing::warn!("cannot find out what the CSIStorageCapacities belong to: {error}");
                 return None;
@@ -34,14 +39,15 @@ pub(super) async fn find(
 
 async fn climb(
     client: &Client,
+    namespace: &str,
     mut owner: OwnerReference,
     levels: u32,
 ) -> kube::Result<Option<OwnerReference>> {
     if levels == 0 {
-        owner.uid = get(client, &owner).await?.uid().unwrap_or_default();
+        owner.uid = get(client, namespace, &owner).await?.uid().unwrap_or_default();
     }
     for _ in 0..levels {
-        let object = get(client, &owner).await?;
+        let object = get(client, namespace, &owner).await?;
         let controller = object.owner_references().iter().find(|it| it.controller == Some(true));
         let Some(controller) = controller.cloned() else { return Ok(None) };
         owner = OwnerReference { block_owner_deletion: None, ..controller };
@@ -49,8 +55,12 @@ async fn climb(
     Ok(Some(owner))
 }
 
-async fn get(client: &Client, owner: &OwnerReference) -> kube::Result<DynamicObject> {
+async fn get(
+    client: &Client,
+    namespace: &str,
+    owner: &OwnerReference,
+) -> kube::Result<DynamicObject> {
     let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, &owner.kind));
-    Api::<DynamicObject>::default_namespaced_with(client.clone(), &kind).get(&owner.name).await
+    Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind).get(&owner.name).await
 }

@@ -2,11 +2,15 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::ResourceExt;
+use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use crate::api::conditions::{self, Condition};
 use crate::api::quantity::to_bytes;
 
+/// On a PersistentVolume that is larger than its volume: the old size.
+pub(super) const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 const STORAGE: &str = "storage";
 const NODE_EXPANSION_NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
 
@@ -58,6 +62,44 @@ pub(super) fn capacity(volume: &PersistentVolume) -> Option<&Quantity> {
     volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)
 }
 
+/// Whether the kubelet has done its part.
+pub(super) fn has_expanded(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+    actual(claim).and_then(to_bytes) >= capacity(volume).and_then(to_bytes)
+}
+
+fn state(claim: &PersistentVolumeClaim) -> Option<&str> {
+    Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE)?)
+}
+
+fn is_allocated(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    allocated(claim).and_then(to_bytes) == to_bytes(size)
+}
+
+pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    state(claim) == Some("NodeResizeInfeasible") && is_allocated(claim, size)
+}
+
+/// Whether the driver has answered that it does not expand a volume in use.
+pub(super) fn was_in_use(claim: &PersistentVolumeClaim) -> bool {
+    let message = conditions::find(claim, RESIZE_ERROR).and_then(|it| it.message.as_deref());
+    message.is_some_and(|it| it.starts_with("FAILED_PRECONDITION"))
+}
+
+/// Whether a pod of the same namespace has the volume on a node.
+pub(super) fn is_used_by(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
+    let (spec, phase) = (&pod.data["spec"], &pod.data["status"]["phase"]);
+    let is_claim = |volume: &Value| {
+        let generated =
+            format!("{}-{}", pod.name_any(), volume["name"].as_str().unwrap_or_default());
+        volume["persistentVolumeClaim"]["claimName"] == claim.name_any()
+            || (volume["ephemeral"].is_object() && generated == claim.name_any())
+    };
+    spec["nodeName"].is_string()
+        && phase != "Succeeded"
+        && phase != "Failed"
+        && spec["volumes"].as_array().is_some_and(|volumes| volumes.iter().any(is_claim))
+}
+
 /// The size that a volume has to get now. None if it has it, or if the node is busy with it.
 ///
 /// A driver that `expands_itself` may still be busy with an earlier size, which has to be finished
@@ -76,8 +118,7 @@ pub(super) fn next_size<'a>(
     let is_promised = promised >= to_bytes(asked)?;
     let begun = allocated(claim).unwrap_or(asked);
     let has = |condition| conditions::find(claim, condition).is_some();
-    let state = status.allocated_resource_statuses.as_ref().and_then(|states| states.get(STORAGE));
-    let size = match state.map(String::as_str) {
+    let size = match state(claim) {
         Some("NodeResizePending" | "NodeResizeInProgress") => {
             return Some(begun).filter(|size| !is_promised && to_bytes(size) > Some(promised));
         }
@@ -116,8 +157,11 @@ pub(super) fn patch(
         }
         Progress::Finished => (None, vec![]),
     };
-    let conditions = conditions::replace(claim, &CONDITIONS, new);
     let is_finished = progress == Progress::Finished;
+    // The kubelet's error holds as long as the size is the same.
+    let replaced =
+        if is_allocated(claim, size) && !is_finished { &CONDITIONS[..3] } else { &CONDITIONS };
+    let conditions = conditions::replace(claim, replaced, new);
     let mut patch = json!({
         "metadata": {
             "resourceVersion": claim.metadata.resource_version,
@@ -215,6 +259,23 @@ mod tests {
         claim.status.as_mut().unwrap().conditions = from_value(pending).unwrap();
         assert_eq!(next_size(&claim, &volume("2G"), false), None);
         assert!(next_size(&claim, &volume("1G"), false).is_some());
+    }
+
+    #[test]
+    fn the_error_of_the_kubelet_stays_while_the_size_is_the_same() {
+        let mut claim = claim("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
+        let error = json!([{"type": "NodeResizeError", "status": "True"}]);
+        claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
+        for (size, stays) in [("2048Mi", true), ("1500Mi", false)] {
+            let size = Quantity(size.to_owned());
+            assert_eq!(is_refused_by_node(&claim, &size), stays);
+            for progress in [Progress::Begun, Progress::NodePending] {
+                assert_eq!(
+                    patch(&claim, &size, progress).to_string().contains("NodeResizeError"),
+                    stays
+                );
+            }
+        }
     }
 
     #[test]

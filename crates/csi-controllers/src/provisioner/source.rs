@@ -10,11 +10,11 @@ use kube::{Api, Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::Error;
-use crate::api::key::Key;
-use crate::api::metadata::{change_finalizer, update};
-use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER};
+use crate::api::key::{Id, Key};
+
+use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool};
 use crate::api::quantity;
-use crate::api::snapshots::{self, VolumeSnapshot, VolumeSnapshotContent};
+use crate::api::snapshots::{self, Content, VolumeSnapshot};
 use crate::volumes::driver::Driver;
 use crate::volumes::ownership::Owner;
 
@@ -27,13 +27,13 @@ pub(super) enum Kind {
 /// An object with something to copy. Nobody may delete it meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Source {
-    kind: Kind,
-    key: Key,
+    pub(super) kind: Kind,
+    pub(super) key: Key,
     uid: Option<String>,
     /// What the driver calls it.
     handle: String,
     /// Whether it is this node that can copy it, and so protects it meanwhile.
-    is_here: bool,
+    pub(super) is_here: bool,
 }
 
 /// What a claim says about its source.
@@ -51,7 +51,9 @@ impl DataSource {
         let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
             (Some(source), _) => (&source.api_group, &source.kind, &source.name),
             (None, Some(source)) if source.namespace.as_ref().is_some_and(|it| !it.is_empty()) => {
-                return Err("sources in another namespace are not supported".to_owned());
+                return Err(
+                    "sources in another namespace need the original csi-provisioner".to_owned()
+                );
             }
             (None, Some(source)) => (&source.api_group, &source.kind, &source.name),
             (None, None) => return Ok(Self::Nothing),
@@ -71,6 +73,8 @@ pub(super) struct Target<'a> {
     pub(super) namespace: &'a str,
     pub(super) size: i64,
     pub(super) mode: &'a str,
+    /// Whether a snapshot may have another mode, whatever its content says.
+    pub(super) may_convert: bool,
 }
 
 impl Source {
@@ -80,21 +84,15 @@ impl Source {
         kind: Kind,
         name: &str,
         target: Target<'_>,
-    ) -> Result<Result<Self, String>, Error> {
+    ) -> Result<Self, Error> {
         let driver = target.driver;
         let (uid, handle, is_here) = match kind {
             Kind::Snapshot => {
                 let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
                 let Some(snapshot) = snapshots.get_opt(name).await? else {
-                    return Ok(Err(format!("VolumeSnapshot {name} does not exist")));
+                    return Err(format!("VolumeSnapshot {name} does not exist").into());
                 };
-                let status = snapshot.status.clone().unwrap_or_default();
-                let content = match status.bound_volume_snapshot_content_name {
-                    Some(name) => {
-                        Api::<VolumeSnapshotContent>::all(client.clone()).get_opt(&name).await?
-                    }
-                    None => None,
-                };
+                let content = content_of(client, &snapshot).await?;
                 let owner = content.as_ref().map(|it| driver.owner_of_content(&it.spec.driver, it));
                 let is_here = owner != Some(Owner::OtherNode);
                 (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
@@ -103,33 +101,20 @@ impl Source {
                 let claims =
                     Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
                 let Some(claim) = claims.get_opt(name).await? else {
-                    return Ok(Err(format!("claim {name} does not exist")));
+                    return Err(format!("claim {name} does not exist").into());
                 };
-                let volume = match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
-                    Some(name) => {
-                        Api::<PersistentVolume>::all(client.clone()).get_opt(name).await?
-                    }
-                    None => None,
-                };
+                let volume = volume_of(client, &claim).await?;
                 let is_here =
                     volume.as_ref().is_some_and(|it| driver.owner_of_volume(it) == Owner::Us);
                 (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
             }
         };
         let key = Key { namespace: target.namespace.to_owned(), name: name.to_owned() };
-        Ok(handle.map(|handle| Self { kind, key, uid, handle, is_here }))
+        Ok(Self { kind, key, uid, handle: handle?, is_here })
     }
 
-    /// Keeps Kubernetes from deleting the source, or lets it.
-    pub(super) async fn protect(&self, client: &Client, is_needed: bool) -> Result<(), Error> {
-        if !self.is_here {
-            return Ok(());
-        }
-        protect(client, self.kind, &self.key, self.uid.as_deref(), is_needed).await
-    }
-
-    pub(super) fn is(&self, kind: Kind, key: &Key) -> bool {
-        self.kind == kind && self.key == *key
+    pub(super) fn id(&self) -> Id {
+        Id { key: self.key.clone(), uid: self.uid.clone() }
     }
 
     /// The source as the driver knows it.
@@ -143,29 +128,23 @@ impl Source {
     }
 }
 
-/// Keeps Kubernetes from deleting a claim or VolumeSnapshot, or lets it.
-pub(super) async fn protect(
+pub(super) async fn content_of(
     client: &Client,
-    kind: Kind,
-    key: &Key,
-    uid: Option<&str>,
-    is_needed: bool,
-) -> Result<(), Error> {
-    let change = |finalizer| move |it: &mut _| change_finalizer(it, finalizer, is_needed);
-    match kind {
-        Kind::Claim => {
-            update::<PersistentVolumeClaim>(client, key, uid, change(CLONE_FINALIZER)).await
-        }
-        Kind::Snapshot => {
-            match update::<VolumeSnapshot>(client, key, uid, change(RESTORE_FINALIZER)).await {
-                // Older charts for external-provisioner do not allow it.
-                Err(Error::Failed(reason)) => {
-                    tracing::debug!(snapshot = %key, "cannot change its finalizers: {reason}");
-                    Ok(())
-                }
-                result => result,
-            }
-        }
+    snapshot: &VolumeSnapshot,
+) -> Result<Option<Content>, Error> {
+    match snapshot.status.as_ref().and_then(|it| it.bound_volume_snapshot_content_name.as_ref()) {
+        Some(name) => Ok(Api::all(client.clone()).get_opt(name).await?),
+        None => Ok(None),
+    }
+}
+
+pub(super) async fn volume_of(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+) -> Result<Option<PersistentVolume>, Error> {
+    match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
+        Some(name) => Ok(Api::all(client.clone()).get_opt(name).await?),
+        None => Ok(None),
     }
 }
 
@@ -178,7 +157,7 @@ fn is_leaving(object: &impl ResourceExt, finalizer: &str) -> bool {
 /// The handle of a snapshot, or why it cannot become the wanted volume.
 fn check_snapshot(
     snapshot: &VolumeSnapshot,
-    content: Option<&VolumeSnapshotContent>,
+    content: Option<&Content>,
     target: Target<'_>,
 ) -> Result<String, String> {
     let name = snapshot.name_any();
@@ -189,7 +168,7 @@ fn check_snapshot(
     if is_leaving(snapshot, RESTORE_FINALIZER) {
         return Err(format!("VolumeSnapshot {name} is being deleted"));
     }
-    let content = content.filter(|it| it.spec.volume_snapshot_ref.uid == snapshot.metadata.uid);
+    let content = content.filter(|it| it.spec.user.uid == snapshot.metadata.uid);
     let status = snapshot.status.clone().unwrap_or_default();
     let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
     let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
@@ -204,18 +183,14 @@ fn check_snapshot(
         return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}"));
     }
     let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
-    let may_change = content.annotations().get(ALLOW_MODE_CHANGE).is_some_and(|it| is_true(it));
-    if has_other_mode && !may_change {
+    let may_change =
+        content.annotations().get(ALLOW_MODE_CHANGE).and_then(|it| parse_bool(it)) == Some(true);
+    if has_other_mode && !may_change && !target.may_convert {
         return Err(format!(
             "VolumeSnapshot {name} has another volume mode, and its content no annotation {ALLOW_MODE_CHANGE}: \"true\""
         ));
     }
     Ok(handle)
-}
-
-/// What Go accepts as true.
-fn is_true(text: &str) -> bool {
-    ["1", "t", "T", "true", "TRUE", "True"].contains(&text)
 }
 
 /// The handle of a claim's volume, or why it cannot be copied to the wanted volume.
@@ -280,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn wishes() {
+    fn data_sources() {
         let group = "snapshot.storage.k8s.io";
         for (spec, expected) in [
             (json!({}), Ok(DataSource::Nothing)),
@@ -302,7 +277,7 @@ mod tests {
             ),
             (
                 json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c", "namespace": "other"}}),
-                Err("sources in another namespace are not supported".into()),
+                Err("sources in another namespace need the original csi-provisioner".into()),
             ),
         ] {
             assert_eq!(DataSource::of(&from_value(spec).unwrap()), expected);
@@ -329,13 +304,18 @@ mod tests {
             });
             change(&mut objects);
             let snapshot: VolumeSnapshot = from_value(objects["snapshot"].take()).unwrap();
-            let content: Option<VolumeSnapshotContent> =
-                from_value(objects["content"].take()).unwrap();
+            let content: Option<Content> = from_value(objects["content"].take()).unwrap();
             let driver = driver();
             check_snapshot(
                 &snapshot,
                 content.as_ref(),
-                Target { driver: &driver, namespace: "default", size: size << 30, mode },
+                Target {
+                    driver: &driver,
+                    namespace: "default",
+                    size: size << 30,
+                    mode,
+                    may_convert: false,
+                },
             )
         };
         let ok = Ok("snap-7".to_owned());
@@ -412,7 +392,13 @@ mod tests {
             check_claim(
                 &claim,
                 volume.as_ref(),
-                Target { driver: &driver, namespace: "default", size: size << 30, mode },
+                Target {
+                    driver: &driver,
+                    namespace: "default",
+                    size: size << 30,
+                    mode,
+                    may_convert: false,
+                },
             )
         };
         assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));

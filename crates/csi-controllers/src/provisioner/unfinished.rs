@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::order::Order;
 use super::source::Source;
-use crate::api::key::Key;
+use crate::api::key::Id;
 
 /// File name extension while it is being written.
 const NEW: &str = "new";
@@ -20,7 +21,7 @@ const NEW: &str = "new";
 pub(super) struct Unfinished {
     /// None if a restart may leave volumes behind, as with external-provisioner.
     dir: Option<PathBuf>,
-    orders: Arc<Mutex<HashMap<Key, Order>>>,
+    orders: Arc<Mutex<HashMap<Id, Order>>>,
 }
 
 impl Unfinished {
@@ -39,7 +40,7 @@ impl Unfinished {
             let order =
                 fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Order>(&text)?));
             match order {
-                Ok(order) => drop(orders.insert(order.key(), order)),
+                Ok(order) => drop(orders.insert(order.id(), order)),
                 Err(error) => {
                     let file = path.display();
                     tracing::warn!(%file, "cannot read which volume was being created: {error}");
@@ -49,17 +50,21 @@ impl Unfinished {
         Ok(Self { dir: Some(dir), orders: Arc::new(Mutex::new(orders)) })
     }
 
-    pub(super) fn keys(&self) -> Vec<Key> {
-        self.lock().keys().cloned().collect()
+    pub(super) fn claims(&self) -> Vec<Id> {
+        self.orders.lock().keys().cloned().collect()
     }
 
-    pub(super) fn get(&self, key: &Key) -> Option<Order> {
-        self.lock().get(key).cloned()
+    pub(super) fn get(&self, claim: &Id) -> Option<Order> {
+        self.orders.lock().get(claim).cloned()
+    }
+
+    pub(super) fn has(&self, claim: &Id) -> bool {
+        self.orders.lock().contains_key(claim)
     }
 
     /// Whether the volume of some claim is being copied from some source.
-    pub(super) fn is_copied(&self, matches: impl Fn(&Key, &Source) -> bool) -> bool {
-        self.lock().iter().any(|(claim, order)| {
+    pub(super) fn is_copied(&self, matches: impl Fn(&Id, &Source) -> bool) -> bool {
+        self.orders.lock().iter().any(|(claim, order)| {
             order.source.as_ref().is_some_and(|source| matches(claim, source))
         })
     }
@@ -78,21 +83,24 @@ impl Unfinished {
             };
             spawn_blocking(write).await??;
         }
-        self.lock().insert(order.key(), order.clone());
+        self.orders.lock().insert(order.id(), order.clone());
         Ok(())
     }
 
     /// The result is certain: the volume is saved in the API server, or was not created.
     pub(super) fn remove(&self, order: &Order) -> io::Result<()> {
-        self.lock().remove(&order.key());
+        self.orders.lock().remove(&order.id());
         match &self.dir {
             Some(dir) => fs::remove_file(dir.join(file_name(order))),
             None => Ok(()),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Order>> {
-        self.orders.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Forgets those that are not on disk.
+    pub(super) fn forget_all(&self) {
+        if self.dir.is_none() {
+            self.orders.lock().clear();
+        }
     }
 }
 

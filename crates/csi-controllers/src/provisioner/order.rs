@@ -1,9 +1,7 @@
 //! From a claim to the call that creates its volume, and from the answer to the PersistentVolume.
 
 use std::collections::BTreeMap;
-use std::hash::Hash;
 
-use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::volume_capability::AccessMode;
 use csi_proto::csi::v1::{
     CapacityRange, CreateVolumeRequest, Topology, TopologyRequirement, Volume, VolumeCapability,
@@ -20,24 +18,24 @@ use serde::{Deserialize, Serialize};
 
 use super::source::Source;
 use crate::ClusterOptions;
-use crate::api::key::Key;
+use crate::api::key::{Id, Key};
 use crate::api::names::{
-    DELETION_SECRET, FINALIZER, MODIFY_SECRET, PROVISIONED_BY, SELECTED_NODE, STORAGE_CLASS,
-    generated_name,
+    BIND_COMPLETED, DELETION_SECRET, FINALIZER, MODIFY_SECRET, PROVISIONED_BY, SELECTED_NODE,
+    STORAGE_CLASS, generated_name,
 };
 use crate::api::quantity;
 use crate::volumes::access::{access_mode, access_type};
 use crate::volumes::driver::Driver;
-use crate::volumes::parameters::{driver_parameters, names_for_driver};
+use crate::volumes::parameters::{for_driver, names_for_driver};
 use crate::volumes::secrets::{Secrets, Values};
-use crate::volumes::topology::Places;
+use crate::volumes::topology::{Places, allows};
 
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 
 /// All that a volume is made from.
 ///
 /// It is kept until the result is certain, so that a repeated call asks for the same, whatever has
-/// happened to the claim.
+/// happened to the claim. Its fields are the format of the files in `--state-dir`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) claim: ObjectReference,
@@ -55,80 +53,76 @@ pub(super) struct Order {
     /// What the claim's VolumeAttributesClass means for the driver.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
-    annotations: BTreeMap<String, String>,
+    pub(super) annotations: BTreeMap<String, String>,
     /// Whether this process has begun it.
     #[serde(skip)]
     pub(super) is_new: bool,
 }
 
+/// Whether a claim waits for a new volume.
+pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
+    let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    claim.metadata.deletion_timestamp.is_none()
+        && !claim.annotations().contains_key(BIND_COMPLETED)
+        && volume.is_none_or(str::is_empty)
+}
+
+pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
+    let field = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
+    claim.annotations().get(STORAGE_CLASS).or(field).cloned().unwrap_or_default()
+}
+
+pub(super) fn volume_name(claim: &PersistentVolumeClaim, settings: &ClusterOptions) -> String {
+    let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+    generated_name(&settings.volume_name_prefix, uid, settings.volume_name_digits)
+}
+
+pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, String> {
+    let requests = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
+    let Some(size) = requests.and_then(|requests| requests.get("storage")) else { return Ok(0) };
+    quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
+}
+
 impl Order {
+    /// What claim and class say. Places, source and attributes are in other objects.
     pub(super) fn new(
         claim: PersistentVolumeClaim,
         class: StorageClass,
         settings: &ClusterOptions,
-    ) -> Self {
-        let version = claim.resource_version();
-        let reference = ObjectReference { resource_version: version, ..claim.object_ref(&()) };
+    ) -> Result<Self, String> {
+        let (key, name) = (Key::of(&claim), volume_name(&claim, settings));
+        let reference =
+            ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
         let annotations = claim.metadata.annotations.unwrap_or_default();
-        let uid = reference.uid.as_deref().unwrap_or_default();
-        let mut spec = claim.spec.unwrap_or_default();
-        spec.storage_class_name =
-            annotations.get(STORAGE_CLASS).cloned().or(spec.storage_class_name);
-        Self {
-            name: generated_name(&settings.volume_name_prefix, uid, settings.volume_name_digits),
+        let values = Values {
+            volume: &name,
+            namespace: &key.namespace,
+            claim: &key.name,
+            annotations: &annotations,
+        };
+        let secrets = Secrets::of(&class.parameters.clone().unwrap_or_default(), &values)?;
+        let spec = PersistentVolumeClaimSpec {
+            storage_class_name: class.metadata.name.clone(),
+            ..claim.spec.unwrap_or_default()
+        };
+        Ok(Self {
+            name,
             claim: reference,
             spec,
             class,
             source: None,
             node: annotations.get(SELECTED_NODE).cloned(),
             places: None,
-            secrets: Secrets::default(),
+            secrets,
             attributes: BTreeMap::new(),
             annotations,
             is_new: true,
-        }
+        })
     }
 
-    /// Finds out which secrets the StorageClass wants for this claim.
-    pub(super) fn find_secrets(&mut self) -> Result<(), String> {
-        let key = self.key();
-        let values = Values {
-            volume: &self.name,
-            namespace: &key.namespace,
-            claim: &key.name,
-            annotations: &self.annotations,
-        };
-        let parameters = self.class.parameters.clone().unwrap_or_default();
-        self.secrets = Secrets::of(&parameters, &values)?;
-        Ok(())
-    }
-
-    /// Where the claim is, or was.
-    pub(super) fn key(&self) -> Key {
-        let ObjectReference { namespace, name, .. } = self.claim.clone();
-        Key { namespace: namespace.unwrap_or_default(), name: name.unwrap_or_default() }
-    }
-
-    /// What tells a repeated attempt from a new one, for which there is no need to wait.
-    pub(super) fn attempt(&self) -> impl Hash {
-        (self.claim.uid.clone(), self.class.metadata.uid.clone())
-    }
-
-    /// Whether the volume is created before there is a pod, and so before the scheduler looks.
-    pub(super) fn is_immediate(&self) -> bool {
-        self.class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer")
-    }
-
-    /// Whether the scheduler can try another node when this one is full.
-    pub(super) fn can_move(&self, driver: &Driver) -> bool {
-        driver.has_topology() && (driver.node().is_some() || self.node.is_some())
-    }
-
-    /// StorageClass and kind of source, for metrics.
-    pub(super) fn labels(&self) -> [(&'static str, String); 2] {
-        let class = self.spec.storage_class_name.clone().unwrap_or_default();
-        let source = self.spec.data_source.as_ref().map(|source| source.kind.clone());
-        [("class", class), ("source", source.unwrap_or_default())]
+    /// The claim, which may be gone.
+    pub(super) fn id(&self) -> Id {
+        Id::from(&self.claim)
     }
 
     /// The call for the driver. Fails if no volume can be what the claim and its class ask for.
@@ -141,13 +135,10 @@ impl Order {
         if spec.selector.is_some() {
             return Err("a new volume cannot match a selector".to_owned());
         }
-        if self.attributes_class().is_some() && !driver.can(ControllerCapability::ModifyVolume) {
-            return Err("the driver knows no VolumeAttributesClasses".to_owned());
-        }
         let fs_type = self.fs_type(settings)?;
-        let mut parameters = driver_parameters(&self.class)?;
+        let mut parameters = for_driver(self.class.parameters.iter().flatten());
         if settings.extra_create_metadata {
-            parameters.extend(names_for_driver(&self.key(), &self.name));
+            parameters.extend(names_for_driver(&self.id().key, &self.name));
         }
         let access =
             access_type(Some(self.mode()), Some(fs_type), self.class.mount_options.clone());
@@ -158,7 +149,10 @@ impl Order {
         });
         Ok(CreateVolumeRequest {
             name: self.name.clone(),
-            capacity_range: Some(CapacityRange { required_bytes: self.size()?, limit_bytes: 0 }),
+            capacity_range: Some(CapacityRange {
+                required_bytes: requested_bytes(spec)?,
+                limit_bytes: 0,
+            }),
             volume_capabilities: capabilities.collect::<Result<_, String>>()?,
             parameters,
             accessibility_requirements: self.place(driver)?,
@@ -186,7 +180,7 @@ impl Order {
         attributes.extend(created.volume_context);
         // Drivers may not know the size.
         let size = match created.capacity_bytes {
-            0 => self.size().unwrap_or_default(),
+            0 => requested_bytes(spec).unwrap_or_default(),
             size => size,
         };
         let annotate = |keys: [&str; 2], secret: &SecretReference| {
@@ -246,21 +240,13 @@ impl Order {
         self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Number of bytes that the claim asks for.
-    pub(super) fn size(&self) -> Result<i64, String> {
-        let requests = self.spec.resources.as_ref().and_then(|it| it.requests.as_ref());
-        let Some(size) = requests.and_then(|requests| requests.get("storage")) else {
-            return Ok(0);
-        };
-        quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
-    }
-
     /// Empty if the driver chooses.
     fn fs_type(&self, settings: &ClusterOptions) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
         let mut found = parameters
             .filter(|(key, _)| *key == FS_TYPE || key.eq_ignore_ascii_case("fstype"))
-            .map(|(_, value)| value.clone());
+            .map(|(_, value)| value.clone())
+            .filter(|value| !value.is_empty());
         let fs_type = found.next().unwrap_or_else(|| settings.default_fstype.clone());
         match found.next() {
             None => Ok(fs_type),
@@ -271,21 +257,11 @@ impl Order {
     }
 
     /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
-    pub(super) fn place(&self, driver: &Driver) -> Result<Option<TopologyRequirement>, String> {
+    fn place(&self, driver: &Driver) -> Result<Option<TopologyRequirement>, String> {
         let Some(here) = driver.topology() else {
             return Ok(self.places.as_ref().map(TopologyRequirement::from));
         };
-        if let Some(allowed) = &self.class.allowed_topologies
-            && !allowed.is_empty()
-            && !allowed.iter().any(|term| {
-                term.match_label_expressions.iter().flatten().all(|expression| {
-                    let value = here.segments.get(&expression.key);
-                    value.is_some_and(|value| expression.values.contains(value))
-                })
-            })
-        {
-            return Err("the StorageClass does not allow volumes on this node".to_owned());
-        }
+        allows(&self.class, here)?;
         let here = vec![here.clone()];
         Ok(Some(TopologyRequirement { requisite: here.clone(), preferred: here }))
     }
@@ -355,6 +331,7 @@ mod tests {
         merge(&mut claim["spec"], spec);
         merge(&mut all, class);
         Order::new(from_value(claim).unwrap(), from_value(all).unwrap(), &ClusterOptions::default())
+            .unwrap()
     }
 
     fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
@@ -490,22 +467,12 @@ mod tests {
                 json!({}),
                 "a new volume cannot match a selector",
             ),
-            (
-                json!({"volumeAttributesClassName": "fast"}),
-                json!({}),
-                "the driver knows no VolumeAttributesClasses",
-            ),
             (json!({"resources": {"requests": {"storage": "x"}}}), json!({}), "invalid size \"x\""),
             (json!({}), allowed(other), "the StorageClass does not allow volumes on this node"),
             (
                 json!({}),
                 json!({"parameters": {"csi.storage.k8s.io/fstype": "xfs", "FSType": "ext4"}}),
                 "the StorageClass sets the file system twice, in fstype and csi.storage.k8s.io/fstype",
-            ),
-            (
-                json!({}),
-                json!({"parameters": {"csi.storage.k8s.io/a": "b"}}),
-                "the StorageClass has an unknown parameter csi.storage.k8s.io/a",
             ),
         ] {
             assert_eq!(request(spec, class).unwrap_err(), expected);
@@ -519,9 +486,13 @@ mod tests {
             (json!({"csi.storage.k8s.io/fstype": "xfs"}), "xfs", 0),
             (json!({"fstype": "xfs"}), "xfs", 1),
             (json!({"FsType": "xfs"}), "xfs", 1),
-            (json!({}), "", 0),
+            (json!({}), "ext3", 0),
+            (json!({"csi.storage.k8s.io/fstype": ""}), "ext3", 0),
         ] {
-            let request = request(json!({}), json!({"parameters": parameters})).unwrap();
+            let settings = ClusterOptions { default_fstype: "ext3".into(), ..Default::default() };
+            let request = order(json!({}), json!({"parameters": parameters}))
+                .request(&driver(), &settings)
+                .unwrap();
             let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
                 panic!("{request:?}");
             };

@@ -1,0 +1,61 @@
+//! Keeps one small fact about some objects of a watch.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use kube::ResourceExt;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+
+/// Values by the names of objects that have no namespace. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Index<V>(Arc<Mutex<State<V>>>);
+
+struct State<V> {
+    values: HashMap<String, V>,
+    is_complete: bool,
+}
+
+impl<V> Default for Index<V> {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(State { values: HashMap::new(), is_complete: false })))
+    }
+}
+
+impl<V: Clone> Index<V> {
+    /// Follows an event. Objects without a value are left out. Returns whether one was added.
+    pub(crate) fn update<K: ResourceExt>(
+        &self,
+        event: &Event<K>,
+        value: impl FnOnce(&K) -> Option<V>,
+    ) -> bool {
+        let mut state = self.0.lock();
+        match event {
+            Event::Init => *state = State { values: HashMap::new(), is_complete: false },
+            Event::InitDone => state.is_complete = true,
+            Event::Apply(object) | Event::InitApply(object) => match value(object) {
+                Some(value) => return state.values.insert(object.name_any(), value).is_none(),
+                None => drop(state.values.remove(&object.name_any())),
+            },
+            Event::Delete(object) => drop(state.values.remove(&object.name_any())),
+        }
+        false
+    }
+
+    /// Whether an object that is missing here really has no value.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.0.lock().is_complete
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<V> {
+        self.0.lock().values.get(name).cloned()
+    }
+
+    pub(crate) fn any(&self, matches: impl Fn(&V) -> bool) -> bool {
+        self.0.lock().values.values().any(matches)
+    }
+
+    pub(crate) fn values(&self) -> Vec<V> {
+        self.0.lock().values.values().cloned().collect()
+    }
+}

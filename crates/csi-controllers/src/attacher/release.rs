@@ -1,0 +1,71 @@
+//! Removes the finalizer from a deleted PersistentVolume when its last VolumeAttachment has gone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::runtime::watcher::Event;
+use kube::{Api, Resource, ResourceExt};
+
+use super::finalizer;
+use crate::api::error::Error;
+use crate::api::key::Id;
+use crate::api::metadata::merge_finalizer;
+use crate::runtime::context::Context;
+use crate::runtime::queue::{Attempts, Queue, Worker};
+use crate::runtime::watch::Watches;
+use crate::volumes::attached::AttachedVolumes;
+use crate::volumes::driver::Driver;
+
+/// Usually a change comes first.
+const POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
+
+pub(super) fn start(context: &Context, watches: &mut Watches) {
+    let worker = Release { context: context.clone(), attached: watches.attached() };
+    let queue = Queue::start(context, watches, Arc::new(worker));
+    queue.wake_detached_volumes(watches);
+    let driver = Arc::clone(&context.driver);
+    watches.volumes.push(Box::new(move |event| {
+        if let Event::Apply(volume) | Event::InitApply(volume) = event {
+            queue.set(Id::of(volume), is_held(volume, &driver));
+        }
+    }));
+}
+
+struct Release {
+    context: Context,
+    attached: AttachedVolumes,
+}
+
+fn is_held(volume: &PersistentVolume, driver: &Driver) -> bool {
+    volume.metadata.deletion_timestamp.is_some() && volume.finalizers().contains(&finalizer(driver))
+}
+
+impl Worker for Release {
+    const NAME: &str = "detached_volumes";
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let Context { client, driver, events, .. } = &self.context;
+        let volume = Api::<PersistentVolume>::all(client.clone()).get(&id.key.name).await?;
+        if !is_held(&volume, driver) {
+            return Ok(());
+        }
+        if self.attached.has(client, &id.key.name).await? {
+            events.normal(
+                volume.object_ref(&()),
+                "VolumeDelete",
+                "Waiting until the volume is detached",
+            );
+            return Err(attempts.wait(POLL_INTERVAL));
+        }
+        merge_finalizer(client, &volume, &finalizer(driver), false).await
+    }
+
+    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+        self.context.events.warning(
+            id.reference::<PersistentVolume>(&()),
+            "VolumeFailedDelete",
+            error,
+        );
+    }
+}

@@ -1,0 +1,119 @@
+//! Writes CSIStorageCapacities, and remembers just enough of each to know when that is needed.
+
+use std::collections::BTreeMap;
+
+use csi_proto::csi::v1::GetCapacityResponse;
+use k8s_openapi::api::storage::v1::CSIStorageCapacity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Api, ResourceExt};
+
+use crate::api::error::Error;
+use crate::api::pages;
+use crate::api::quantity::{from_bytes, to_bytes};
+use crate::volumes::driver::Driver;
+
+/// What one object is about: a StorageClass, and the labels of a topology segment.
+pub(super) type Subject = (String, Vec<(String, String)>);
+
+pub(super) struct Objects<'a> {
+    api: &'a Api<CSIStorageCapacity>,
+    driver: &'a Driver,
+    owner: Option<&'a OwnerReference>,
+    known: BTreeMap<Subject, Known>,
+    /// Names of objects that have to go.
+    stale: Vec<String>,
+}
+
+struct Known {
+    name: String,
+    /// Capacity and largest volume. The API server may write the same size in another way.
+    bytes: [Option<i64>; 2],
+    has_owner: bool,
+}
+
+impl<'a> Objects<'a> {
+    /// Reads the objects of this driver or node. Without an `owner`, they keep the one that they have.
+    pub(super) async fn read(
+        api: &'a Api<CSIStorageCapacity>,
+        driver: &'a Driver,
+        owner: Option<&'a OwnerReference>,
+    ) -> Result<Self, Error> {
+        let mut objects = Self { api, driver, owner, known: BTreeMap::new(), stale: Vec::new() };
+        pages::for_each(api, ListParams::default().labels(&driver.selector()), |object| {
+            let twin = objects.remember(object);
+            objects.stale.extend(twin.map(|it| it.name));
+        })
+        .await?;
+        Ok(objects)
+    }
+
+    pub(super) fn has(&self, subject: &Subject) -> bool {
+        self.known.contains_key(subject)
+    }
+
+    /// Deletes all others.
+    pub(super) async fn retain(
+        &mut self,
+        is_wanted: impl Fn(&Subject) -> bool,
+    ) -> Result<(), Error> {
+        self.stale.extend(self.known.extract_if(.., |it, _| !is_wanted(it)).map(|(_, it)| it.name));
+        while let Some(name) = self.stale.pop() {
+            self.api.delete(&name, &DeleteParams::default()).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn set(
+        &mut self,
+        subject: &Subject,
+        free: GetCapacityResponse,
+    ) -> Result<(), Error> {
+        let bytes = [Some(free.available_capacity), free.maximum_volume_size];
+        let mut object = match self.known.get(subject) {
+            Some(known) if known.bytes == bytes && known.has_owner => return Ok(()),
+            // Charts allow to list them, but not all allow to get one.
+            Some(Known { name, .. }) => {
+                let query = ListParams::default().fields(&format!("metadata.name={name}"));
+                let mut found = self.api.list(&query).await?.into_iter();
+                found.find(|it| it.name_any() == *name).ok_or(Error::Conflict)?
+            }
+            None => self.new_object(subject.clone()),
+        };
+        [object.capacity, object.maximum_volume_size] = bytes.map(|it| it.map(from_bytes));
+        if let Some(owner) = self.owner {
+            object.metadata.owner_references = Some(vec![owner.clone()]);
+        }
+        let written = match &object.metadata.name {
+            Some(name) => self.api.replace(name, &PostParams::default(), &object).await?,
+            None => self.api.create(&PostParams::default(), &object).await?,
+        };
+        self.remember(written);
+        Ok(())
+    }
+
+    fn new_object(&self, (storage_class_name, labels): Subject) -> CSIStorageCapacity {
+        let match_labels = Some(labels.into_iter().collect());
+        CSIStorageCapacity {
+            metadata: ObjectMeta {
+                generate_name: Some("csisc-".to_owned()),
+                labels: Some(self.driver.labels()),
+                ..ObjectMeta::default()
+            },
+            storage_class_name,
+            node_topology: Some(LabelSelector { match_labels, match_expressions: None }),
+            ..CSIStorageCapacity::default()
+        }
+    }
+
+    /// Returns what was known about the same subject.
+    fn remember(&mut self, object: CSIStorageCapacity) -> Option<Known> {
+        let known = Known {
+            name: object.name_any(),
+            bytes: [&object.capacity, &object.maximum_volume_size].map(|it| to_bytes(it.as_ref()?)),
+            has_owner: self.owner.is_none_or(|owner| object.owner_references() == [owner.clone()]),
+        };
+        let labels = object.node_topology.and_then(|it| it.match_labels).into_iter().flatten();
+        self.known.insert((object.storage_class_name, labels.collect()), known)
+    }
+}

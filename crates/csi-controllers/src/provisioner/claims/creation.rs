@@ -1,0 +1,233 @@
+//! Calls CreateVolume, and acts on its answer.
+
+use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::api::PostParams;
+use kube::{Api, ResourceExt};
+use tonic::Code;
+
+use super::{Claims, home};
+use crate::api::error::Error;
+use crate::provisioner::nodes;
+use crate::provisioner::order::{Order, requested_bytes};
+use crate::runtime::context::Context;
+use crate::runtime::plugin::UNCERTAIN;
+use crate::runtime::queue::Attempts;
+use crate::volumes::ownership::Owner;
+use crate::volumes::space::Change;
+use crate::volumes::{access, secrets};
+
+impl Claims {
+    /// Returns whether the claim has a new volume. Otherwise another node takes care of it.
+    pub(super) async fn create(
+        &self,
+        order: &Order,
+        attempts: &mut Attempts,
+    ) -> Result<bool, Error> {
+        let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
+        presence.check_ready()?;
+        let mut request = order.request(driver, &config.cluster)?;
+        request.secrets = secrets::read(client, order.secrets.provisioner.as_ref()).await?;
+        self.protection.begin(order).await?;
+        let place = driver.node().map(|node| format!(" on node {}", node.name));
+        let note = format!("Creating a volume{}", place.unwrap_or_default());
+        events.normal(order.claim.clone(), "Provisioning", &note);
+        match plugin.call(plugin.controller().create_volume(request)).await {
+            Ok(answer) => Box::pin(self.save(order, answer.volume.unwrap_or_default())).await,
+            Err(error) => Box::pin(self.recover(order, error, attempts)).await.map(|()| false),
+        }
+    }
+
+    /// Decides where and when to try again. Fails unless the claim has moved to the node of its source.
+    async fn recover(
+        &self,
+        order: &Order,
+        error: Error,
+        attempts: &mut Attempts,
+    ) -> Result<(), Error> {
+        let Context { client, driver, config, events, space, .. } = &self.context;
+        let (id, node) = (order.id(), order.node.as_deref().filter(|_| driver.has_topology()));
+        let outcome = Outcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
+        if outcome == Outcome::Uncertain {
+            return Err(format!("{error} (asking again)").into());
+        }
+        self.protection.end(order).await?;
+        match outcome {
+            // It will stay invalid until the StorageClass is replaced.
+            Outcome::Invalid => attempts.pause_for(config.longest_backoff()),
+            Outcome::NoSpace => space.add(Change::Class(order.class.name_any())),
+            Outcome::Uncertain | Outcome::Failed => {}
+        }
+        // The driver was asked first, because some can copy from other nodes.
+        let home = match order.source.as_ref().filter(|_| driver.has_topology()) {
+            Some(source) => home::find(&self.context, source).await,
+            None => Ok(None),
+        };
+        let reason = match home {
+            Ok(None) => error.to_string(),
+            Ok(Some(home)) if node == Some(&home) => {
+                return Err(format!("{error} (on node {home}, which has the source)").into());
+            }
+            Ok(Some(home)) => {
+                nodes::select(client, &id, node, Some(&home)).await?;
+                let note = format!(
+                    "The source is on node {home}, so the volume and its pods have to be there"
+                );
+                events.normal(order.claim.clone(), "SourceNodeSelected", &note);
+                return Ok(());
+            }
+            Err(why @ Error::Forbidden(_)) => {
+                format!("{error} (cannot find the node of the source: {why})")
+            }
+            Err(why) => {
+                return Err(format!("{error} (cannot use the node of the source: {why})").into());
+            }
+        };
+        match node.filter(|_| outcome == Outcome::NoSpace) {
+            Some(node) => Err(nodes::reschedule(client, &id, node, reason).await),
+            None => Err(reason.into()),
+        }
+    }
+
+    /// Saves a new volume in the API server, where Kubernetes binds it to the claim.
+    async fn save(&self, order: &Order, created: Volume) -> Result<bool, Error> {
+        let Context { client, driver, config, events, space, .. } = &self.context;
+        let (name, id) = (&order.name, created.volume_id.clone());
+        let mut volume = match check(order, &created)
+            .map(|()| order.volume(driver, &config.cluster, created))
+        {
+            Ok(volume) => volume,
+            // After a restart, it is unknown whether the volume has been used meanwhile.
+            Err(reason) if !order.is_new || id.is_empty() || self.saved(name).await?.is_some() => {
+                return Err(reason.into());
+            }
+            Err(reason) => {
+                self.discard(order, id)
+                    .await
+                    .map_err(|it| format!("{reason} (cannot delete it: {it})"))?;
+                return Err(reason.into());
+            }
+        };
+        volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
+        space.add(Change::of(&volume));
+        match Api::<PersistentVolume>::all(client.clone())
+            .create(&PostParams::default(), &volume)
+            .await
+        {
+            Ok(_) => {}
+            Err(kube::Error::Api(status)) if status.is_already_exists() => {
+                return self.settle(order, id).await.map(|()| false);
+            }
+            Err(error) => {
+                return Err(match Error::of_change(error) {
+                    error @ Error::Unreachable(_) => error,
+                    error => format!("cannot save the volume: {error}").into(),
+                });
+            }
+        }
+        self.protection.end(order).await?;
+        tracing::info!(volume = name, claim = %order.id().key, "volume created");
+        let note = format!("Successfully provisioned volume {name}");
+        events.normal(order.claim.clone(), "ProvisioningSucceeded", &note);
+        Ok(true)
+    }
+
+    /// Ends an order whose PersistentVolume exists already. While this node was away, the claim may have
+    /// got a volume on another one.
+    async fn settle(&self, order: &Order, id: String) -> Result<(), Error> {
+        let saved = self.saved(&order.name).await?.ok_or(Error::Conflict)?;
+        if self.context.driver.owner_of_volume(&saved) == Owner::OtherNode {
+            let (spec, csi) = access::csi_volume(&saved)?;
+            // With the same ID, it could be the same volume.
+            if csi.volume_handle != id && spec.claim_ref.is_some_and(|it| it.uid == order.claim.uid)
+            {
+                return self.discard(order, id).await;
+            }
+            tracing::warn!(volume = id, "left a volume whose claim has one on another node");
+        }
+        self.protection.end(order).await
+    }
+
+    /// Deletes a volume that never had a PersistentVolume. After a failure, the order is still
+    /// unfinished, so the next attempt gets the volume again.
+    async fn discard(&self, order: &Order, volume_id: String) -> Result<(), Error> {
+        let Context { client, plugin, .. } = &self.context;
+        let secrets = secrets::read(client, order.secrets.provisioner.as_ref()).await?;
+        plugin
+            .call(plugin.controller().delete_volume(DeleteVolumeRequest { volume_id, secrets }))
+            .await?;
+        tracing::info!(volume = order.name, "unused volume deleted");
+        self.protection.end(order).await
+    }
+}
+
+/// Fails if a new volume is not what the claim asks for.
+fn check(order: &Order, created: &Volume) -> Result<(), String> {
+    let (size, wanted) = (created.capacity_bytes, requested_bytes(&order.spec)?);
+    if size != 0 && size < wanted {
+        return Err(format!("the volume has {size} bytes instead of {wanted}"));
+    }
+    if order.source.is_some() && created.content_source.is_none() {
+        return Err("the driver has created an empty volume instead of a copy".to_owned());
+    }
+    Ok(())
+}
+
+/// What an error of CreateVolume means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// The volume may have been created, or still be.
+    Uncertain,
+    /// There is no volume. The next attempt may succeed.
+    Failed,
+    /// There is no volume, and the same call will fail again.
+    Invalid,
+    /// There is no volume, but another node may have room for it.
+    NoSpace,
+}
+
+impl Outcome {
+    fn of(code: Code, can_move: bool) -> Self {
+        match code {
+            Code::InvalidArgument => Self::Invalid,
+            Code::ResourceExhausted if can_move => Self::NoSpace,
+            Code::ResourceExhausted => Self::Failed,
+            code if UNCERTAIN.contains(&code) => Self::Uncertain,
+            _ => Self::Failed,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    /// The codes and what follows are those of external-provisioner's own test.
+    #[test]
+    fn errors_of_create_volume() {
+        for (code, expected) in [
+            (Code::Cancelled, Outcome::Uncertain),
+            (Code::DeadlineExceeded, Outcome::Uncertain),
+            (Code::Unavailable, Outcome::Uncertain),
+            (Code::Aborted, Outcome::Uncertain),
+            (Code::InvalidArgument, Outcome::Invalid),
+            (Code::Unknown, Outcome::Failed),
+            (Code::NotFound, Outcome::Failed),
+            (Code::AlreadyExists, Outcome::Failed),
+            (Code::PermissionDenied, Outcome::Failed),
+            (Code::FailedPrecondition, Outcome::Failed),
+            (Code::OutOfRange, Outcome::Failed),
+            (Code::Unimplemented, Outcome::Failed),
+            (Code::Internal, Outcome::Failed),
+            (Code::DataLoss, Outcome::Failed),
+            (Code::Unauthenticated, Outcome::Failed),
+        ] {
+            for can_move in [true, false] {
+                assert_eq!(Outcome::of(code, can_move), expected, "{code:?}");
+            }
+        }
+        assert_eq!(Outcome::of(Code::ResourceExhausted, true), Outcome::NoSpace);
+        assert_eq!(Outcome::of(Code::ResourceExhausted, false), Outcome::Failed);
+    }
+}

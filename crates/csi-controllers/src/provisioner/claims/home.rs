@@ -1,0 +1,72 @@
+//! Finds the node that has the source of a copy, for drivers whose volumes stay on one node.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use kube::api::ListParams;
+use kube::core::PartialObjectMeta;
+use kube::{Api, ResourceExt};
+
+use crate::api::error::Error;
+use crate::api::names::MANAGED_BY;
+use crate::api::snapshots::VolumeSnapshot;
+use crate::provisioner::nodes;
+use crate::provisioner::source::{Kind, Source, content_of, volume_of};
+use crate::runtime::context::Context;
+
+/// None if the source is not on one node. Fails if that node cannot make a copy now.
+pub(super) async fn find(context: &Context, source: &Source) -> Result<Option<String>, Error> {
+    if let Some(node) = context.driver.node().filter(|_| source.is_here) {
+        return Ok(Some(node.name.clone()));
+    }
+    let Some(node) = node_of_source(context, source).await? else { return Ok(None) };
+    match nodes::problem(context, &node, Duration::MAX).await? {
+        Some(problem) => Err(problem.into()),
+        None => Ok(Some(node)),
+    }
+}
+
+async fn node_of_source(context: &Context, source: &Source) -> Result<Option<String>, Error> {
+    let client = &context.client;
+    let claim = match source.kind {
+        Kind::Claim => Some(source.key.name.clone()),
+        Kind::Snapshot => {
+            let snapshot = source.id().read::<VolumeSnapshot>(client).await?;
+            let content = content_of(client, &snapshot).await?;
+            if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY)) {
+                return Ok(Some(node.clone()));
+            }
+            snapshot.spec["source"]["persistentVolumeClaimName"].as_str().map(str::to_owned)
+        }
+    };
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.key.namespace);
+    let Some(claim) = claim else { return Ok(None) };
+    let Some(claim) = claims.get_opt(&claim).await? else { return Ok(None) };
+    let Some(labels) = volume_of(client, &claim).await?.and_then(only_segment) else {
+        return Ok(None);
+    };
+
+    let selector: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let selector = selector.join(",");
+    let query = ListParams::default().labels(&selector).limit(2);
+    let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone()).list(&query).await?;
+    let is_local = context.driver.node().is_some();
+    match &*nodes.items {
+        [] if is_local => Err(format!("no node has the labels {selector}").into()),
+        // A zone can have only one node too. Local drivers have the name of the node in a label.
+        [node] if is_local || labels.iter().any(|(_, it)| *it == node.name_any()) => {
+            Ok(Some(node.name_any()))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// The labels of the nodes that can use a volume, if there is no choice.
+fn only_segment(volume: PersistentVolume) -> Option<Vec<(String, String)>> {
+    let [term] = volume.spec?.node_affinity?.required?.node_selector_terms.try_into().ok()?;
+    let labels = term.match_expressions?.into_iter().map(|expression| {
+        let [value] = expression.values?.try_into().ok()?;
+        (expression.operator == "In").then_some((expression.key, value))
+    });
+    labels.collect()
+}

@@ -1,0 +1,62 @@
+//! The StorageClasses of this driver, so that a claim costs no request for its class.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::api::{ListParams, ObjectMeta};
+use kube::{Api, ResourceExt};
+
+use crate::api::error::Error;
+use crate::api::index::Index;
+use crate::runtime::context::Context;
+use crate::runtime::watch::Watches;
+use crate::volumes::driver::Driver;
+
+#[derive(Clone)]
+pub(super) struct Classes {
+    known: Index<StorageClass>,
+    api: Api<StorageClass>,
+    driver: Arc<Driver>,
+}
+
+impl Classes {
+    pub(super) fn watch(context: &Context, watches: &mut Watches) -> Self {
+        let (api, driver) = (Api::all(context.client.clone()), Arc::clone(&context.driver));
+        let classes = Self { known: Index::default(), api, driver };
+        let Self { known, driver, .. } = classes.clone();
+        watches.classes.push(Box::new(move |event| {
+            known.update(event, |class| {
+                let name = class.metadata.name.clone();
+                let metadata = ObjectMeta { name, uid: class.uid(), ..ObjectMeta::default() };
+                driver.owns_class(class).then(|| StorageClass { metadata, ..class.clone() })
+            });
+        }));
+        classes
+    }
+
+    /// Fails unless it exists and is ours.
+    pub(super) async fn get(&self, name: &str) -> Result<StorageClass, Error> {
+        if let Some(class) = self.known.get(name) {
+            return Ok(class);
+        }
+        // The watch may be late.
+        match self.api.get_opt(name).await? {
+            Some(class) if self.driver.owns_class(&class) => Ok(class),
+            Some(class) => Err(format!("StorageClass {name} is for {}", class.provisioner).into()),
+            None => Err(format!("StorageClass {name} does not exist").into()),
+        }
+    }
+
+    pub(super) async fn all(&self) -> Result<Vec<StorageClass>, Error> {
+        if self.known.is_complete() {
+            return Ok(self.known.values());
+        }
+        let all = self.api.list(&ListParams::default()).await?;
+        Ok(all.into_iter().filter(|class| self.driver.owns_class(class)).collect())
+    }
+}
+
+/// Whether volumes are created before there is a pod, and so before the scheduler looks.
+pub(super) fn is_immediate(class: &StorageClass) -> bool {
+    class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer")
+}

@@ -1,0 +1,222 @@
+//! Keeps a finalizer on the claims and snapshots that a copy needs, and only on those.
+//!
+//! Usually the end of a copy removes it. That is missing if this process or external-provisioner was
+//! stopped meanwhile.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use csi_identity::ControllerCapability::CreateDeleteSnapshot;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::api::ListParams;
+use kube::runtime::watcher::Event;
+use kube::{Api, ResourceExt};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::sleep;
+
+use super::order::Order;
+use super::source::{DataSource, Kind, content_of};
+use super::unfinished::Unfinished;
+use crate::api::error::Error;
+use crate::api::key::{Id, Key};
+use crate::api::metadata::{change_finalizer, update};
+use crate::api::names::{BIND_COMPLETED, CLONE_FINALIZER, RESTORE_FINALIZER};
+use crate::api::pages;
+use crate::api::snapshots::VolumeSnapshot;
+use crate::runtime::context::Context;
+use crate::runtime::queue::{Attempts, Queue, Worker};
+use crate::runtime::watch::Watches;
+use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
+
+/// How often to look at all VolumeSnapshots, which are not watched.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
+/// Until it is looked at again whether claims wait for a copy.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) struct Protection {
+    context: Context,
+    unfinished: Unfinished,
+    /// One of them is held from the check whether a source is needed until the write.
+    locks: [Mutex<()>; 16],
+    refused: Once,
+}
+
+pub(super) fn start(
+    context: &Context,
+    watches: &mut Watches,
+    unfinished: &Unfinished,
+) -> Arc<Protection> {
+    let settings = &context.config.settings;
+    let context = Context { workers: settings.cloning_protection_threads.get(), ..context.clone() };
+    let (unfinished, locks) = (unfinished.clone(), Default::default());
+    let protection = Arc::new(Protection { context, unfinished, locks, refused: Once::new() });
+    let queue = Queue::start(&protection.context, watches, Arc::clone(&protection));
+    let driver = Arc::clone(&protection.context.driver);
+    let default = if driver.node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
+    watches.claims.push(Box::new(move |event| {
+        if let Event::Apply(claim) | Event::InitApply(claim) = event
+            && is_held(claim, &driver)
+        {
+            queue.add(Id::of(claim));
+        }
+    }));
+    let interval = settings.snapshot_orphan_sweep_interval.unwrap_or(default);
+    let has_snapshots = protection.context.driver.can(CreateDeleteSnapshot);
+    if has_snapshots && !interval.is_zero() {
+        let protection = Arc::clone(&protection);
+        watches.spawn(async move {
+            loop {
+                match protection.sweep().await {
+                    // The cluster has no CRDs of snapshots.
+                    Ok(()) | Err(Error::Gone) => {}
+                    Err(error @ Error::Forbidden(_)) => protection.warn_once(&error),
+                    Err(error) => tracing::warn!("cannot look for unused finalizers: {error}"),
+                }
+                sleep(interval).await;
+            }
+        });
+    }
+    protection
+}
+
+/// Whether the finalizer keeps a claim of this driver from being deleted.
+fn is_held(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
+    claim.metadata.deletion_timestamp.is_some()
+        && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
+        && matches!(driver.owner_of_claim(claim), None | Some(Owner::Us | Owner::SomeNode))
+}
+
+impl Worker for Protection {
+    const NAME: &str = "cloning_protection";
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        if self.release_if_unused(Kind::Claim, id).await? {
+            return Ok(());
+        }
+        let about = id.reference::<PersistentVolumeClaim>(&());
+        self.context.events.normal(
+            about,
+            "CloningProtection",
+            "Waiting until its clones are created",
+        );
+        Err(attempts.wait(POLL_INTERVAL))
+    }
+
+    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+        let about = id.reference::<PersistentVolumeClaim>(&());
+        self.context.events.warning(about, "CloningProtectionFailed", error);
+    }
+}
+
+impl Protection {
+    /// Records an order as unfinished, and protects its source. Must succeed before the call.
+    pub(super) async fn begin(&self, order: &Order) -> Result<(), Error> {
+        let is_first = !self.unfinished.has(&order.id());
+        let added = self.unfinished.add(order).await;
+        added.map_err(|error| format!("cannot write to the directory of the driver: {error}"))?;
+        let Some(source) = order.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
+        let lock = self.lock(&source.key).await;
+        let result = self.set(source.kind, &source.id(), true).await;
+        drop(lock);
+        if result.is_err() && is_first {
+            self.end(order).await?;
+        }
+        result
+    }
+
+    /// Forgets an order whose result is certain, and frees its source unless another copy needs it.
+    pub(super) async fn end(&self, order: &Order) -> Result<(), Error> {
+        // Held to the end. Otherwise two copies that end together would each leave it to the other.
+        let _lock;
+        if let Some(source) = order.source.as_ref().filter(|it| it.is_here) {
+            _lock = self.lock(&source.key).await;
+            if !self.unfinished.is_copied(|claim, it| it == source && *claim != order.id()) {
+                self.set(source.kind, &source.id(), false).await?;
+            }
+        }
+        Ok(self
+            .unfinished
+            .remove(order)
+            .map_err(|error| format!("cannot remove a file: {error}"))?)
+    }
+
+    /// Frees the VolumeSnapshots that no restore needs.
+    async fn sweep(&self) -> Result<(), Error> {
+        let Context { client, driver, events, .. } = &self.context;
+        let mut held = Vec::new();
+        let snapshots = Api::<VolumeSnapshot>::all(client.clone());
+        pages::for_each(&snapshots, ListParams::default(), |snapshot| {
+            if snapshot.finalizers().iter().any(|it| it == RESTORE_FINALIZER) {
+                held.push(snapshot);
+            }
+        })
+        .await?;
+        for snapshot in held {
+            // The content goes first. Without it, there is nothing left to protect.
+            let (id, content) = (Id::of(&snapshot), content_of(client, &snapshot).await?);
+            if content.is_none_or(|it| driver.owner_of_content(&it.spec.driver, &it) == Owner::Us)
+                && let Err(error) = self.release_if_unused(Kind::Snapshot, &id).await
+            {
+                events.warning(
+                    id.reference::<VolumeSnapshot>(&()),
+                    "SourceProtectionFailed",
+                    &error,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// False if a claim waits for a copy, or a copy is being made for one that is gone.
+    async fn release_if_unused(&self, kind: Kind, source: &Id) -> Result<bool, Error> {
+        let (client, key) = (self.context.client.clone(), &source.key);
+        let _lock = self.lock(key).await;
+        let claims = Api::<PersistentVolumeClaim>::namespaced(client, &key.namespace);
+        let copy = Ok(DataSource::Copy(kind, key.name.clone()));
+        let mut is_needed = self.unfinished.is_copied(|_, it| it.kind == kind && it.key == *key);
+        pages::for_each(&claims, ListParams::default(), |claim| {
+            let is_bound = claim.annotations().contains_key(BIND_COMPLETED);
+            is_needed |= !is_bound && claim.spec.is_some_and(|it| DataSource::of(&it) == copy);
+        })
+        .await?;
+        if !is_needed {
+            self.write(kind, source, false).await?;
+        }
+        Ok(!is_needed)
+    }
+
+    /// Older charts for external-provisioner may not change VolumeSnapshots. Restores work anyway.
+    async fn set(&self, kind: Kind, source: &Id, is_needed: bool) -> Result<(), Error> {
+        match self.write(kind, source, is_needed).await {
+            Err(error @ Error::Forbidden(_)) if kind == Kind::Snapshot => self.warn_once(&error),
+            result => result?,
+        }
+        Ok(())
+    }
+
+    async fn write(&self, kind: Kind, source: &Id, is_needed: bool) -> Result<(), Error> {
+        let client = &self.context.client;
+        let change = |finalizer| move |it: &mut _| change_finalizer(it, finalizer, is_needed);
+        match kind {
+            Kind::Claim => {
+                update::<PersistentVolumeClaim>(client, source, change(CLONE_FINALIZER)).await?
+            }
+            Kind::Snapshot => {
+                update::<VolumeSnapshot>(client, source, change(RESTORE_FINALIZER)).await?
+            }
+        };
+        Ok(())
+    }
+
+    fn warn_once(&self, error: &Error) {
+        self.refused.call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
+    }
+
+    async fn lock(&self, source: &Key) -> MutexGuard<'_, ()> {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
+        self.locks[hash as usize % self.locks.len()].lock().await
+    }
+}

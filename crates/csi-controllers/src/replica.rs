@@ -1,0 +1,156 @@
+//! Runs the controllers while the driver is there and this replica leads.
+//!
+//! To add a controller: write a [`Worker`](crate::runtime::queue::Worker), with a function `start`
+//! that feeds its [`Queue`](crate::runtime::queue::Queue) from [`Watches`], and call that here.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::slice;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kube::Client;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use crate::api::events::Events;
+use crate::config::{Config, Deployment};
+use crate::provisioner::Provisioner;
+use crate::runtime::context::{Busy, Context};
+use crate::runtime::leader::{Candidate, unique_identity};
+use crate::runtime::plugin::Plugin;
+use crate::runtime::presence::Presence;
+use crate::runtime::stats::Stats;
+use crate::runtime::watch::Watches;
+use crate::volumes::space::SpaceChanges;
+use crate::{Controller, attacher, resizer, snapshotter};
+
+/// How long a stop waits for running calls. A pod has 30 seconds.
+const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+
+/// What outlasts restarts of the driver and changes of the leader.
+pub(crate) struct Replica {
+    pub(crate) config: Arc<Config>,
+    pub(crate) client: Client,
+    /// Leases have to be renewed in time, however busy the controllers are.
+    pub(crate) lease_client: Client,
+    pub(crate) plugin: Plugin,
+    pub(crate) presence: Presence,
+    pub(crate) stats: Stats,
+    pub(crate) provisioner: Provisioner,
+    pub(crate) space: Arc<SpaceChanges>,
+    pub(crate) stop: watch::Receiver<bool>,
+}
+
+impl Replica {
+    /// Runs until `stop` is set.
+    pub(crate) async fn run(&self) {
+        let controllers = &self.config.options.controllers;
+        if self.config.deployment == Deployment::Replicas {
+            let identity = unique_identity(&self.config);
+            join_all(controllers.iter().map(|controller| self.lead(controller, &identity))).await;
+            return;
+        }
+        tokio::select! {
+            never = self.work(controllers, Busy::default()) => match never {},
+            () = self.stopped() => {}
+        }
+    }
+
+    /// Runs a controller whenever this replica holds its Lease.
+    async fn lead(&self, controller: &Controller, identity: &str) {
+        let Self { config, presence, .. } = self;
+        let mut candidate = Candidate::new(self.lease_client.clone(), identity, config, presence);
+        loop {
+            let driver = tokio::select! {
+                biased;
+                () = self.stopped() => return,
+                driver = presence.driver(|_| true) => driver,
+            };
+            let lease = controller.lease(&driver.name);
+            let has_other_led = tokio::select! {
+                has_other_led = candidate.acquire(&lease) => has_other_led,
+                () = presence.gone(&driver.name) => continue,
+                () = self.stopped() => return,
+            };
+            if has_other_led && *controller == Controller::Provisioner {
+                self.provisioner.forget_unfinished();
+            }
+
+            let (busy, successor) = (Busy::default(), Notify::new());
+            let drained = async {
+                let reason = tokio::select! {
+                    () = self.stopped() => "stopping",
+                    () = presence.gone(&driver.name) => "the driver is gone",
+                    () = successor.notified() => "another replica has a ready driver",
+                };
+                busy.drain().await;
+                reason
+            };
+            let too_late = async {
+                self.stopped().await;
+                sleep(DRAIN_LIMIT).await;
+                tracing::warn!(?controller, "calls are still running; letting the Lease expire");
+            };
+            let reason = tokio::select! {
+                biased;
+                () = candidate.keep(&successor) => continue,
+                reason = drained => reason,
+                () = too_late => return,
+                never = self.work(slice::from_ref(controller), busy.clone()) => match never {},
+            };
+            if config.features.release_on_exit || !*self.stop.borrow() {
+                candidate.release(reason).await;
+            }
+        }
+    }
+
+    /// Runs some controllers, and starts them again if the driver comes back with other capabilities.
+    async fn work(&self, controllers: &[Controller], busy: Busy) -> Infallible {
+        let Self { config, client, presence, .. } = self;
+        loop {
+            let driver = presence.driver(|_| true).await;
+            let node = driver.node().map(|node| &node.name);
+            tracing::info!(?controllers, driver = driver.name, node, "controllers started");
+            let instance = node.cloned().unwrap_or_else(|| config.options.replica());
+            let events = Events::start(client.clone(), driver.name.clone(), instance);
+            let mut watches = Watches::new(client.clone(), Arc::clone(&driver));
+            for &controller in controllers {
+                let context = &Context {
+                    client: client.clone(),
+                    plugin: self.plugin.with_time_limit(config.timeout(controller)),
+                    workers: config.workers(controller),
+                    driver: Arc::clone(&driver),
+                    presence: presence.clone(),
+                    config: Arc::clone(config),
+                    events: events.clone(),
+                    stats: self.stats.clone(),
+                    busy: busy.clone(),
+                    space: Arc::clone(&self.space),
+                };
+                match controller {
+                    Controller::Attacher => attacher::start(context, &mut watches),
+                    Controller::Provisioner => self.provisioner.start(context, &mut watches),
+                    Controller::Resizer => resizer::start(context, &mut watches),
+                    Controller::Snapshotter => snapshotter::start(context, &mut watches),
+                }
+            }
+            let changed = async {
+                presence.driver(|new| *new != *driver).await;
+                busy.drain().await;
+            };
+            tokio::select! {
+                never = watches.run() => match never {},
+                () = changed => tracing::info!("the driver has changed"),
+            }
+        }
+    }
+
+    async fn stopped(&self) {
+        // If the sender is gone, the signal can no longer come.
+        if self.stop.clone().wait_for(|stop| *stop).await.is_err() {
+            pending::<()>().await;
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! What a replica writes to a Lease that it has read. A state machine without I/O.
+
+use std::time::Duration;
+
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use tokio::time::Instant;
+
+/// Names the holder while its driver is not ready. It goes on detaching volumes until a replica with
+/// a ready driver names itself as the [`SUCCESSOR`].
+const NOT_READY: &str = "csi-identity/holder-not-ready";
+const SUCCESSOR: &str = "csi-identity/successor";
+
+pub(super) struct Election {
+    /// Unique for each process.
+    pub(super) identity: String,
+    duration: Duration,
+    /// The holder and its last renewal, and since when we have seen them.
+    seen: Option<((String, Option<MicroTime>), Instant)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Write nothing.
+    Wait,
+    /// Write the Lease, to ask its holder for it.
+    Apply,
+    /// Write the Lease, to take or renew it.
+    Hold,
+    /// Renew it, and prepare to release it for a successor.
+    HandOver,
+}
+
+impl Election {
+    pub(super) fn new(identity: String, duration: Duration) -> Self {
+        Self { identity, duration, seen: None }
+    }
+
+    /// Decides what to do, and changes the Lease for that.
+    pub(super) fn step(&mut self, lease: &mut Lease, is_ready: bool, now: Instant) -> Action {
+        let spec = lease.spec.clone().unwrap_or_default();
+        let holder = spec.holder_identity.unwrap_or_default();
+        let version = (holder.clone(), spec.renew_time);
+        self.seen.take_if(|(seen, _)| *seen != version);
+        let unchanged = now - self.seen.get_or_insert((version, now)).1;
+        let duration = spec.lease_duration_seconds.and_then(|it| u64::try_from(it).ok());
+        let has_expired = unchanged >= duration.map_or(self.duration, Duration::from_secs);
+        let is_ours = holder == self.identity;
+
+        let annotations = lease.annotations_mut();
+        if !is_ours && !holder.is_empty() && !has_expired {
+            let is_offered = annotations.get(NOT_READY) == Some(&holder);
+            if is_ready && is_offered && !annotations.contains_key(SUCCESSOR) {
+                annotations.insert(SUCCESSOR.to_owned(), self.identity.clone());
+                return Action::Apply;
+            }
+            return Action::Wait;
+        }
+        let yields = !is_ready && annotations.get(SUCCESSOR).is_some_and(|it| *it != self.identity);
+        let action = match (yields, is_ours) {
+            (true, true) => Action::HandOver,
+            (true, false) if unchanged < self.duration => return Action::Wait,
+            _ => {
+                annotations.retain(|key, _| key != SUCCESSOR && key != NOT_READY);
+                annotations.extend((!is_ready).then(|| (NOT_READY.into(), self.identity.clone())));
+                Action::Hold
+            }
+        };
+        let spec = lease.spec.get_or_insert_default();
+        spec.renew_time = Some(MicroTime(Timestamp::now()));
+        spec.lease_duration_seconds = self.duration.as_millis().div_ceil(1000).try_into().ok();
+        if !is_ours {
+            spec.holder_identity = Some(self.identity.clone());
+            spec.acquire_time = spec.renew_time.clone();
+            *spec.lease_transitions.get_or_insert_default() += 1;
+        }
+        action
+    }
+
+    /// Frees a Lease for other replicas. False if it is not ours.
+    pub(super) fn release(&self, lease: &mut Lease) -> bool {
+        let spec = lease.spec.get_or_insert_default();
+        spec.lease_duration_seconds = Some(1);
+        spec.renew_time = Some(MicroTime(Timestamp::now()));
+        spec.holder_identity.replace(String::new()).as_ref() == Some(&self.identity)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::coordination::v1::LeaseSpec;
+
+    use super::Action::*;
+    use super::*;
+
+    fn replica(name: &str) -> Election {
+        Election::new(name.to_owned(), Duration::from_secs(15))
+    }
+
+    #[test]
+    fn a_lease_is_free_when_its_holder_is_silent() {
+        let (start, mut election) = (Instant::now(), replica("us"));
+        for (second, holder, renewed, expected) in [
+            // The clock of the holder may be wrong, so only changes count.
+            (0, "other", 0, Wait),
+            (19, "other", 0, Wait),
+            (20, "other", 0, Hold),
+            (21, "other", 21, Wait),
+            (40, "third", 21, Wait),
+            (59, "third", 21, Wait),
+            (60, "third", 21, Hold),
+            (61, "us", 61, Hold),
+            (61, "", 61, Hold),
+        ] {
+            let spec = Some(LeaseSpec {
+                holder_identity: Some(holder.to_owned()),
+                lease_duration_seconds: Some(20),
+                renew_time: Some(MicroTime(Timestamp::from_second(renewed).unwrap())),
+                ..LeaseSpec::default()
+            });
+            let now = start + Duration::from_secs(second);
+            let action = election.step(&mut Lease { spec, ..Lease::default() }, true, now);
+            assert_eq!(action, expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn a_holder_that_is_not_ready_leaves_only_for_one_that_is() {
+        let (now, lease) = (Instant::now(), &mut Lease::default());
+        let (mut first, mut second) = (replica("first"), replica("second"));
+        assert_eq!([first.step(lease, true, now), second.step(lease, true, now)], [Hold, Wait]);
+        assert_eq!([first.step(lease, false, now), second.step(lease, false, now)], [Hold, Wait]);
+        assert_eq!([first.step(lease, false, now), second.step(lease, true, now)], [Hold, Apply]);
+        assert_eq!(first.step(&mut lease.clone(), true, now), Hold);
+        assert_eq!(
+            [first.step(lease, false, now), second.step(lease, true, now)],
+            [HandOver, Wait]
+        );
+        assert!(!second.release(&mut lease.clone()) && first.release(lease));
+        assert_eq!(first.step(lease, false, now), Wait);
+        // The successor may have died.
+        assert_eq!(first.step(&mut lease.clone(), false, now + Duration::from_secs(15)), Hold);
+        assert_eq!(second.step(lease, true, now), Hold);
+        assert!(lease.annotations().is_empty());
+    }
+}

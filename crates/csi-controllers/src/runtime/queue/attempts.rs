@@ -1,0 +1,178 @@
+//! The backoff of one object.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::api::error::Error;
+
+const RETRY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
+/// The other writer may change the object again at once.
+const RETRY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Backoff {
+    pub(super) first: Duration,
+    pub(super) longest: Duration,
+}
+
+/// The failed attempts to do what one object needs.
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    step: &'static str,
+    /// A hash of what the step was done with.
+    input: u64,
+    since: Instant,
+    failures: u32,
+    outages: u32,
+    paused_until: Instant,
+    /// A hash of the last error, until the next attempt begins.
+    reported: Option<u64>,
+}
+
+impl Default for Attempts {
+    fn default() -> Self {
+        let now = Instant::now();
+        Self {
+            step: "",
+            input: 0,
+            since: now,
+            failures: 0,
+            outages: 0,
+            paused_until: now,
+            reported: None,
+        }
+    }
+}
+
+impl Attempts {
+    /// Fails during the backoff after the same step with the same input. Another may begin at once.
+    pub(crate) fn begin(&mut self, step: &'static str, input: &impl Hash) -> Result<(), Error> {
+        let input = hash(input);
+        if (self.step, self.input) != (step, input) {
+            *self = Self { step, input, ..Self::default() };
+        }
+        if Instant::now() < self.paused_until {
+            return Err(Error::Paused);
+        }
+        self.reported = None;
+        Ok(())
+    }
+
+    /// The time since this step was first begun.
+    pub(crate) fn age(&self) -> Duration {
+        self.since.elapsed()
+    }
+
+    /// Fails until this step has a certain age.
+    pub(crate) fn delay(&mut self, age: Duration) -> Result<(), Error> {
+        if self.age() < age { Err(self.wait(age.saturating_sub(self.age()))) } else { Ok(()) }
+    }
+
+    /// The error with which work ends that has to wait, although nothing is wrong.
+    pub(crate) fn wait(&mut self, time: Duration) -> Error {
+        self.pause_for(time);
+        Error::Paused
+    }
+
+    /// Keeps the same step from beginning for at least this time.
+    pub(crate) fn pause_for(&mut self, pause: Duration) {
+        self.paused_until = self.paused_until.max(Instant::now() + pause);
+    }
+
+    pub(super) fn step(&self) -> &'static str {
+        self.step
+    }
+
+    pub(super) fn paused_until(&self) -> Instant {
+        self.paused_until
+    }
+
+    /// Lets the next attempt begin at once, if it waits because of a failure.
+    pub(super) fn end_backoff(&mut self) {
+        if self.failures > 0 {
+            (self.failures, self.paused_until) = (0, Instant::now());
+        }
+    }
+
+    /// Sets the time of the next attempt. Returns whether the user has to see the error.
+    pub(super) fn fail(&mut self, error: &Error, backoff: Backoff) -> bool {
+        match error {
+            Error::Gone | Error::Paused => false,
+            Error::Conflict => {
+                self.pause_for(RETRY_AFTER_CONFLICT);
+                false
+            }
+            // Mostly all objects have this problem for a moment. A webhook can cause it for good.
+            Error::Unreachable(_) => {
+                self.pause_for(RETRY_WITHOUT_API_SERVER);
+                self.outages += 1;
+                self.outages % 150 == 10
+            }
+            Error::Pending(_) | Error::Forbidden(_) | Error::Driver(..) | Error::Failed(_) => {
+                // A report can change the object, which causes another look at it.
+                let text = hash(&error.to_string());
+                if self.reported.replace(text) == Some(text) && Instant::now() < self.paused_until {
+                    return false;
+                }
+                let pause = backoff.first.saturating_mul(2_u32.saturating_pow(self.failures));
+                // Objects that have failed together should not all come again together.
+                let pause = pause.saturating_add(pause.mul_f64(fastrand::f64() / 10.0));
+                self.pause_for(pause.min(backoff.longest));
+                self.failures += 1;
+                !matches!(error, Error::Pending(_))
+            }
+        }
+    }
+}
+
+fn hash(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep_until;
+
+    use super::*;
+
+    const BACKOFF: Backoff =
+        Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(6) };
+
+    /// The seconds after each of 50 failures, and how many were reported.
+    async fn fail_often(error: Error) -> (Vec<u64>, usize) {
+        let (mut attempts, mut pauses, mut reports) = (Attempts::default(), Vec::new(), 0);
+        for _ in 0..50 {
+            attempts.begin("expand", &()).unwrap();
+            reports += usize::from(attempts.fail(&error, BACKOFF));
+            pauses.push((attempts.paused_until - Instant::now()).as_secs());
+            sleep_until(attempts.paused_until).await;
+        }
+        pauses.dedup();
+        (pauses, reports)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backoffs() {
+        assert_eq!(fail_often("disk is full".into()).await, (vec![1, 2, 4, 6], 50));
+        assert_eq!(fail_often(Error::Pending("not ready yet")).await, (vec![1, 2, 4, 6], 0));
+        assert_eq!(fail_often(Error::Unreachable("refused".into())).await, (vec![2], 1));
+        assert_eq!(fail_often(Error::Conflict).await, (vec![0], 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_other_input_or_a_recovery_ends_the_backoff() {
+        let (mut attempts, error) = (Attempts::default(), "disk is full".into());
+        attempts.begin("expand", &"10 GiB").unwrap();
+        assert!(attempts.fail(&error, BACKOFF));
+        assert!(!attempts.fail(&error, BACKOFF));
+        assert!(matches!(attempts.begin("expand", &"10 GiB"), Err(Error::Paused)));
+        attempts.begin("expand", &"5 GiB").unwrap();
+        assert!(attempts.fail(&error, BACKOFF));
+        attempts.end_backoff();
+        attempts.begin("expand", &"5 GiB").unwrap();
+    }
+}

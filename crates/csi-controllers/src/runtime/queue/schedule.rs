@@ -1,0 +1,175 @@
+//! Which object is next. A state machine without I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::attempts::Attempts;
+use crate::api::key::Id;
+
+pub(super) struct Schedule {
+    by_uid: bool,
+    entries: BTreeMap<Arc<Id>, Entry>,
+    /// The keys of the entries that wait, in the order of their turns.
+    waiting: BTreeSet<(Instant, Arc<Id>)>,
+}
+
+struct Entry {
+    /// The latest object with this key.
+    id: Arc<Id>,
+    state: State,
+}
+
+enum State {
+    Waiting { due: Instant, attempts: Option<Box<Attempts>> },
+    Running { has_changed: bool, skips_backoff: bool },
+}
+
+impl Schedule {
+    /// Without `by_uid`, objects with the same name count as one.
+    pub(super) fn new(by_uid: bool) -> Self {
+        Self { by_uid, entries: BTreeMap::new(), waiting: BTreeSet::new() }
+    }
+
+    pub(super) fn add(&mut self, id: Id, now: Instant) {
+        let id = Arc::new(id);
+        if let Some((_, entry)) = self.find(&id) {
+            entry.id = Arc::clone(&id);
+            return self.wake(&id, now);
+        }
+        self.waiting.insert((now, Arc::clone(&id)));
+        let state = State::Waiting { due: now, attempts: None };
+        self.entries.insert(Arc::clone(&id), Entry { id, state });
+    }
+
+    pub(super) fn wake(&mut self, id: &Id, now: Instant) {
+        let Some((key, entry)) = self.find(id) else { return };
+        match &mut entry.state {
+            State::Running { has_changed, .. } => *has_changed = true,
+            State::Waiting { due, .. } if *due > now => {
+                let old = std::mem::replace(due, now);
+                self.waiting.remove(&(old, Arc::clone(&key)));
+                self.waiting.insert((now, key));
+            }
+            State::Waiting { .. } => {}
+        }
+    }
+
+    pub(super) fn wake_all(&mut self, now: Instant) {
+        self.ids().iter().for_each(|id| self.wake(id, now));
+    }
+
+    /// The cause of the failures is gone.
+    pub(super) fn end_backoffs(&mut self, now: Instant) {
+        for entry in self.entries.values_mut() {
+            match &mut entry.state {
+                State::Running { skips_backoff, .. } => *skips_backoff = true,
+                State::Waiting { attempts, .. } => {
+                    attempts.iter_mut().for_each(|it| it.end_backoff());
+                }
+            }
+        }
+        self.wake_all(now);
+    }
+
+    /// The latest version of an object needs no work. Returns whether it was waiting.
+    pub(super) fn cancel(&mut self, id: &Id) -> bool {
+        let Some((key, entry)) = self.find(id) else { return false };
+        let State::Waiting { due, .. } = entry.state else { return false };
+        self.entries.remove(&key);
+        self.waiting.remove(&(due, key))
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.waiting.first().map(|(due, _)| *due)
+    }
+
+    /// The next object whose turn has come. It does not come again before [`Self::end`].
+    pub(super) fn begin(&mut self, now: Instant) -> Option<(Arc<Id>, Attempts)> {
+        self.next_due().filter(|due| *due <= now)?;
+        let entry = self.entries.get_mut(&self.waiting.pop_first()?.1)?;
+        let running = State::Running { has_changed: false, skips_backoff: false };
+        let State::Waiting { attempts, .. } = std::mem::replace(&mut entry.state, running) else {
+            unreachable!("only entries that wait have a turn");
+        };
+        Some((Arc::clone(&entry.id), *attempts.unwrap_or_default()))
+    }
+
+    /// Ends a turn, with the attempts if there is more to do.
+    pub(super) fn end(&mut self, id: &Id, mut attempts: Option<Attempts>, now: Instant) {
+        let Some((key, entry)) = self.find(id) else { return };
+        let State::Running { has_changed, skips_backoff } = entry.state else { return };
+        attempts.iter_mut().filter(|_| skips_backoff).for_each(Attempts::end_backoff);
+        let due = match &attempts {
+            _ if has_changed => now,
+            Some(attempts) => attempts.paused_until(),
+            None => return drop(self.entries.remove(&key)),
+        };
+        entry.state = State::Waiting { due, attempts: attempts.map(Box::new) };
+        self.waiting.insert((due, key));
+    }
+
+    pub(super) fn ids(&self) -> Vec<Arc<Id>> {
+        self.entries.keys().cloned().collect()
+    }
+
+    fn find(&mut self, id: &Id) -> Option<(Arc<Id>, &mut Entry)> {
+        let first = Id { key: id.key.clone(), uid: None };
+        let mut same_name = self.entries.range_mut(first..).take_while(|(it, _)| it.key == id.key);
+        let (key, entry) = same_name.find(|(it, _)| !self.by_uid || it.uid == id.uid)?;
+        Some((Arc::clone(key), entry))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn id(name: &str, uid: &str) -> Id {
+        Id { uid: Some(uid.to_owned()), ..Id::named(name) }
+    }
+
+    fn begin_all(schedule: &mut Schedule, now: Instant) -> Vec<Id> {
+        std::iter::from_fn(|| Some(Id::clone(&schedule.begin(now)?.0))).collect()
+    }
+
+    #[test]
+    fn an_object_has_one_turn_at_a_time() {
+        let (old, new, now) = (id("data", "1"), id("data", "2"), Instant::now());
+        for (by_uid, meanwhile, afterwards) in [(false, 0, &new), (true, 1, &old)] {
+            let mut schedule = Schedule::new(by_uid);
+            schedule.add(old.clone(), now);
+            assert_eq!(begin_all(&mut schedule, now).len(), 1);
+            schedule.add(old.clone(), now);
+            schedule.add(new.clone(), now);
+            assert_eq!(begin_all(&mut schedule, now).len(), meanwhile);
+            schedule.end(&old, None, now);
+            assert_eq!(begin_all(&mut schedule, now).first(), Some(afterwards));
+            schedule.end(afterwards, None, now);
+            assert_eq!(schedule.ids().len(), meanwhile);
+        }
+    }
+
+    #[test]
+    fn turns_come_in_the_order_of_their_times() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let mut schedule = Schedule::new(false);
+        for (name, second) in [("c", 0), ("b", 1), ("a", 2), ("c", 3), ("d", 3)] {
+            schedule.add(id(name, ""), at(second));
+        }
+        assert!(schedule.cancel(&id("d", "")));
+        assert_eq!(begin_all(&mut schedule, at(3)), ["c", "b", "a"].map(|it| id(it, "")));
+        for name in ["a", "b"] {
+            let mut attempts = Attempts::default();
+            attempts.pause_for(Duration::from_secs(60));
+            schedule.end(&id(name, ""), Some(attempts), at(3));
+        }
+        schedule.wake(&Id::named("b"), at(4));
+        assert_eq!(begin_all(&mut schedule, at(59)), [id("b", "")]);
+        assert_eq!(begin_all(&mut schedule, at(120)), [id("a", "")]);
+    }
+}

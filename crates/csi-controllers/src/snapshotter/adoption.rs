@@ -1,0 +1,120 @@
+//! Labels the contents of this node that do not say where they are.
+//!
+//! People who write a content for an existing snapshot do not set the label. The snapshot-controller
+//! only does so with `--enable-distributed-snapshotting`, and never for groups.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::calls::Volumes;
+use super::content::{Source, Step};
+use super::worker::Snapshots;
+use crate::api::error::Error;
+use crate::api::index::Index;
+use crate::api::key::Id;
+use crate::api::names::MANAGED_BY;
+use crate::api::snapshots::Content;
+use crate::runtime::peers::Peers;
+use crate::runtime::queue::{Attempts, Queue, Worker};
+use crate::runtime::watch::Watches;
+
+/// How often some node says that none has taken a content.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns the listener for contents without the label.
+pub(super) fn start(
+    watches: &mut Watches,
+    snapshots: Arc<Snapshots>,
+) -> impl Fn(&Event<Content>) + use<> {
+    let (handles, peers) = (watches.handles(), watches.peers());
+    let adoption = Arc::new(Adoption { snapshots, handles, peers, contents: Mutex::default() });
+    let queue = Queue::start(&adoption.snapshots.context, watches, Arc::clone(&adoption));
+    let waiting = queue.clone();
+    watches.volumes.push(Box::new(move |_| waiting.wake_all()));
+    move |event| {
+        let (Event::Apply(content) | Event::Delete(content)) = event else { return };
+        let (id, mut contents) = (Id::of(content), adoption.contents.lock());
+        let is_open = matches!(event, Event::Apply(_))
+            && content.next_step(&adoption.snapshots.context.driver) == Step::Adopt;
+        contents.remove(&id);
+        contents.extend(is_open.then(|| (id.clone(), content.clone())));
+        queue.set(id, is_open);
+    }
+}
+
+struct Adoption {
+    snapshots: Arc<Snapshots>,
+    /// The volumes of this node.
+    handles: Index<String>,
+    peers: Peers,
+    /// From the watch, so that not all nodes have to read each of them.
+    contents: Mutex<HashMap<Id, Content>>,
+}
+
+impl Worker for Adoption {
+    const NAME: &str = "snapshot_adoption";
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let Some(content) = self.contents.lock().get(id).cloned() else { return Ok(()) };
+        let has = |volume: &String| self.handles.any(|it| it == volume);
+        let is_here = match content.source() {
+            Some(Source::New(Volumes::Single(volume))) => has(volume),
+            Some(Source::New(Volumes::Group(volumes))) => volumes.iter().all(has),
+            // CSI wants IDs to be unique among all snapshots of a driver.
+            Some(Source::Existing(handle)) => {
+                attempts.begin("adopt", &id.uid)?;
+                let found = self.snapshots.find(&content, handle.clone()).await?;
+                found.is_some_and(|it| it.snapshot.snapshot_id == handle.id())
+            }
+            None => return Ok(()),
+        };
+        let result = if is_here {
+            // With the version, another node that was faster stays the owner.
+            let node = self.snapshots.context.driver.node().map(|node| &node.name);
+            let version = &content.metadata.resource_version;
+            let metadata = json!({"resourceVersion": version, "labels": {MANAGED_BY: node}});
+            match self.snapshots.patch(id, json!({"metadata": metadata})).await {
+                // The watch brings the new version.
+                Err(Error::Conflict) => Ok(()),
+                result => result,
+            }
+        } else {
+            self.wait_for_other_node(id, attempts).await
+        };
+        if let Err(Error::Gone) = result {
+            self.contents.lock().remove(id);
+        }
+        result
+    }
+
+    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+        self.snapshots.report(id, "", error).await;
+    }
+}
+
+impl Adoption {
+    async fn wait_for_other_node(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        attempts.begin("adopt", &id.uid)?;
+        let pause = attempts.wait(REPORT_INTERVAL / 4 + self.peers.turn(REPORT_INTERVAL).await);
+        if attempts.age() < REPORT_INTERVAL / 4 {
+            return Err(pause);
+        }
+        // A break of the watch can hide that it was labelled or deleted.
+        if self
+            .snapshots
+            .contents()
+            .get(&id.key.name)
+            .await?
+            .next_step(&self.snapshots.context.driver)
+            != Step::Adopt
+        {
+            return Err(Error::Gone);
+        }
+        Err(format!("no node has its source; if one has, name it in the label {MANAGED_BY}").into())
+    }
+}

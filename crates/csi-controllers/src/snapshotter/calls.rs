@@ -1,0 +1,162 @@
+//! The calls to the driver, with the same interface for single snapshots and for groups.
+
+use std::collections::HashMap;
+
+use csi_identity::ControllerCapability;
+use csi_proto::csi::v1::{
+    CreateSnapshotRequest, CreateVolumeGroupSnapshotRequest, DeleteSnapshotRequest,
+    DeleteVolumeGroupSnapshotRequest, GetVolumeGroupSnapshotRequest, ListSnapshotsRequest,
+    Snapshot, VolumeGroupSnapshot,
+};
+use tonic::Code;
+
+use crate::api::error::Error;
+use crate::runtime::context::Context;
+
+type Map = HashMap<String, String>;
+
+/// What a snapshot is made of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Volumes<'a> {
+    Single(&'a String),
+    Group(&'a [String]),
+}
+
+/// What the driver calls a snapshot, or a group and its members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Handle<'a> {
+    Single(&'a str),
+    Group(&'a str, Vec<String>),
+}
+
+/// What the driver says about a snapshot. A group is one with members.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Answer {
+    pub(super) snapshot: Snapshot,
+    pub(super) members: Vec<Snapshot>,
+}
+
+impl Handle<'_> {
+    pub(super) fn id(&self) -> &str {
+        let (Self::Single(id) | Self::Group(id, _)) = self;
+        id
+    }
+}
+
+impl From<Snapshot> for Answer {
+    fn from(snapshot: Snapshot) -> Self {
+        Self { snapshot, members: Vec::new() }
+    }
+}
+
+impl From<VolumeGroupSnapshot> for Answer {
+    fn from(group: VolumeGroupSnapshot) -> Self {
+        let VolumeGroupSnapshot {
+            group_snapshot_id: snapshot_id,
+            creation_time,
+            ready_to_use,
+            snapshots,
+        } = group;
+        let snapshot = Snapshot { snapshot_id, creation_time, ready_to_use, ..Snapshot::default() };
+        Self { snapshot, members: snapshots }
+    }
+}
+
+pub(super) async fn create(
+    context: &Context,
+    volumes: Volumes<'_>,
+    name: String,
+    parameters: Map,
+    secrets: Map,
+) -> Result<Answer, Error> {
+    let plugin = &context.plugin;
+    let answer: Option<Answer> = match volumes {
+        Volumes::Single(id) => {
+            let source_volume_id = id.clone();
+            let request = CreateSnapshotRequest {
+                source_volume_id,
+                name,
+                parameters,
+                secrets,
+                ..Default::default()
+            };
+            plugin
+                .call(plugin.controller().create_snapshot(request))
+                .await?
+                .snapshot
+                .map(Into::into)
+        }
+        Volumes::Group(ids) => {
+            let source_volume_ids = ids.to_vec();
+            let request =
+                CreateVolumeGroupSnapshotRequest { source_volume_ids, name, parameters, secrets };
+            let answer = plugin
+                .call(plugin.group_controller().create_volume_group_snapshot(request))
+                .await?;
+            answer.group_snapshot.map(Into::into)
+        }
+    };
+    let answer = answer.filter(|it| !it.snapshot.snapshot_id.is_empty());
+    answer.ok_or_else(|| Error::Driver(Code::Internal, "the answer has no ID".to_owned()))
+}
+
+/// Looks for something that exists already. The answer may spell its ID in another way.
+pub(super) async fn find(
+    context: &Context,
+    handle: Handle<'_>,
+    secrets: Map,
+) -> Result<Option<Answer>, Error> {
+    let Context { plugin, driver, .. } = context;
+    match handle {
+        // There is no way to ask, so it has to be ready.
+        Handle::Single(_) if !driver.can(ControllerCapability::ListSnapshots) => {
+            Ok(Some(Snapshot { ready_to_use: true, ..Snapshot::default() }.into()))
+        }
+        Handle::Single(id) => {
+            let request =
+                ListSnapshotsRequest { snapshot_id: id.to_owned(), secrets, ..Default::default() };
+            let entries = plugin.call(plugin.controller().list_snapshots(request)).await?.entries;
+            // A driver may ignore the filter.
+            let is_only = entries.len() == 1;
+            let mut snapshots = entries.into_iter().filter_map(|entry| entry.snapshot);
+            Ok(snapshots.find(|it| is_only || it.snapshot_id == id).map(Into::into))
+        }
+        Handle::Group(id, snapshot_ids) => {
+            let request = GetVolumeGroupSnapshotRequest {
+                group_snapshot_id: id.to_owned(),
+                snapshot_ids,
+                secrets,
+            };
+            match plugin.call(plugin.group_controller().get_volume_group_snapshot(request)).await {
+                Err(Error::Driver(Code::NotFound, _)) => Ok(None),
+                // The user imports the members one by one.
+                answer => Ok(answer?.group_snapshot.map(|it| Answer::from(it).snapshot.into())),
+            }
+        }
+    }
+}
+
+pub(super) async fn delete(
+    context: &Context,
+    handle: Handle<'_>,
+    secrets: Map,
+) -> Result<(), Error> {
+    let plugin = &context.plugin;
+    match handle {
+        Handle::Single(id) => {
+            let request = DeleteSnapshotRequest { snapshot_id: id.to_owned(), secrets };
+            plugin.call(plugin.controller().delete_snapshot(request)).await.map(drop)
+        }
+        Handle::Group(id, snapshot_ids) => {
+            let request = DeleteVolumeGroupSnapshotRequest {
+                group_snapshot_id: id.to_owned(),
+                snapshot_ids,
+                secrets,
+            };
+            plugin
+                .call(plugin.group_controller().delete_volume_group_snapshot(request))
+                .await
+                .map(drop)
+        }
+    }
+}

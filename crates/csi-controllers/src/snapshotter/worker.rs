@@ -1,0 +1,265 @@
+//! Does the next step for the content of a snapshot or a group.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use csi_identity::ControllerCapability;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{DynamicObject, Patch, PatchParams};
+use kube::{Api, ResourceExt};
+use serde_json::{Value, from_value, json};
+use tonic::Code;
+
+use super::calls::{self, Answer, Handle, Volumes};
+use super::content::{Source, Step};
+use super::names::{GROUP, IMPORTED_MEMBER, SINGLE};
+use crate::api::error::Error;
+use crate::api::events::shorten;
+use crate::api::key::Id;
+use crate::api::metadata::set_finalizer;
+use crate::api::snapshots::{Content, Kind};
+use crate::runtime::context::Context;
+use crate::runtime::plugin::UNCERTAIN;
+use crate::runtime::queue::{Attempts, Worker};
+use crate::volumes::secrets;
+use crate::volumes::space::Change;
+
+pub(super) struct Snapshots {
+    pub(super) context: Context,
+    /// Known before there is any work.
+    kind: OnceLock<Kind>,
+}
+
+impl Worker for Snapshots {
+    const NAME: &str = "snapshots";
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let content = &self.contents().get(&id.key.name).await?;
+        let id = &Id::of(content);
+        match content.next_step(&self.context.driver) {
+            Step::Nothing | Step::Adopt => Ok(()),
+            Step::Make(source) => {
+                attempts.begin(
+                    if matches!(source, Source::New(_)) { "create" } else { "check" },
+                    &id.uid,
+                )?;
+                let answer = match source {
+                    Source::New(volumes) => self.create(content, volumes).await?,
+                    Source::Existing(handle) => self.check(content, handle).await?,
+                };
+                self.patch_status(id, content.status_for(&answer)).await?;
+                let is_ready = answer.snapshot.ready_to_use;
+                if is_ready {
+                    // A failure from here on must not call it unready.
+                    attempts.begin("unmark", &id.uid)?;
+                    tracing::info!(content = %id.key, snapshot = answer.snapshot.snapshot_id, "snapshot ready");
+                    self.has_changed_space();
+                }
+                self.patch(id, content.mark(false)).await?;
+                if is_ready { Ok(()) } else { Err(Error::Pending("the snapshot is not ready yet")) }
+            }
+            Step::Unmark => {
+                attempts.begin("unmark", &id.uid)?;
+                self.patch(id, content.mark(false)).await
+            }
+            Step::Delete(handle) => {
+                attempts.begin("delete", &id.uid)?;
+                if let Some(handle) = handle {
+                    self.delete(content, handle).await?;
+                }
+                self.protect(content, false).await
+            }
+        }
+    }
+
+    /// The snapshot-controller copies the error in the status to where users look.
+    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
+        let names = if self.kind() == Kind::Single { SINGLE } else { GROUP };
+        let reason = match step {
+            "create" => names.creation_failed,
+            "delete" => names.deletion_failed,
+            _ => names.check_failed,
+        };
+        self.context.events.warning(id.reference::<Content>(&self.kind()), reason, error);
+        if ["create", "check"].contains(&step) {
+            let error =
+                json!({"message": shorten(&error.to_string()), "time": Time(Timestamp::now())});
+            // If this fails, the event still says it.
+            _ = self.patch_status(id, json!({"readyToUse": false, "error": error})).await;
+        }
+    }
+}
+
+impl Snapshots {
+    pub(super) fn new(context: Context) -> Self {
+        Self { context, kind: OnceLock::new() }
+    }
+
+    pub(super) fn set_kind(&self, kind: Kind) {
+        self.kind.get_or_init(|| kind);
+    }
+
+    pub(super) fn contents(&self) -> Api<Content> {
+        Api::all_with(self.context.client.clone(), &self.kind())
+    }
+
+    /// Asks the driver for something that exists already.
+    pub(super) async fn find(
+        &self,
+        content: &Content,
+        handle: Handle<'_>,
+    ) -> Result<Option<Answer>, Error> {
+        self.check_driver()?;
+        let (names, name) = (content.names(), content.name_any());
+        let secret = if content.is_made_with_group() {
+            content.secret()
+        } else {
+            let parameters = self.class_parameters(content).await?.unwrap_or_default();
+            let placeholder = format!("{}content.name", names.object);
+            secrets::for_lookup(&parameters, names.lookup_secret, (&placeholder, &name))?
+        };
+        calls::find(
+            &self.context,
+            handle,
+            secrets::read(&self.context.client, secret.as_ref()).await?,
+        )
+        .await
+    }
+
+    pub(super) async fn patch(&self, id: &Id, patch: Value) -> Result<(), Error> {
+        self.contents().patch(&id.key.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        Ok(())
+    }
+
+    /// Creates it, or asks with the same call whether it is ready now.
+    async fn create(&self, content: &Content, volumes: Volumes<'_>) -> Result<Answer, Error> {
+        let (Context { client, config, .. }, id) = (&self.context, &Id::of(content));
+        self.check_driver()?;
+        let Some(class) = self.class_parameters(content).await? else {
+            let (kind, name) =
+                (self.kind().class().kind, content.spec.class.as_deref().unwrap_or_default());
+            return Err(format!("{kind} {name:?} does not exist").into());
+        };
+        let (name, parameters) = content.request(&class, config)?;
+        let secrets = secrets::read(client, content.secret().as_ref()).await?;
+        // The snapshot-controller adds it too, but maybe only after somebody has deleted the object.
+        self.protect(content, true).await?;
+        // If the answer gets lost, the ID is unknown with which the snapshot can be deleted.
+        if content.handle().is_none() {
+            self.patch(id, content.mark(true)).await?;
+        }
+        let answer = calls::create(&self.context, volumes, name, parameters, secrets).await;
+        if let Err(Error::Driver(code, _)) = answer
+            && !may_exist(code, content.is_unfinished())
+        {
+            self.patch(id, content.mark(false)).await?;
+        }
+        answer
+    }
+
+    /// Asks whether something is ready that was not created for this object.
+    async fn check(&self, content: &Content, handle: Handle<'_>) -> Result<Answer, Error> {
+        let id = handle.id().to_owned();
+        let mut answer =
+            self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
+        answer.snapshot.snapshot_id = id;
+        if !answer.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
+            let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
+            self.patch(&Id::of(content), json!({"metadata": metadata})).await?;
+        }
+        Ok(answer)
+    }
+
+    async fn delete(&self, content: &Content, handle: Handle<'_>) -> Result<(), Error> {
+        self.check_driver()?;
+        // Without it, a driver could look in another account and find nothing to delete.
+        let secrets = secrets::read(&self.context.client, content.secret().as_ref()).await?;
+        let result = calls::delete(&self.context, handle.clone(), secrets).await;
+        // So drivers refuse the member of a group whose label is missing. It goes with its group.
+        if let Err(Error::Driver(Code::InvalidArgument, _)) = result
+            && let Ok(Some(Answer { snapshot, .. })) = self.find(content, handle.clone()).await
+            && snapshot.snapshot_id == handle.id()
+            && !snapshot.group_snapshot_id.is_empty()
+        {
+            return Ok(());
+        }
+        result?;
+        tracing::info!(content = content.name_any(), snapshot = handle.id(), "snapshot deleted");
+        self.has_changed_space();
+        self.patch_status(&Id::of(content), content.status_after_deletion()).await
+    }
+
+    fn check_driver(&self) -> Result<(), Error> {
+        let Context { driver, presence, .. } = &self.context;
+        match self.kind() {
+            Kind::Single if !driver.can(ControllerCapability::CreateDeleteSnapshot) => {
+                Err("the driver has no snapshots".into())
+            }
+            Kind::Group(_) if !driver.has_groups => Err("the driver has no group snapshots".into()),
+            _ => presence.check_ready(),
+        }
+    }
+
+    /// None if there is no class.
+    async fn class_parameters(
+        &self,
+        content: &Content,
+    ) -> Result<Option<BTreeMap<String, String>>, Error> {
+        let Some(name) = content.spec.class.as_ref().filter(|it| !it.is_empty()) else {
+            return Ok(None);
+        };
+        let classes =
+            Api::<DynamicObject>::all_with(self.context.client.clone(), &self.kind().class());
+        Ok(classes
+            .get_opt(name)
+            .await?
+            .map(|it| from_value(it.data["parameters"].clone()).unwrap_or_default()))
+    }
+
+    async fn protect(&self, content: &Content, is_wanted: bool) -> Result<(), Error> {
+        let (name, uid) = (content.name_any(), content.metadata.uid.as_deref());
+        set_finalizer(&self.contents(), &name, uid, content.names().finalizer, is_wanted).await
+    }
+
+    async fn patch_status(&self, id: &Id, status: Value) -> Result<(), Error> {
+        let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
+        self.contents().patch_status(&id.key.name, &PatchParams::default(), &patch).await?;
+        Ok(())
+    }
+
+    /// For the whole cluster it is unknown where, so that is left to the next poll.
+    fn has_changed_space(&self) {
+        if self.context.driver.node().is_some() {
+            self.context.space.add(Change::Everything);
+        }
+    }
+
+    fn kind(&self) -> Kind {
+        self.kind.get().copied().unwrap_or_default()
+    }
+}
+
+/// Whether there may be a snapshot after an error, or if it `was_uncertain` already.
+fn may_exist(code: Code, was_uncertain: bool) -> bool {
+    match code {
+        // Otherwise nobody could delete a snapshot for which the disk has no room.
+        Code::ResourceExhausted => was_uncertain,
+        code => UNCERTAIN.contains(&code),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_of_create_snapshot() {
+        for code in 1..=16 {
+            let (code, is_uncertain) = (Code::from(code), [1, 4, 10, 14].contains(&code));
+            assert_eq!(may_exist(code, false), is_uncertain, "{code:?}");
+            let is_uncertain = is_uncertain || code == Code::ResourceExhausted;
+            assert_eq!(may_exist(code, true), is_uncertain, "{code:?}");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Collects where the free capacity may have changed.
+
+use std::mem::take;
+
+use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// More count as a change of everything. Without capacity tracking, they are never taken.
+const MAX_CHANGES: usize = 100;
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Change {
+    Everything,
+    /// Which CSIStorageCapacities there are, or should be.
+    Objects,
+    /// All StorageClasses in some topology segments.
+    Nodes(NodeSelector),
+    /// One StorageClass in all segments.
+    Class(String),
+}
+
+impl Change {
+    /// What changes when a volume is created, expanded or deleted.
+    pub(crate) fn of(volume: &PersistentVolume) -> Self {
+        let spec = volume.spec.as_ref();
+        let nodes = spec.and_then(|it| it.node_affinity.clone()?.required).map(Self::Nodes);
+        let class = || spec?.storage_class_name.clone().map(Self::Class);
+        nodes.or_else(class).unwrap_or(Self::Everything)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct SpaceChanges {
+    changes: Mutex<Vec<Change>>,
+    added: Notify,
+}
+
+impl SpaceChanges {
+    pub(crate) fn add(&self, change: Change) {
+        let mut changes = self.changes.lock();
+        if changes.len() == MAX_CHANGES {
+            *changes = vec![Change::Everything];
+        } else if !changes.contains(&change) {
+            changes.push(change);
+        }
+        self.added.notify_one();
+    }
+
+    /// Waits for changes, and takes them.
+    pub(crate) async fn next(&self) -> Vec<Change> {
+        self.added.notified().await;
+        take(&mut self.changes.lock())
+    }
+}

@@ -1,0 +1,103 @@
+//! Snapshots of several volumes at once.
+
+use csi_controllers::Controller;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::api_server::Fault;
+use crate::{Cluster, cluster, crash_everywhere, driver, eventually};
+
+const CONTENTS: &str = "volumegroupsnapshotcontents";
+
+fn key(name: &str) -> String {
+    format!("groupsnapshot.storage.kubernetes.io/{name}")
+}
+
+async fn start(source: Value) -> Cluster {
+    let cluster = cluster::start(Controller::Snapshotter).await;
+    let get = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
+    let parameters = json!({get("name"): "attach", get("namespace"): "default"});
+    let class = json!({"metadata": {"name": "disk"}, "parameters": parameters});
+    cluster.api.put("volumegroupsnapshotclasses", class);
+    let content = json!({
+        "metadata": {
+            "name": "monday",
+            "finalizers": [key("volumegroupsnapshotcontent-bound-protection")],
+            "annotations": {
+                key("deletion-secret-name"): "data",
+                key("deletion-secret-namespace"): "default",
+            },
+        },
+        "spec": {
+            "deletionPolicy": "Delete",
+            "driver": driver::NAME,
+            "source": source,
+            "volumeGroupSnapshotClassName": "disk",
+            "volumeGroupSnapshotRef": {"namespace": "default", "name": "monday", "uid": "1"},
+        },
+    });
+    cluster.api.put(CONTENTS, content);
+    cluster
+}
+
+fn status(cluster: &Cluster) -> Value {
+    cluster.api.all(CONTENTS)[0]["status"].clone()
+}
+
+fn delete(cluster: &Cluster) {
+    let annotations = json!({key("volumegroupsnapshot-being-deleted"): "yes"});
+    cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"annotations": annotations}}));
+    cluster.api.delete(CONTENTS, "monday");
+}
+
+#[tokio::test]
+async fn a_group_becomes_ready_whenever_the_controllers_are_stopped() {
+    crash_everywhere(
+        async || start(json!({"volumeHandles": ["a", "b"]})).await,
+        |cluster| {
+            let status = status(cluster);
+            status["readyToUse"] == true
+                && status["creationTime"].is_string()
+                && status["volumeGroupSnapshotHandle"] == "groupsnapshot-1"
+                && status["volumeSnapshotInfoList"][1]["snapshotHandle"] == "id of b"
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn no_group_is_left_if_its_answer_is_lost() {
+    let cluster = start(json!({"volumeHandles": ["a", "b"]})).await;
+    cluster.driver.fail([Status::deadline_exceeded("slow")]);
+    cluster.run_controllers();
+    cluster.wait_for_event("GroupSnapshotCreationFailed", "slow").await;
+    delete(&cluster);
+    eventually("its object is gone", || cluster.api.all(CONTENTS).is_empty()).await;
+    assert_eq!(cluster.driver.snapshots(), [""; 0]);
+    assert_eq!(cluster.driver.secrets()["password"], "secret");
+}
+
+#[tokio::test]
+async fn an_imported_group_is_deleted_only_with_its_secret() {
+    let handles = json!({"volumeGroupSnapshotHandle": "old", "volumeSnapshotHandles": ["id of a"]});
+    let cluster = start(json!({"groupSnapshotHandles": handles})).await;
+    // The cluster has only the older version of the API.
+    let request = "GET volumegroupsnapshotcontents";
+    cluster.api.fail(Fault { request, status: 404, times: 1, is_late: false });
+    cluster.driver.add_snapshot("a");
+    cluster.run_controllers();
+    eventually("it is ready", || status(&cluster)["volumeGroupSnapshotHandle"] == "old").await;
+    assert_eq!(
+        (&*cluster.driver.seen("snapshot_ids"), cluster.driver.secrets().len()),
+        ("id of a", 1)
+    );
+
+    let secret = cluster.api.get("secrets", "data").unwrap();
+    cluster.api.delete("secrets", "data");
+    delete(&cluster);
+    cluster.wait_for_event("GroupSnapshotDeleteError", "secret default/data").await;
+    assert_eq!(cluster.driver.snapshots(), ["a"]);
+    cluster.api.put("secrets", secret);
+    eventually("its object is gone", || cluster.api.all(CONTENTS).is_empty()).await;
+    assert_eq!(cluster.driver.snapshots(), [""; 0]);
+}

@@ -1,0 +1,123 @@
+//! Replicas, of which one works at a time.
+
+use std::time::{Duration, Instant};
+
+use csi_controllers::{Controller, Controllers};
+use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use crate::api_server::Fault;
+use crate::driver::Driver;
+use crate::{Cluster, LIMIT, cluster, eventually};
+
+const FAST: &str = "--leader-election-retry-period=50ms";
+
+/// A cluster, and a second driver for the same API server.
+async fn start(flags: &str) -> [Cluster; 2] {
+    let mut first = cluster::start(Controller::Provisioner).await;
+    let mut second = cluster::start(Controller::Provisioner).await;
+    first.options.cluster.as_mut().unwrap().leader_election = true;
+    first.set(flags);
+    // Both have the same host name.
+    (second.options, second.settings) = (first.options.clone(), first.settings.clone());
+    [first, second]
+}
+
+/// Starts a replica, and waits until it or another one leads.
+async fn run(replica: &Cluster, cluster: &Cluster) -> Controllers {
+    let Cluster { plugin, options, settings, .. } = replica;
+    let monitor = Monitor::new(plugin.endpoint.clone(), LIMIT, Metrics::default());
+    let started = csi_controllers::start_with(monitor, plugin, options.clone(), settings.clone());
+    let controllers = started.await.unwrap();
+    eventually("a leader", || !lease(cluster).is_null()).await;
+    controllers
+}
+
+fn lease(cluster: &Cluster) -> Value {
+    cluster.api.get("leases", "disk-acme-io").unwrap_or_default()
+}
+
+async fn wait_for_renewals(cluster: &Cluster) {
+    let before = cluster.api.count("PUT leases");
+    eventually("renewals", || cluster.api.count("PUT leases") > before + 5).await;
+}
+
+async fn provision(cluster: &Cluster, claim: &str) {
+    cluster.create_claim(claim, &[]);
+    eventually("the claim is bound", || cluster.is_bound(claim)).await;
+}
+
+#[tokio::test]
+async fn one_replica_works_at_a_time() {
+    let [first, second] =
+        start("--leader-election-lease-duration=137s --leader-election-labels=app:disk").await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    eventually("the second wants the Lease", || first.api.count("GET leases") > 2).await;
+    provision(&first, "a").await;
+    assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
+    assert_eq!(lease(&first)["metadata"]["labels"], json!({"app": "disk"}));
+
+    leader.stop().await;
+    provision(&first, "b").await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [1, 1]);
+    other.stop().await;
+    assert_eq!(lease(&first)["spec"]["holderIdentity"], "");
+}
+
+#[tokio::test]
+async fn neither_a_conflict_nor_a_stop_ends_a_call() {
+    let [first, second] = start(FAST).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.close();
+    first.create_claim("data", &[]);
+    eventually("the call has begun", || first.driver.count("CreateVolume") == 1).await;
+    first.api.fail(Fault { request: "PUT leases", status: 409, times: 2, is_late: false });
+    let stopped = tokio::spawn(leader.stop());
+    wait_for_renewals(&first).await;
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+    first.driver.open();
+    stopped.await.unwrap();
+    assert_eq!(first.api.all("persistentvolumes").len(), 1);
+    other.stop().await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [1, 0]);
+}
+
+#[tokio::test]
+async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
+    let [mut first, second] = start(FAST).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    provision(&first, "data").await;
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "data"});
+    first.create_claim("clone", &[("dataSource", source)]);
+    first.wait_for_event("ProvisioningFailed", "the driver cannot clone").await;
+
+    let socket = first.plugin.endpoint.path().to_owned();
+    first.running = oneshot::channel().0;
+    eventually("the driver has stopped", || !socket.exists()).await;
+    (first.driver, first.running) = Driver::start(&socket, &[ControllerCapability::CloneVolume]);
+    eventually("the new capability counts", || first.is_bound("clone")).await;
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+
+    let stopped = Instant::now();
+    first.running = oneshot::channel().0;
+    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    assert!(stopped.elapsed() > Duration::from_secs(9));
+    provision(&first, "later").await;
+    tokio::join!(leader.stop(), other.stop());
+}
+
+#[tokio::test]
+async fn a_replica_with_a_ready_driver_takes_over() {
+    let [first, second] = start(&format!("{FAST} --gate-on-readiness --probe-interval=20ms")).await;
+    for replica in [&first, &second] {
+        replica.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    }
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "down").await;
+    second.driver.readiness.set("array", Readiness::Ready);
+    eventually("the claim is bound", || first.is_bound("data")).await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [0, 1]);
+    tokio::join!(leader.stop(), other.stop());
+}

@@ -1,0 +1,107 @@
+//! Local volumes in a cluster with more than one node.
+
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::driver::{NAME, TOPOLOGY_KEY};
+use crate::{Cluster, eventually};
+
+/// The controllers are those of `node-1`.
+async fn start() -> Cluster {
+    let cluster = Cluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+    ["node-1", "node-2"].into_iter().for_each(|node| cluster.add_node(node, node));
+    cluster
+}
+
+async fn bind_on(cluster: &Cluster, claim: &str, node: &str, handle: &str) {
+    let uid = cluster.claim(claim)["metadata"]["uid"].take();
+    let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
+    let volume = json!({
+        "metadata": {"name": format!("pvc-{}", uid.as_str().unwrap())},
+        "spec": {
+            "claimRef": {"namespace": "default", "name": claim, "uid": uid},
+            "csi": {"driver": NAME, "volumeHandle": handle},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+        },
+    });
+    cluster.api.put("persistentvolumes", volume);
+    eventually("the claim is bound", || cluster.is_bound(claim)).await;
+}
+
+#[tokio::test]
+async fn a_clone_goes_to_the_node_of_its_source_and_stays_there() {
+    for (home, is_central, selected, event, text) in [
+        ("node-2", false, "node-2", "SourceNodeSelected", "on node node-2"),
+        ("node-2", true, "node-2", "SourceNodeSelected", "on node node-2"),
+        ("node-1", false, "node-1", "ProvisioningFailed", "which has the source"),
+        ("removed", false, "node-1", "ProvisioningFailed", "no node has the labels"),
+    ] {
+        let mut cluster = start().await;
+        cluster.options.cluster = is_central.then(Default::default);
+        cluster.create_claim("source", &[]);
+        bind_on(&cluster, "source", home, "source").await;
+        let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
+        cluster.create_claim("clone", &[("dataSource", source)]);
+        cluster.driver.fail([Status::resource_exhausted("not here")]);
+        cluster.run_controllers();
+        cluster.wait_for_event(event, text).await;
+        assert_eq!(cluster.selected_node("clone"), selected);
+    }
+}
+
+#[tokio::test]
+async fn a_claim_leaves_another_node_only_if_that_is_gone() {
+    let cluster = start().await;
+    // With fewer nodes, the turn of this one comes sooner.
+    cluster.api.delete("csinodes", "node-1");
+    for node in ["node-2", "removed"] {
+        cluster.create_claim(node, &[]);
+        cluster.select_node(node, Some(node));
+    }
+    cluster.run_controllers();
+    cluster.wait_for_event("ProvisioningFailed", "node removed does not exist").await;
+    eventually("both are checked", || cluster.api.count("GET nodes") == 2).await;
+    assert_eq!(
+        ["node-2", "removed"].map(|it| cluster.selected_node(it)),
+        [json!("node-2"), Value::Null]
+    );
+}
+
+#[tokio::test]
+async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
+    for has_same_id in [false, true] {
+        let cluster = start().await;
+        cluster.driver.close();
+        let controllers = cluster.run_controllers();
+        cluster.create_claim("data", &[]);
+        eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+        controllers.abort();
+        cluster.driver.open();
+        eventually("there is a volume", || cluster.driver.volumes().len() == 1).await;
+        let own = cluster.driver.volumes().concat();
+        bind_on(&cluster, "data", "node-2", if has_same_id { &own } else { "other" }).await;
+        cluster.run_controllers();
+        eventually("the order is finished", || cluster.unfinished() == 0).await;
+        assert_eq!(cluster.driver.volumes().len(), usize::from(has_same_id));
+    }
+}
+
+#[tokio::test]
+async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
+    let cluster = start().await;
+    cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
+    cluster.create_claim("large", &[("resources", json!({"requests": {"storage": "1Ei"}}))]);
+    cluster.select_node("large", None);
+    let annotations = json!({"csi-identity/unplaced-reporter": "node-2"});
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "large",
+        &json!({"metadata": {"annotations": annotations}}),
+    );
+    cluster.run_controllers();
+    eventually("both turns are over", || cluster.driver.count("GetCapacity") >= 2).await;
+    cluster.create_claim("data", &[]);
+    cluster.wait_for_event("ProvisioningSucceeded", "volume").await;
+    assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
+    assert_eq!(cluster.api.count("PUT persistentvolumeclaims"), 0);
+}

@@ -1,0 +1,84 @@
+//! Settings, as the driver and the API server see them.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::api_server::ApiServer;
+use crate::cluster::{attachment, start_with_attachment};
+use crate::{Cluster, eventually};
+
+#[tokio::test]
+async fn calls_at_once() {
+    let mut cluster = Cluster::start().await;
+    cluster.set("--worker-threads=2");
+    cluster.driver.close();
+    (0..5).for_each(|number| cluster.create_claim(&format!("data-{number}"), &[]));
+    cluster.run_controllers();
+    eventually("calls", || cluster.driver.count("CreateVolume") >= 2).await;
+    // Without the limit, all claims would have been read by now.
+    assert_eq!(cluster.api.count("GET persistentvolumeclaims"), 2);
+    cluster.driver.open();
+    eventually("all volumes", || cluster.driver.volumes().len() == 5).await;
+}
+
+#[tokio::test]
+async fn a_short_time_limit_counts_and_reaches_the_driver() {
+    let mut cluster = start_with_attachment().await;
+    cluster.plugin.agent.timeout = Duration::from_millis(500);
+    cluster.driver.close();
+    cluster.run_controllers();
+    let error = || attachment(&cluster)["status"]["attachError"].to_string();
+    eventually("an error", || error().contains("within 500ms")).await;
+    assert_eq!(cluster.driver.seen("grpc-timeout"), "500000u");
+}
+
+#[tokio::test]
+async fn requests_are_throttled() {
+    let (mut cluster, start) = (start_with_attachment().await, Instant::now());
+    cluster.set("--kube-api-qps=5 --kube-api-burst=1");
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    assert!(start.elapsed() > Duration::from_secs(1));
+}
+
+#[tokio::test]
+async fn a_node_deployment_needs_no_directory() {
+    let mut cluster = Cluster::start().await;
+    cluster.options.state_dir = None;
+    cluster.set("--node-deployment --capacity-for-immediate-binding --volume-name-prefix=k8s");
+    cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("a capacity", || cluster.api.all("csistoragecapacities").len() == 1).await;
+    eventually("a volume", || cluster.driver.volumes().concat().starts_with("k8s-")).await;
+}
+
+#[tokio::test]
+async fn proxy_and_impersonation_of_a_kubeconfig() {
+    let ((api, address), proxy) =
+        (ApiServer::start().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let mut config = kube::Config::new("http://cluster.invalid:80".parse().unwrap());
+    config.proxy_url = format!("http://a:b@{}", proxy.local_addr().unwrap()).parse().ok();
+    config.auth_info.impersonate = Some("storage".to_owned());
+    tokio::spawn(async move {
+        let (mut client, mut head) =
+            (BufReader::new(proxy.accept().await.unwrap().0), String::new());
+        while client.read_line(&mut head).await.unwrap() > 2 {}
+        assert!(
+            head.starts_with("CONNECT cluster.invalid:80") && head.contains("Basic YTpi"),
+            "{head}"
+        );
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        let mut server = TcpStream::connect(address.trim_start_matches("http://")).await.unwrap();
+        copy_bidirectional(&mut client, &mut server).await
+    });
+    let secrets = Api::<Secret>::default_namespaced(csi_controllers::connect(config).unwrap());
+    assert_eq!(secrets.get_opt("login").await.unwrap(), None);
+    assert_eq!(api.last_headers()["impersonate-user"], "storage");
+    assert!(api.last_headers()["user-agent"].as_bytes().starts_with(b"csi-identity/"));
+}
