@@ -48,6 +48,8 @@ struct Args {
     plugin: csi_identity::Options,
     #[command(flatten)]
     controllers: csi_controllers::Options,
+    #[command(flatten)]
+    settings: csi_controllers::Settings,
     /// Directory for the images
     #[arg(long, env = "DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf,
@@ -121,10 +123,17 @@ async fn main() -> anyhow::Result<()> {
         // Not whether the disk is full: pods have to end then too.
         .check("loop devices", Check::path("/dev/loop-control"));
     args.controllers.state_dir.get_or_insert(args.data_dir.clone());
-    csi_controllers::start(plugin.metrics(), &args.plugin, args.controllers).await?;
+    let controllers = csi_controllers::start_with(
+        plugin.monitor(),
+        &args.plugin,
+        args.controllers,
+        args.settings,
+    )
+    .await?;
     let stopped = plugin.run(args.plugin).await;
     // A copy that did not finish in time would leave its volume frozen.
     driver.release_devices()?;
+    controllers.stop().await;
     Ok(stopped?)
 }
 

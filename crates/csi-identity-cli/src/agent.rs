@@ -37,7 +37,7 @@ impl Agent {
             "nothing to do: add --register, --http-endpoint or both"
         );
         let agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
-        let controllers = controllers.start(endpoint, options, agent.metrics()).await?;
+        let controllers = controllers.start(endpoint, options, agent.monitor()).await?;
         let ended = agent.run().await;
         controllers.stop().await;
         crate::exit_code(ended)

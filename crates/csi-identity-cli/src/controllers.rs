@@ -1,9 +1,11 @@
 //! The controllers of `csi-identity agent`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use csi_controllers::{ClusterOptions, Options};
-use csi_identity::{AgentOptions, Endpoint, Metrics};
+use anyhow::Context;
+use csi_controllers::{ClusterOptions, Options, Settings};
+use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 
@@ -18,6 +20,11 @@ pub(crate) struct Controllers {
     /// How to reach the API server; by default with the pod's service account
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
+    /// Address of the API server, instead of that in the kubeconfig
+    #[arg(long, value_name = "URL")]
+    pub(crate) master: Option<String>,
+    #[command(flatten)]
+    pub(crate) settings: Settings,
 }
 
 impl Controllers {
@@ -25,11 +32,15 @@ impl Controllers {
         self.options.controllers.is_empty()
     }
 
+    pub(crate) fn set_timeout(&mut self, limit: Duration) {
+        self.settings.timeout = Some(limit);
+    }
+
     pub(crate) async fn start(
         self,
         endpoint: Endpoint,
         agent: AgentOptions,
-        metrics: Metrics,
+        monitor: Monitor,
     ) -> anyhow::Result<csi_controllers::Controllers> {
         let mut options = self.options;
         if self.cluster.leader_election {
@@ -39,7 +50,11 @@ impl Controllers {
             let (file, choice) = (Kubeconfig::read_from(file)?, KubeConfigOptions::default());
             options.api_server = Some(Config::from_custom_kubeconfig(file, &choice).await?);
         }
+        if let Some(master) = self.master {
+            let url = || master.parse().with_context(|| format!("invalid --master {master:?}"));
+            options.api_server.get_or_insert(Config::new(url()?)).cluster_url = url()?;
+        }
         let plugin = csi_identity::Options { endpoint, agent, ..Default::default() };
-        Ok(csi_controllers::start(metrics, &plugin, options).await?)
+        Ok(csi_controllers::start_with(monitor, &plugin, options, self.settings).await?)
     }
 }

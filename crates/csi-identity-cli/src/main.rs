@@ -26,7 +26,8 @@ mod wait_registered;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{ArgAction, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Run, query and test the Identity service of CSI plugins
 #[derive(Debug, Parser)]
@@ -50,6 +51,8 @@ struct Cli {
         display_order = 901
     )]
     log_format: output::Format,
+    #[arg(skip)]
+    notes: sidecars::Notes,
 }
 
 const EXIT_CODES: &str = "\
@@ -82,11 +85,12 @@ fn main() -> ExitCode {
     // The sidecars exit with 1 whatever failed.
     let (cli, failure) = match sidecars::parse(std::env::args_os()) {
         Some(cli) => (cli, 1),
-        None => (Cli::parse(), 2),
+        None => (parse(), 2),
     };
-    let Cli { command, verbose, quiet, log_format } = cli;
+    let Cli { command, verbose, quiet, log_format, notes } = cli;
     let quiet = quiet || matches!(command, Command::Demo(_) | Command::Config(_));
     output::start_log(verbose, quiet, log_format);
+    notes.log();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => runtime.block_on(run(command, &mut output::stdout())),
@@ -97,6 +101,18 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "error: {error:#}");
         ExitCode::from(failure)
     })
+}
+
+fn parse() -> Cli {
+    let matches = Cli::command().get_matches();
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    // Some controllers have another default, so `--timeout=10s` is a change.
+    if let (Command::Agent(agent), Some((_, flags))) = (&mut cli.command, matches.subcommand())
+        && flags.value_source("timeout") == Some(ValueSource::CommandLine)
+    {
+        agent.controllers.set_timeout(agent.options.timeout);
+    }
+    cli
 }
 
 /// Runs a command. Results go to `out`, everything else to stderr. Errors exit with 2.

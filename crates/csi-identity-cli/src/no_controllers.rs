@@ -1,8 +1,9 @@
 //! Takes the place of `controllers.rs` in a program without a Kubernetes client.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
-use csi_identity::{AgentOptions, Endpoint, Metrics};
+use csi_identity::{AgentOptions, Endpoint, Monitor};
 
 #[derive(Debug, Default, clap::Args)]
 #[command(about = None, long_about = None)]
@@ -13,11 +14,13 @@ impl Controllers {
         true
     }
 
+    pub(crate) fn set_timeout(&mut self, _: Duration) {}
+
     pub(crate) async fn start(
         self,
         _: Endpoint,
         _: AgentOptions,
-        _: Metrics,
+        _: Monitor,
     ) -> Result<Self, Infallible> {
         Ok(self)
     }

@@ -30,6 +30,7 @@ pub(crate) fn start_log(verbose: u8, quiet: bool, format: Format) {
         _ => (Level::TRACE, Level::DEBUG),
     };
     let filter = Targets::new()
+        .with_target("csi_controllers", ours)
         .with_target("csi_identity", ours)
         .with_target("csi_testkit", ours)
         .with_target("grpc_socket", ours)

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "kubernetes")]
 mod controllers;
+mod go;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -12,9 +13,10 @@ use std::process::exit;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Arg, Args, Parser};
+use clap::{Args, CommandFactory, Parser};
 use csi_identity::{AgentOptions, Endpoint, parse_duration};
 
+pub(crate) use self::go::Notes;
 use crate::agent::Agent;
 use crate::controllers::Controllers;
 use crate::output::Format;
@@ -100,58 +102,25 @@ struct Log {
     /// Format of the log
     #[arg(long, value_enum, default_value_t)]
     logging_format: Format,
-    /// Go ignores the first argument that is not a flag, and everything after it.
-    #[arg(trailing_var_arg = true, hide = true)]
-    ignored: Vec<OsString>,
 }
-
-/// Flags of the logging library and the Go runtime, in all 2.x releases of the sidecars. They have
-/// no effect here. These are switches; they only take a value after an equals sign.
-const IGNORED_SWITCHES: [&str; 11] = [
-    "add_dir_header",
-    "alsologtostderr",
-    "automaxprocs",
-    "enable-pprof",
-    "legacy_stderr_threshold_behavior",
-    "log-json-split-stream",
-    "log-text-split-stream",
-    "logtostderr",
-    "one_output",
-    "skip_headers",
-    "skip_log_headers",
-];
-
-const IGNORED: [&str; 12] = [
-    "alsologtostderrthreshold",
-    "connection-timeout",
-    "feature-gates",
-    "log-flush-frequency",
-    "log-json-info-buffer-size",
-    "log-text-info-buffer-size",
-    "log_backtrace_at",
-    "log_dir",
-    "log_file",
-    "log_file_max_size",
-    "stderrthreshold",
-    "vmodule",
-];
 
 /// What to run if the program was called by the name of a sidecar. Like [`Cli::parse`], this exits
 /// if the arguments are wrong.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
     let mut args = args.into_iter();
     let program = args.next()?;
+    let (args, mut notes) =
+        (args.map(|it| it.to_string_lossy().into_owned()).collect(), Notes::default());
     let (agent, log) = match Path::new(&program).file_name()?.to_str()? {
-        "csi-node-driver-registrar" | "node-driver-registrar" => parse_as::<Registrar>(args).into(),
-        "livenessprobe" => parse_as::<LivenessProbe>(args).into(),
+        "csi-node-driver-registrar" | "node-driver-registrar" => {
+            parse_as::<Registrar>(Registrar::command(), args, &mut notes).into()
+        }
+        "livenessprobe" => {
+            parse_as::<LivenessProbe>(LivenessProbe::command(), args, &mut notes).into()
+        }
         #[cfg(feature = "kubernetes")]
-        "csi-provisioner" => parse_as::<controllers::Provisioner>(args).into(),
-        #[cfg(feature = "kubernetes")]
-        "csi-attacher" => parse_as::<controllers::Attacher>(args).into(),
-        #[cfg(feature = "kubernetes")]
-        "csi-resizer" => parse_as::<controllers::Resizer>(args).into(),
-        #[cfg(feature = "kubernetes")]
-        "csi-snapshotter" => parse_as::<controllers::Snapshotter>(args).into(),
+        program => controllers::parse(program, args, &mut notes)?,
+        #[cfg(not(feature = "kubernetes"))]
         _ => return None,
     };
     Some(Cli {
@@ -163,39 +132,21 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
         },
         quiet: false,
         log_format: log.logging_format,
+        notes,
     })
 }
 
-fn parse_as<T: Parser>(args: impl Iterator<Item = OsString>) -> T {
-    let switch = |name| Arg::new(name).long(name).num_args(0..=1).require_equals(true).hide(true);
-    let value = |name| Arg::new(name).long(name).allow_hyphen_values(true).hide(true);
-    let command = T::command();
-    let is_known = |name: &str| command.get_arguments().any(|arg| arg.get_long() == Some(name));
-    let ignored: Vec<_> = IGNORED.into_iter().filter(|name| !is_known(name)).map(value).collect();
-    let command = command.args(IGNORED_SWITCHES.map(switch)).args(ignored);
-    #[cfg(feature = "kubernetes")]
-    let command = command
-        .args(controllers::IGNORED_SWITCHES.map(switch))
-        .args(controllers::IGNORED.map(value));
-    let command =
-        command.after_help("Flags of klog are accepted and ignored.").no_binary_name(true);
-    let matches = command.try_get_matches_from(args.map(with_two_dashes));
+fn parse_as<T: Parser>(command: clap::Command, args: Vec<String>, notes: &mut Notes) -> T {
+    let help = "Flags of klog and of the Go runtime are accepted and ignored.";
+    let command = command.mut_args(go::switch).after_help(help).no_binary_name(true);
+    let args = go::translate(&command, args, notes);
+    let matches = command.try_get_matches_from(args);
     matches.and_then(|matches| T::from_arg_matches(&matches)).unwrap_or_else(|error| {
         // If the output is closed, the exit code still says it.
         let _ = error.print();
         let is_understood = error.kind() == ErrorKind::MissingRequiredArgument;
         exit(if is_understood { 1 } else { error.exit_code() })
     })
-}
-
-/// Go takes `-flag` for `--flag`.
-fn with_two_dashes(arg: OsString) -> OsString {
-    match arg.to_str().and_then(|text| text.strip_prefix('-')) {
-        Some(flag) if !flag.starts_with('-') && !["", "h"].contains(&flag) => {
-            format!("--{flag}").into()
-        }
-        _ => arg,
-    }
 }
 
 impl From<Registrar> for (Agent, Log) {

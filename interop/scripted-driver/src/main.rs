@@ -27,6 +27,8 @@ struct Args {
     plugin: csi_identity::Options,
     #[command(flatten)]
     controllers: csi_controllers::Options,
+    #[command(flatten)]
+    settings: csi_controllers::Settings,
     /// How to reach the API server
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
@@ -68,8 +70,16 @@ async fn main() -> anyhow::Result<()> {
         .controller_with(capabilities, driver.clone())
         .node_with([], driver)
         .topology(TOPOLOGY_KEY, &node)?;
-    csi_controllers::start(plugin.metrics(), &args.plugin, args.controllers).await?;
-    Ok(plugin.run(args.plugin).await?)
+    let controllers = csi_controllers::start_with(
+        plugin.monitor(),
+        &args.plugin,
+        args.controllers,
+        args.settings,
+    )
+    .await?;
+    let stopped = plugin.run(args.plugin).await;
+    controllers.stop().await;
+    Ok(stopped?)
 }
 
 #[derive(Clone)]

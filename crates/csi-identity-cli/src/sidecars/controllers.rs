@@ -1,289 +1,171 @@
-//! The flags of the sidecars that turn claims into volumes.
+//! The command lines of the sidecars that turn claims into volumes.
 //!
-//! Those that tell how often and how many at once have no effect. Others that are missing here are
-//! refused, because the driver would get other calls than before.
+//! The flags are those of the library. This file has only what the sidecars do differently.
 
 use std::env;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser};
-use csi_controllers::{ClusterOptions, Controller, Options};
-use csi_identity::{AgentOptions, Endpoint, parse_duration};
+use clap::builder::Resettable::Reset;
+use clap::{Arg, CommandFactory, Parser, ValueEnum};
+use csi_controllers::Controller::{self, Attacher, Provisioner, Resizer, Snapshotter};
+use csi_controllers::{ClusterOptions, Options, Settings};
+use csi_identity::{Endpoint, parse_duration};
 
-use super::{Http, Log};
+use super::go::Notes;
+use super::{Http, Log, parse_as};
 use crate::agent::Agent;
 use crate::controllers::Controllers;
 
-/// Flags without an effect that take a value.
-pub(super) const IGNORED: [&str; 23] = [
-    "capacity-threads",
-    "cloning-protection-threads",
-    "kube-api-burst",
-    "kube-api-capacity-burst",
-    "kube-api-capacity-qps",
-    "kube-api-qps",
-    "leader-election-labels",
-    "leader-election-lease-duration",
-    "leader-election-renew-deadline",
-    "leader-election-retry-period",
-    "max-entries",
-    "max-grpc-log-length",
-    "resync",
-    "resync-period",
-    "retry-interval-max",
-    "retry-interval-start",
-    "snapshot-orphan-sweep-interval",
-    "worker-threads",
-    "workers",
-    "modify-timeout",
-    "groupsnapshot-name-prefix",
-    "groupsnapshot-name-uuid-length",
-    "capacity-poll-interval",
-];
-
-/// Switches without an effect. Pods are never watched, and others' volumes are never converted.
-pub(super) const IGNORED_SWITCHES: [&str; 2] =
-    ["handle-volume-inuse-error", "prevent-volume-mode-conversion"];
-
-/// Create and delete volumes for claims
 #[derive(Debug, Parser)]
-#[command(name = "csi-provisioner", version, args_override_self = true)]
-pub(super) struct Provisioner {
-    #[command(flatten)]
-    common: Common,
-    /// File system of volumes whose StorageClass has none
-    #[arg(long, default_value = "")]
-    default_fstype: String,
-    /// Let nodes mount volumes read-only whose claims ask for nothing but ReadOnlyMany
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    controller_publish_readonly: bool,
-    /// Tell the driver the names of claim and volume
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    extra_create_metadata: bool,
-    /// Tell the scheduler how much space is left where
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    enable_capacity: bool,
-    /// What the CSIStorageCapacities go with: 0 for the pod, 1 for its StatefulSet, and so on; -1 for nothing
-    #[arg(long, default_value_t = 1, allow_hyphen_values = true)]
-    capacity_ownerref_level: i32,
-    /// With Topology=false, volumes can be used everywhere
-    #[arg(long, default_value = "")]
-    feature_gates: String,
-    /// Create volumes only where the chosen node is
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    strict_topology: bool,
-    /// Tell the driver where the nodes are if no node is chosen
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true, action = clap::ArgAction::Set)]
-    immediate_topology: bool,
-    /// What names of volumes begin with
-    #[arg(long, default_value = "pvc")]
-    volume_name_prefix: String,
-    /// How many digits of the claim's UID follow; -1 for all, with dashes
-    #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
-    volume_name_uuid_length: i64,
-}
-
-/// Attach volumes to nodes
-#[derive(Debug, Parser)]
-#[command(name = "csi-attacher", version, args_override_self = true)]
-pub(super) struct Attacher {
-    #[command(flatten)]
-    common: Common,
-    /// File system of volumes that do not say theirs
-    #[arg(long, default_value = "")]
-    default_fstype: String,
-    /// How often to compare the attached volumes with what the driver says
-    #[arg(long, default_value = "1m", value_parser = parse_duration)]
-    reconcile_sync: Duration,
-}
-
-/// Expand volumes
-#[derive(Debug, Parser)]
-#[command(name = "csi-resizer", version, args_override_self = true)]
-pub(super) struct Resizer {
-    #[command(flatten)]
-    common: Common,
-    /// Time limit for expanding a volume
-    #[arg(long, default_value = "10s", value_parser = parse_duration)]
-    resize_timeout: Duration,
-    /// Tell the driver the names of claims and volumes whose attributes change
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    extra_modify_metadata: bool,
-}
-
-/// Create and delete snapshots
-#[derive(Debug, Parser)]
-#[command(name = "csi-snapshotter", version, args_override_self = true)]
-pub(super) struct Snapshotter {
-    #[command(flatten)]
-    common: Common,
-    /// Tell the driver the names of the snapshot
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    extra_create_metadata: bool,
-    /// What names of snapshots begin with
-    #[arg(long, default_value = "snapshot")]
-    snapshot_name_prefix: String,
-    /// How many digits of the VolumeSnapshot's UID follow; -1 for all, with dashes
-    #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
-    snapshot_name_uuid_length: i64,
-}
-
-#[derive(Debug, Args)]
-struct Common {
+#[command(version, args_override_self = true)]
+struct Sidecar {
     /// Socket of the plugin
     #[arg(long, default_value = "/run/csi/socket")]
     csi_address: Endpoint,
     /// How to reach the API server; by default with the pod's service account
-    #[arg(long, default_value = "")]
-    kubeconfig: String,
-    /// Time limit for a call to the plugin
-    #[arg(long, value_parser = parse_duration)]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<String>,
+    /// Address of the API server, instead of that in the kubeconfig
+    #[arg(long, value_name = "URL")]
+    master: Option<String>,
+    /// Time limit for a call to the plugin [default: 10s, 15s for the attacher, 1m for the snapshotter]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Let one replica work at a time
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
-    leader_election: bool,
-    /// Namespace of the Lease; by default the pod's
-    #[arg(long, default_value = "")]
-    leader_election_namespace: String,
+    #[command(flatten)]
+    cluster: ClusterOptions,
     #[command(flatten)]
     http: Http,
     #[command(flatten)]
     log: Log,
+    #[command(flatten)]
+    settings: Settings,
 }
 
-impl Common {
-    fn agent(
-        self,
-        controller: Controller,
-        time_limit: Duration,
-        settings: ClusterOptions,
-    ) -> (Agent, Log) {
-        let is_given = |text: &String| !text.is_empty();
-        let timeout = self.timeout.unwrap_or(time_limit);
-        let agent = AgentOptions { timeout, ..self.http.options(0) };
-        let namespace = self.leader_election_namespace;
-        let cluster = ClusterOptions {
-            leader_election: self.leader_election,
-            leader_election_namespace: Some(namespace).filter(is_given),
-            ..settings
-        };
+/// None if the program does not have the name of one of these sidecars.
+pub(super) fn parse(program: &str, args: Vec<String>, notes: &mut Notes) -> Option<(Agent, Log)> {
+    let (name, controller) = [
+        ("csi-provisioner", Provisioner),
+        ("csi-attacher", Attacher),
+        ("csi-resizer", Resizer),
+        ("csi-snapshotter", Snapshotter),
+    ]
+    .into_iter()
+    .find(|(name, _)| *name == program)?;
+    let about = controller.to_possible_value()?.get_help()?.clone();
+    let command = Sidecar::command().name(name).about(about).mut_args(|flag| {
+        let is_hidden = !is_for(&flag, controller);
+        flag.requires(Reset).conflicts_with(Reset).hide(is_hidden)
+    });
+    Some(parse_as::<Sidecar>(command, args, notes).into_agent(controller, notes))
+}
+
+fn is_for(flag: &Arg, controller: Controller) -> bool {
+    let controllers: &[_] = match flag.get_help_heading().unwrap_or(flag.get_id().as_str()) {
+        "Provisioner" | "Provisioner on a node" | "Storage capacity" => &[Provisioner],
+        "strict_topology" | "enable_capacity" | "controller_publish_readonly" => &[Provisioner],
+        "Attacher" | "reconcile_sync" => &[Attacher],
+        "Resizer" | "extra_modify_metadata" => &[Resizer],
+        "Snapshotter" => &[Snapshotter],
+        "default_fstype" => &[Provisioner, Attacher],
+        "extra_create_metadata" => &[Provisioner, Snapshotter],
+        _ => return true,
+    };
+    controllers.contains(&controller)
+}
+
+impl Sidecar {
+    fn into_agent(self, controller: Controller, notes: &mut Notes) -> (Agent, Log) {
+        let Self { mut settings, mut cluster, timeout, .. } = self;
+        let given = |text: Option<String>| text.filter(|it| !it.is_empty());
+        let variable = |name| given(env::var(name).ok());
+        let mut kubeconfig = given(self.kubeconfig);
+        if controller == Provisioner {
+            kubeconfig = kubeconfig.or(variable("KUBECONFIG"));
+            cluster.capacity_owner = Some(1);
+            if cluster.enable_capacity {
+                settings.capacity_namespace = settings.capacity_namespace.or(variable("NAMESPACE"));
+            }
+        }
+        settings.timeout = timeout;
+        if timeout == Some(Duration::ZERO) {
+            notes.warnings.push("--timeout must be more than 0; using the default".to_owned());
+        } else if timeout.is_some()
+            && settings.resize_timeout.take().or(settings.modify_timeout.take()).is_some()
+        {
+            notes
+                .warnings
+                .push("--timeout overrides --resize-timeout and --modify-timeout".to_owned());
+        }
         let options = Options {
             controllers: vec![controller],
             cluster: Some(cluster),
-            pod_name: env::var("POD_NAME").ok(),
+            node_name: variable("NODE_NAME"),
+            pod_name: variable("POD_NAME"),
             ..Options::default()
         };
-        let kubeconfig = Some(self.kubeconfig).filter(is_given).map(PathBuf::from);
-        let controllers = Controllers { options, kubeconfig, ..Controllers::default() };
-        (Agent { endpoint: self.csi_address, options: agent, controllers }, self.log)
-    }
-}
-
-impl From<Provisioner> for (Agent, Log) {
-    fn from(flags: Provisioner) -> Self {
-        let settings = ClusterOptions {
-            default_fstype: flags.default_fstype,
-            enable_capacity: flags.enable_capacity,
-            capacity_owner: flags.capacity_ownerref_level.try_into().ok(),
-            ignore_topology: flags.feature_gates.split(',').any(|gate| {
-                let value = gate.trim().strip_prefix("Topology=").unwrap_or_default();
-                ["0", "f", "F", "false", "False", "FALSE"].contains(&value)
-            }),
-            controller_publish_readonly: flags.controller_publish_readonly,
-            extra_create_metadata: flags.extra_create_metadata,
-            strict_topology: flags.strict_topology,
-            immediate_topology: flags.immediate_topology,
-            volume_name_prefix: flags.volume_name_prefix,
-            volume_name_digits: flags.volume_name_uuid_length.try_into().ok(),
-            ..ClusterOptions::default()
+        let (kubeconfig, master) = (kubeconfig.map(Into::into), given(self.master));
+        let controllers = Controllers {
+            options,
+            settings,
+            kubeconfig,
+            master,
+            cluster: ClusterOptions::default(),
         };
-        flags.common.agent(Controller::Provisioner, Duration::from_secs(10), settings)
-    }
-}
-
-impl From<Attacher> for (Agent, Log) {
-    fn from(flags: Attacher) -> Self {
-        let settings = ClusterOptions {
-            default_fstype: flags.default_fstype,
-            reconcile_sync: flags.reconcile_sync,
-            ..ClusterOptions::default()
-        };
-        flags.common.agent(Controller::Attacher, Duration::from_secs(15), settings)
-    }
-}
-
-impl From<Resizer> for (Agent, Log) {
-    fn from(flags: Resizer) -> Self {
-        let limit = flags.resize_timeout.max(flags.common.timeout.unwrap_or_default());
-        let common = Common { timeout: Some(limit), ..flags.common };
-        let settings = ClusterOptions {
-            extra_modify_metadata: flags.extra_modify_metadata,
-            ..ClusterOptions::default()
-        };
-        common.agent(Controller::Resizer, limit, settings)
-    }
-}
-
-impl From<Snapshotter> for (Agent, Log) {
-    fn from(flags: Snapshotter) -> Self {
-        let settings = ClusterOptions {
-            extra_create_metadata: flags.extra_create_metadata,
-            snapshot_name_prefix: flags.snapshot_name_prefix,
-            snapshot_name_digits: flags.snapshot_name_uuid_length.try_into().ok(),
-            ..ClusterOptions::default()
-        };
-        flags.common.agent(Controller::Snapshotter, Duration::from_secs(60), settings)
+        (Agent { endpoint: self.csi_address, options: self.http.options(0), controllers }, self.log)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsString;
-
     use super::*;
-    use crate::Command;
 
-    fn agent(command: &str) -> Agent {
-        let args = command.split(' ').map(OsString::from);
-        match super::super::parse(args).map(|cli| cli.command) {
-            Some(Command::Agent(agent)) => *agent,
-            other => panic!("{command}: {other:?}"),
-        }
+    fn read(command: &str) -> (ClusterOptions, Settings, Notes) {
+        let (mut words, mut notes) = (command.split(' ').map(str::to_owned), Notes::default());
+        let (agent, _) = parse(&words.next().unwrap(), words.collect(), &mut notes).unwrap();
+        (agent.controllers.options.cluster.unwrap(), agent.controllers.settings, notes)
     }
 
     /// The arguments are those of public charts.
     #[test]
     fn flags_of_charts() {
-        let agent = agent(
-            "csi-provisioner --timeout=60s --csi-address=/csi/csi.sock --v=2 \
-             --feature-gates=Topology=true --extra-create-metadata --leader-election=true \
-             --default-fstype=ext4 --kube-api-qps=20 --kube-api-burst=100 --worker-threads=100 \
-             --retry-interval-max=30m --volume-name-prefix=k8s --volume-name-uuid-length=10 \
-             --http-endpoint=:8080",
+        let (cluster, settings, notes) = read(
+            "csi-provisioner --timeout=60s --v=2 --feature-gates=Topology=true --feature-gates A=1 \
+             --extra-create-metadata --leader-election=True --strict-topology=0 --logtostderr \
+             --worker-threads=1 --immediate-topology --capacity-ownerref-level -1",
         );
-        assert_eq!(agent.options.timeout, Duration::from_secs(60));
-        assert_eq!(agent.options.http_endpoint.as_deref(), Some(":8080"));
-        let options = agent.controllers.options;
-        assert_eq!(options.controllers, [Controller::Provisioner]);
-        let cluster = options.cluster.unwrap();
-        assert!(cluster.leader_election && cluster.extra_create_metadata);
-        assert!(cluster.immediate_topology && !cluster.strict_topology);
-        assert!(!cluster.ignore_topology && cluster.capacity_owner == Some(1));
-        assert_eq!((&*cluster.volume_name_prefix, cluster.volume_name_digits), ("k8s", Some(10)));
-
-        let agent = self::agent(
-            "csi-provisioner --feature-gates=Other=true,Topology=false --capacity-ownerref-level=-1",
+        assert!(
+            cluster.leader_election && cluster.extra_create_metadata && !cluster.strict_topology
         );
-        let cluster = agent.controllers.options.cluster.unwrap();
-        assert!(cluster.ignore_topology && cluster.capacity_owner.is_none());
+        assert_eq!(settings.timeout, Some(Duration::from_secs(60)));
+        assert_eq!(settings.feature_gates, ["Topology=true", "A=1"]);
+        assert_eq!(settings.worker_threads.unwrap().get(), 1);
+        assert_eq!(
+            (settings.immediate_topology, settings.capacity_ownerref_level),
+            (Some(true), Some(-1))
+        );
+        assert_eq!((notes.ignored.concat(), notes.warnings.len()), ("logtostderr".into(), 0));
 
-        let agent =
-            self::agent("csi-resizer -csi-address /csi/csi.sock -handle-volume-inuse-error=false");
-        assert_eq!(agent.options.timeout, Duration::from_secs(10));
-        assert!(!agent.controllers.options.cluster.unwrap().leader_election);
-        for name in ["csi-attacher", "csi-snapshotter"] {
-            self::agent(&format!("{name} --leader-election --leader-election-namespace a"));
+        let (cluster, settings, _) =
+            read("csi-resizer -workers 25 -handle-volume-inuse-error=false");
+        assert!(!cluster.leader_election && !settings.handle_volume_inuse_error);
+        assert_eq!(settings.worker_threads.unwrap().get(), 25);
+    }
+
+    #[test]
+    fn what_an_earlier_release_ignored_still_starts() {
+        let (_, settings, notes) =
+            read("csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m");
+        assert_eq!((settings.worker_threads, settings.modify_timeout), (None, None));
+        assert_eq!((notes.warnings.len(), notes.ignored.concat()), (2, "modify-timeout".into()));
+        assert!(notes.warnings[0].contains("--worker-threads"), "{notes:?}");
+    }
+
+    #[test]
+    fn only_the_provisioner_reads_flags_after_a_word() {
+        for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
+            let (cluster, _, notes) =
+                read(&format!("{name} --leader-election true --default-fstype=xfs"));
+            assert_eq!((&*cluster.default_fstype, notes.warnings.len()), (expected, 1));
         }
     }
 }
