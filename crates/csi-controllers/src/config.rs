@@ -128,7 +128,7 @@ impl Config {
         for (flag, heading) in settings.changed() {
             let missing = match (&*flag, &*heading) {
                 ("probe-interval", _) if self.needs_probes() => continue,
-                ("probe-interval", _) => "--gate-on-readiness",
+                ("probe-interval", _) => "--gate-on-readiness or --publish-identity",
                 _ if self.options.controllers.is_empty() => "--controllers",
                 (_, ELECTION) if self.deployment != Deployment::Replicas => "--leader-election",
                 (_, PROVISIONER | CAPACITY | PLACEMENT) if !self.runs(Controller::Provisioner) => {
@@ -162,7 +162,7 @@ impl Config {
 
     /// Whether Probe has to be called also when no health check asks for it.
     pub(crate) fn needs_probes(&self) -> bool {
-        self.settings.gate_on_readiness
+        self.settings.gate_on_readiness || !self.settings.identity.is_idle()
     }
 
     /// A leader has to stop before its Lease ends, and needs time to renew it before that.

@@ -38,6 +38,7 @@
 mod api;
 mod attacher;
 mod config;
+mod identity;
 mod options;
 mod provisioner;
 mod replica;
@@ -49,6 +50,7 @@ mod start;
 mod volumes;
 
 pub use api::client::connect;
+pub use identity::IdentityOptions;
 pub use options::{ClusterOptions, Controller, Options};
 pub use settings::Settings;
 pub use start::{Controllers, StartError, run, run_with, start, start_with};

@@ -8,6 +8,8 @@ use clap::{Args, Command, FromArgMatches};
 use csi_identity::parse_duration;
 use serde::Serialize;
 
+use crate::identity::IdentityOptions;
+
 // The heading of a flag in the help also says what has to run for the flag to have an effect.
 const ALL: &str = "Controllers";
 pub(crate) const ELECTION: &str = "Leader election";
@@ -156,6 +158,11 @@ pub struct Settings {
     /// Manage group snapshots, like the feature gate CSIVolumeGroupSnapshot
     #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set, help_heading = SNAPSHOTTER)]
     pub enable_volume_group_snapshots: bool,
+
+    /// What the cluster learns about the driver on this node, with or without controllers.
+    #[command(flatten)]
+    #[serde(skip)]
+    pub identity: IdentityOptions,
 
     /// The time limit of calls. Without it, the plugin's `--timeout` counts if it is not the default;
     /// and else 10 s, or 15 s for the attacher and 1 min for the snapshotter.

@@ -1,6 +1,7 @@
 //! Starts the controllers in a separate thread, and again after a panic.
 
 use std::convert::Infallible;
+use std::error::Error as _;
 use std::future::pending;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,6 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use csi_identity::{Metrics, Monitor};
+use futures_util::future::try_join;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -21,7 +23,7 @@ use crate::replica::Replica;
 use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
-use crate::{Controller, Options, Settings};
+use crate::{Controller, Options, Settings, identity};
 
 /// After a panic or another failure of all controllers.
 const BACKOFF: Duration = Duration::from_secs(5);
@@ -75,7 +77,7 @@ pub async fn start(
 }
 
 /// Starts the controllers that were asked for, in a separate thread. They wait until the plugin is
-/// ready.
+/// ready. The same thread does what [`Settings::identity`] asks for.
 pub async fn start_with(
     monitor: Monitor,
     plugin: &csi_identity::Options,
@@ -84,11 +86,22 @@ pub async fn start_with(
 ) -> Result<Controllers, StartError> {
     let stop = watch::Sender::new(false);
     let config = configure(plugin, options, settings)?;
-    if config.options.controllers.is_empty() {
+    let has_controllers = !config.options.controllers.is_empty();
+    if !has_controllers && config.settings.identity.is_idle() {
         return Ok(Controllers { stop, thread: None });
     }
-    // The driver should not start with settings that can never work.
-    connect(api_server(&config)?)?;
+    if let Err(error) = api_server(&config).and_then(|server| Ok(connect(server)?)) {
+        // The driver should not start with controllers that can never work.
+        if has_controllers {
+            return Err(error);
+        }
+        let cause = error.source().map(with_causes);
+        tracing::warn!(
+            cause,
+            "no API server: --publish-identity and --startup-taint need the service account of a pod"
+        );
+        return Ok(Controllers { stop, thread: None });
+    }
     let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
         let run = || {
@@ -157,8 +170,38 @@ fn configure(
     Ok(Arc::new(config))
 }
 
-/// Runs the controllers until `stop` is set.
+/// Runs all that was asked for until `stop` is set.
 async fn run_until(
+    config: &Arc<Config>,
+    monitor: &Monitor,
+    stats: &Stats,
+    plugin: &csi_identity::Options,
+    stop: watch::Receiver<bool>,
+) -> Result<(), StartError> {
+    let Config { options, settings, .. } = &**config;
+    let identity = async {
+        if !settings.identity.is_idle() {
+            // A separate client, so that news of an outage does not queue behind the controllers' requests.
+            let client = connect(api_server(config)?)?;
+            let (node, pod) = (options.node_name.as_deref(), options.pod_name.as_deref());
+            identity::run(&settings.identity, node, pod, client, monitor, plugin, stop.clone())
+                .await;
+        }
+        Ok(())
+    };
+    let controllers = async {
+        if options.controllers.is_empty() {
+            return Ok(());
+        }
+        run_controllers(config, monitor, stats, plugin, stop.clone()).await
+    };
+    tokio::select! {
+        never = monitor.keep_probing(settings.probe_interval), if config.needs_probes() => match never {},
+        result = try_join(Box::pin(identity), Box::pin(controllers)) => result.map(drop),
+    }
+}
+
+async fn run_controllers(
     config: &Arc<Config>,
     monitor: &Monitor,
     stats: &Stats,
@@ -187,7 +230,6 @@ async fn run_until(
         stop,
     };
     tokio::select! {
-        never = monitor.keep_probing(settings.probe_interval), if config.needs_probes() => match never {},
         never = follow => match never {},
         () = replica.run() => Ok(()),
     }

@@ -8,6 +8,7 @@ mod cluster;
 mod driver;
 mod expansion;
 mod groups;
+mod identity;
 mod leaders;
 mod nodes;
 mod readiness;

@@ -29,7 +29,7 @@ pub(crate) struct Controllers {
 
 impl Controllers {
     pub(crate) fn is_idle(&self) -> bool {
-        self.options.controllers.is_empty()
+        self.options.controllers.is_empty() && self.settings.identity.is_idle()
     }
 
     pub(crate) fn set_timeout(&mut self, limit: Duration) {

@@ -277,3 +277,21 @@ fn a_host_name_in_the_topology_has_to_be_that_of_the_node() {
     kubelet.event("refused", 1);
     run(&format!("info -e {}", node.socket())).expect(0, &[]);
 }
+
+#[cfg(feature = "kubernetes")]
+#[test]
+fn publishing_without_an_api_server_costs_one_warning() {
+    let unreachable = format!("--master http://127.0.0.1:{}", crate::program::free_port());
+    for (server, text, attempts) in [("", "no API server", 1), (&*unreachable, "cannot publish", 3)]
+    {
+        let node = Node::new();
+        let _plugin = node.plugin();
+        let (socket, flags) = (node.socket(), node.registration_flags());
+        let args = format!("agent -v -e {socket} {flags} --publish-identity --pod-name a {server}");
+        let agent = Program::start_with(&args, |command| command.env_clear());
+        node.kubelet("").event("registered", 1);
+        wait_for(|| agent.stderr().matches(text).count() >= attempts);
+        let output = agent.stop();
+        assert_eq!((output.code, output.stderr.matches("WARN").count()), (0, 1), "{output:#?}");
+    }
+}

@@ -1,0 +1,226 @@
+//! The annotation on a CSINode that says what a driver is and how it is doing.
+//!
+//! It has a line `name: value` for each fact, because `kubectl describe` prints lines as they are and
+//! cuts long ones. An indented line continues the one before. Readers skip names they do not know.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use csi_identity::{Readiness, State};
+use k8s_openapi::jiff::Timestamp;
+use serde::Serialize;
+
+/// The key is this and the driver's name, which always fits the rules for the rest of a key.
+pub(crate) const PREFIX: &str = "csi-identity.github.io/";
+
+/// `kubectl describe` shows 138 bytes of a line.
+const WIDTH: usize = 100;
+/// All annotations of an object share 256 KiB.
+const MAX_TEXT: usize = 1024;
+const READY: &str = "ready";
+
+/// What a driver on a node has published about itself. It may have been killed since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The vendor version from GetPluginInfo.
+    pub version: String,
+    /// The answer to GetPluginCapabilities, unless that call failed.
+    pub capabilities: Option<Vec<String>>,
+    /// The latest Probe: `ready`, `not_ready` for `ready=false`, or `broken` for an error.
+    pub readiness: Condition,
+    /// A [`State`] of the registration, unless another program registers the driver.
+    pub registration: Option<Condition>,
+    /// The pod that wrote this, as `namespace/name`.
+    pub pod: Option<String>,
+}
+
+/// A state with its time and reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Condition {
+    /// One word. Newer versions may write words that this one does not know.
+    pub state: String,
+    /// When the state began, by the clock of the node.
+    pub since: Timestamp,
+    /// Empty if there is nothing to say.
+    pub reason: String,
+}
+
+impl Identity {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.state == READY
+    }
+
+    pub(crate) fn registration_is(&self, state: State) -> bool {
+        self.registration.as_ref().is_some_and(|it| it.state == state.as_str())
+    }
+
+    /// The latest time at which the writer is known to have run.
+    pub(crate) fn last_change(&self) -> Timestamp {
+        self.registration.iter().map(|it| it.since).fold(self.readiness.since, Ord::max)
+    }
+
+    pub(crate) fn without_reasons(mut self) -> Self {
+        self.readiness.reason.clear();
+        self.registration.iter_mut().for_each(|it| it.reason.clear());
+        self
+    }
+}
+
+impl Condition {
+    pub(crate) fn new(state: &str, since: Timestamp, reason: &str) -> Self {
+        let since = Timestamp::from_second(since.as_second()).unwrap_or(since);
+        Self { state: state.to_owned(), since, reason: clean(reason) }
+    }
+
+    /// The answer to a Probe. It keeps the time of the `last` one if the state is the same.
+    pub(crate) fn of_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
+        let (state, reason) = match readiness {
+            Readiness::Ready => (READY, ""),
+            Readiness::Starting(reason) => ("not_ready", reason.as_str()),
+            Readiness::NotReady(reason) => ("broken", reason.as_str()),
+        };
+        Self::new(state, last.filter(|it| it.state == state).map_or(now, |it| it.since), reason)
+    }
+
+    fn write(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
+        let Self { state, since, reason } = self;
+        let colon = if reason.is_empty() { "" } else { ": " };
+        write_field(f, name, &format!("{state} since {since}{colon}{reason}"))
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let (head, reason) = text.split_once(": ").unwrap_or((text, ""));
+        let parts = head.split_once(" since ");
+        let parsed =
+            parts.and_then(|(state, time)| Some(Self::new(state, time.parse().ok()?, reason)));
+        parsed.ok_or_else(|| format!("expected STATE since TIME, got {head:?}"))
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_field(f, "version", &self.version)?;
+        match self.capabilities.as_deref() {
+            Some([]) => write_field(f, "capabilities", "none")?,
+            Some(names) => write_field(f, "capabilities", &names.join(", "))?,
+            None => {}
+        }
+        self.readiness.write(f, "readiness")?;
+        self.registration.iter().try_for_each(|it| it.write(f, "registration"))?;
+        self.pod.iter().try_for_each(|pod| write_field(f, "pod", pod))
+    }
+}
+
+impl FromStr for Identity {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.replace("\n  ", " ");
+        let fields: BTreeMap<_, _> = text.lines().filter_map(|it| it.split_once(':')).collect();
+        let optional = |name| fields.get(name).map(|value| value.trim());
+        let required = |name| optional(name).ok_or_else(|| format!("{name} is missing"));
+        let names = |list: &str| list.split(", ").filter(|it| *it != "none").map(clean).collect();
+        Ok(Self {
+            version: clean(required("version")?),
+            capabilities: optional("capabilities").map(names),
+            readiness: Condition::parse(required("readiness")?)?,
+            registration: optional("registration").map(Condition::parse).transpose()?,
+            pod: optional("pod").map(clean),
+        })
+    }
+}
+
+/// Turns text from a driver into one short line without control characters.
+pub(crate) fn clean(text: &str) -> String {
+    let words = text.split(|it: char| it.is_whitespace() || it.is_control());
+    let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    line[..line.floor_char_boundary(MAX_TEXT)].trim_end().to_owned()
+}
+
+fn write_field(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
+    write!(f, "{name}:")?;
+    let mut column = name.len() + 1;
+    for word in value.split_whitespace() {
+        if column + 1 + word.len() > WIDTH {
+            f.write_str("\n ")?;
+            column = 1;
+        }
+        write!(f, " {word}")?;
+        column += 1 + word.len();
+    }
+    writeln!(f)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use proptest::{collection, option};
+
+    use super::*;
+
+    const TEXT: &str = "\
+version: 1.2.3
+capabilities: CONTROLLER_SERVICE, VOLUME_EXPANSION_ONLINE
+readiness: not_ready since 2026-01-02T03:04:05Z: array: cannot connect to 192.0.2.10:3260:
+  connection refused
+registration: registered since 2026-01-01T00:00:00Z
+pod: kube-system/disk-x7k2p
+";
+
+    #[test]
+    fn the_format_stays_and_can_grow() {
+        let identity: Identity = format!("newer: a\n  version: b\n{TEXT}").parse().unwrap();
+        assert!(identity.readiness.reason.ends_with("3260: connection refused"));
+        assert_eq!(identity.to_string(), TEXT);
+    }
+
+    #[test]
+    fn other_texts_are_rejected() {
+        for (text, message) in [
+            ("", "version is missing"),
+            ("version: 1\nreadiness: ready", "expected STATE since TIME, got \"ready\""),
+        ] {
+            assert_eq!(text.parse::<Identity>().unwrap_err(), message);
+        }
+    }
+
+    #[test]
+    fn only_a_new_state_has_a_new_time() {
+        let (early, late) = (Timestamp::UNIX_EPOCH, Timestamp::from_second(9).unwrap());
+        let last = Condition::of_probe(&Readiness::Starting("a".into()), None, early);
+        let since = |readiness| Condition::of_probe(&readiness, Some(&last), late).since;
+        assert_eq!(since(Readiness::Starting("b".into())), early);
+        assert_eq!(since(Readiness::Ready), late);
+    }
+
+    const ANY: &str = "((?s:.){0,9}|\n|\n  |: | since |\npod: a/b|\u{1b}|\u{85}){0,200}";
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 64, ..Default::default() })]
+
+        #[test]
+        fn what_is_written_is_read(
+            version in ANY,
+            reason in ANY,
+            capabilities in option::of(collection::vec("[A-Z_]{1,40}", 0..9)),
+            seconds in 0..4_000_000_000_i64,
+        ) {
+            let readiness = Condition::new("broken", Timestamp::from_second(seconds)?, &reason);
+            let (version, registration) = (clean(&version), Some(readiness.clone()));
+            let identity = Identity { version, capabilities, readiness, registration, pod: None };
+            let text = identity.to_string();
+            prop_assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");
+            prop_assert!(text.lines().all(|it| it.len() <= WIDTH || !it.trim().contains(' ')));
+            prop_assert_eq!(text.parse(), Ok(identity));
+        }
+
+        #[test]
+        fn damage_causes_no_panic(at in 0..TEXT.len(), damage in ANY) {
+            let _ = format!("{}{damage}{}", &TEXT[..at], &TEXT[at..]).parse::<Identity>();
+        }
+    }
+}

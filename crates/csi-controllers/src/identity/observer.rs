@@ -1,0 +1,135 @@
+//! Puts the driver's answers, its readiness and its registration together into its identity.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::PluginCapability;
+use csi_identity::proto::csi::v1::plugin_capability::{Type, service, volume_expansion};
+use csi_identity::{CallError, Client, Monitor, Options, PluginName, State};
+use futures_util::future::OptionFuture;
+use grpc_socket::{Channel, ConnectOptions};
+use k8s_openapi::jiff::Timestamp;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::annotation::{Condition, Identity, clean};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// CSI defines fewer than ten.
+const MAX_CAPABILITIES: usize = 32;
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Observed {
+    pub(super) driver: String,
+    pub(super) identity: Identity,
+}
+
+/// What stays the same while a driver's process runs.
+#[derive(Clone)]
+struct Answers {
+    name: PluginName,
+    version: String,
+    capabilities: Option<Vec<String>>,
+}
+
+/// Sends each change, once the driver has said its name. A driver that is down keeps its last version.
+pub(super) async fn observe(
+    monitor: &Monitor,
+    plugin: &Options,
+    pod: Option<&str>,
+    observed: watch::Sender<Option<Observed>>,
+) -> Infallible {
+    let (sender, mut answers) = watch::channel(None);
+    let mut asking = Box::pin(keep_asking(monitor, plugin, sender));
+    let (mut probes, mut status) = (monitor.readiness(), monitor.registration());
+    let mut readiness = None;
+    loop {
+        let probe = probes.borrow_and_update().clone();
+        readiness = probe.map(|it| Condition::of_probe(&it, readiness.as_ref(), Timestamp::now()));
+        let registration = status.borrow_and_update().as_ref().map(|it| {
+            // The steps of a normal registration are not worth a write each.
+            let is_routine = it.state == State::WaitingForKubelet && !it.problem;
+            let reason = if is_routine { "" } else { &it.reason };
+            Condition::new(it.state.as_str(), it.since.try_into().unwrap_or_default(), reason)
+        });
+        let known = answers.borrow_and_update().clone().zip(readiness.clone());
+        if let Some((Answers { name, version, capabilities }, readiness)) = known {
+            let pod = pod.map(clean);
+            let identity = Identity { version, capabilities, readiness, registration, pod };
+            let new = Observed { driver: name.to_string(), identity };
+            observed.send_if_modified(|old| old.replace(new.clone()) != Some(new));
+        }
+        tokio::select! {
+            never = &mut asking => return never,
+            Ok(()) = answers.changed() => {}
+            Ok(()) = probes.changed() => {}
+            Ok(()) = status.changed() => {}
+        }
+    }
+}
+
+/// Asks until the driver has a node ID.
+pub(super) async fn node_id(plugin: &Options) -> String {
+    let mut has_warned = false;
+    loop {
+        match Client::new(plugin.endpoint.clone(), plugin.agent.timeout).node_info().await {
+            Ok(node) => return node.node_id,
+            Err(error @ CallError::Status(_)) if !has_warned => {
+                tracing::warn!(%error, "NodeGetInfo failed, so the node is unknown; set --node-name");
+                has_warned = true;
+            }
+            Err(_) => {}
+        }
+        sleep(MAX_BACKOFF).await;
+    }
+}
+
+/// Asks again whenever the connection was lost, because the next process may be another version.
+async fn keep_asking(
+    monitor: &Monitor,
+    plugin: &Options,
+    sender: watch::Sender<Option<Answers>>,
+) -> Infallible {
+    let mut backoff = MIN_BACKOFF;
+    loop {
+        let channel = Channel::new(plugin.endpoint.clone(), &ConnectOptions::default());
+        let client = Client::with_channel(channel.clone(), plugin.agent.timeout);
+        let answers = ask(&client.count_in(&monitor.metrics())).await;
+        let is_complete = answers.as_ref().is_some_and(|it| it.capabilities.is_some());
+        if answers.is_some() {
+            sender.send_replace(answers);
+        }
+        // Some drivers close each connection after a call.
+        tokio::join!(sleep(backoff), OptionFuture::from(is_complete.then(|| channel.closed())));
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+    }
+}
+
+/// Registration and health report why a driver does not answer.
+async fn ask(client: &Client) -> Option<Answers> {
+    let info = client.plugin_info().await.ok()?;
+    let capabilities = client.capabilities().await.ok().map(|answer| {
+        let mut names: Vec<_> = answer.capabilities.iter().filter_map(capability_name).collect();
+        // Drivers that keep them in a map answer in any order.
+        names.sort();
+        names.dedup();
+        names.truncate(MAX_CAPABILITIES);
+        names
+    });
+    let (name, version) = (info.name.parse().ok()?, clean(&info.vendor_version));
+    Some(Answers { name, version, capabilities })
+}
+
+fn capability_name(capability: &PluginCapability) -> Option<String> {
+    Some(match capability.r#type? {
+        Type::Service(it) => match service::Type::try_from(it.r#type) {
+            Ok(known) => known.as_str_name().to_owned(),
+            Err(_) => format!("UNKNOWN({})", it.r#type),
+        },
+        Type::VolumeExpansion(it) => match volume_expansion::Type::try_from(it.r#type) {
+            Ok(known) => format!("VOLUME_EXPANSION_{}", known.as_str_name()),
+            Err(_) => format!("VOLUME_EXPANSION_UNKNOWN({})", it.r#type),
+        },
+    })
+}

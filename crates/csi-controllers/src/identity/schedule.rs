@@ -1,0 +1,152 @@
+//! Decides when the annotation is written, as a state machine without I/O.
+
+use std::time::Duration;
+
+use csi_identity::State;
+use tokio::time::Instant;
+
+use super::annotation::Identity;
+
+/// A token bucket: this many writes at once, and then one in each interval.
+const BURST: u32 = 10;
+const INTERVAL: Duration = Duration::from_secs(30);
+/// Two processes with the same driver must not overwrite each other as fast as they can.
+const OVERWRITE_DELAY: Duration = Duration::from_secs(60);
+
+pub(super) struct Schedule {
+    stored: Stored,
+    written: Option<Identity>,
+    /// When the bucket is full again.
+    full_at: Instant,
+}
+
+/// What the API server has.
+#[derive(Clone, Copy)]
+enum Stored {
+    NoObject,
+    NoAnnotation,
+    Ours,
+    Foreign { since: Instant },
+}
+
+impl Schedule {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { stored: Stored::NoObject, written: None, full_at: now }
+    }
+
+    pub(super) fn on_missing_object(&mut self) {
+        self.stored = Stored::NoObject;
+    }
+
+    pub(super) fn on_object(&mut self, annotation: Option<&str>, now: Instant) {
+        self.stored = match (annotation, self.stored) {
+            (None, _) => Stored::NoAnnotation,
+            (Some(text), _) if self.has_written(text) => Stored::Ours,
+            (_, foreign @ Stored::Foreign { .. }) => foreign,
+            _ => Stored::Foreign { since: now },
+        };
+    }
+
+    pub(super) fn on_written(&mut self, identity: Identity, now: Instant) {
+        self.stored = Stored::Ours;
+        self.written = Some(identity);
+        self.full_at = self.full_at.max(now) + INTERVAL;
+    }
+
+    pub(super) fn has_written(&self, text: &str) -> bool {
+        self.written.as_ref().is_some_and(|it| it.to_string() == text)
+    }
+
+    /// How long to wait before `wanted` is written. None if there is nothing to write.
+    pub(super) fn delay(&self, wanted: &Identity, now: Instant) -> Option<Duration> {
+        let until_tokens = |tokens: u32| {
+            let until_full = self.full_at.saturating_duration_since(now);
+            until_full.saturating_sub(INTERVAL * (BURST - tokens))
+        };
+        match (self.stored, &self.written) {
+            (Stored::NoObject, _) => None,
+            // The process that has the registration socket speaks for the node.
+            (Stored::Foreign { .. }, _) if wanted.registration_is(State::Blocked) => None,
+            (Stored::Foreign { since }, Some(old)) if old == wanted => {
+                Some((since + OVERWRITE_DELAY).saturating_duration_since(now).max(until_tokens(2)))
+            }
+            (Stored::Ours, Some(old)) if old == wanted => None,
+            // The last token is kept for this, so a driver that flaps rests at "not ready".
+            (Stored::Ours, Some(old)) if old.is_ready() && !wanted.is_ready() => {
+                Some(until_tokens(1))
+            }
+            // A reason with a time or a counter in it must not delay the recovery.
+            (Stored::Ours, Some(old))
+                if old.clone().without_reasons() == wanted.clone().without_reasons() =>
+            {
+                Some(until_tokens(BURST / 2))
+            }
+            _ => Some(until_tokens(2)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AT_ONCE: Option<Duration> = Some(Duration::ZERO);
+
+    fn identity(state: &str, rest: &str) -> Identity {
+        format!("version: 1\nreadiness: {state} since 2026-01-02T03:04:05Z{rest}").parse().unwrap()
+    }
+
+    /// Offers an identity in each second of an hour. Returns the number of writes.
+    fn hour(wanted: impl Fn(u64) -> Identity, check: impl Fn(&Schedule, u64, Instant)) -> u32 {
+        let (start, mut writes) = (Instant::now(), 0);
+        let mut schedule = Schedule::new(start);
+        schedule.on_object(None, start);
+        for second in 0..3600 {
+            let now = start + Duration::from_secs(second);
+            if schedule.delay(&wanted(second), now) == AT_ONCE {
+                schedule.on_written(wanted(second), now);
+                schedule.on_object(Some(&wanted(second).to_string()), now);
+                writes += 1;
+            }
+            check(&schedule, second, now);
+        }
+        writes
+    }
+
+    #[test]
+    fn an_idle_driver_is_written_once() {
+        assert_eq!(hour(|_| identity("ready", ""), |_, _, _| {}), 1);
+    }
+
+    #[test]
+    fn a_driver_that_flaps_is_limited_and_never_wrongly_ready() {
+        let wanted = |second| identity(if second % 2 == 0 { "ready" } else { "broken" }, "");
+        let writes = hour(wanted, |schedule, second, _| {
+            assert!(wanted(second).is_ready() || !schedule.written.as_ref().unwrap().is_ready());
+        });
+        assert!((120..=130).contains(&writes), "{writes}");
+    }
+
+    #[test]
+    fn changing_reasons_do_not_delay_the_recovery() {
+        let wanted = |second| identity("broken", &format!(": attempt {second}"));
+        let writes = hour(wanted, |schedule, _, now| {
+            assert_eq!(schedule.delay(&identity("ready", ""), now), AT_ONCE);
+        });
+        assert!((120..=130).contains(&writes), "{writes}");
+    }
+
+    #[test]
+    fn a_predecessor_is_overwritten_at_once_and_a_rival_slowly() {
+        let (now, ready) = (Instant::now(), identity("ready", ""));
+        let blocked = identity("ready", "\nregistration: blocked since 2026-01-02T03:04:05Z");
+        let mut schedule = Schedule::new(now);
+        assert_eq!(schedule.delay(&ready, now), None);
+        schedule.on_object(Some("predecessor"), now);
+        assert_eq!(schedule.delay(&blocked, now), None);
+        assert_eq!(schedule.delay(&ready, now), AT_ONCE);
+        schedule.on_written(ready.clone(), now);
+        schedule.on_object(Some("rival"), now);
+        assert_eq!(schedule.delay(&ready, now), Some(OVERWRITE_DELAY));
+    }
+}
