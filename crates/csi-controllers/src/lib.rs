@@ -47,6 +47,7 @@ mod runtime;
 mod settings;
 mod snapshotter;
 mod start;
+pub mod status;
 mod volumes;
 
 pub use api::client::connect;

@@ -20,6 +20,8 @@ mod query;
 mod serve;
 mod shell;
 mod sidecars;
+#[cfg(feature = "kubernetes")]
+mod status;
 mod verify;
 mod wait_registered;
 
@@ -71,6 +73,8 @@ enum Command {
     Capabilities(capabilities::Capabilities),
     Probe(probe::Probe),
     Explain(explain::Explain),
+    #[cfg(feature = "kubernetes")]
+    Status(status::Status),
     Doctor(doctor::Doctor),
     Kubelet(kubelet::Kubelet),
     Verify(Box<verify::Verify>),
@@ -129,6 +133,8 @@ async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> 
         Command::Capabilities(command) => command.run(out).await,
         Command::Probe(command) => command.run(out).await,
         Command::Explain(command) => command.run(out).await,
+        #[cfg(feature = "kubernetes")]
+        Command::Status(command) => command.run(out).await,
         Command::Doctor(command) => command.run(out).await,
         Command::Kubelet(command) => command.run(out).await,
         Command::Verify(command) => command.run(out).await,

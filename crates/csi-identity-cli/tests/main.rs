@@ -18,3 +18,5 @@ mod registration;
 mod sidecars;
 mod signals;
 mod sockets;
+#[cfg(feature = "kubernetes")]
+mod status;

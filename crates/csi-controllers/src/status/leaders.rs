@@ -1,0 +1,71 @@
+//! Finds the replicas that hold the Leases of a driver, ours or those of the Go sidecars.
+
+use clap::ValueEnum;
+use k8s_openapi::api::coordination::v1::LeaseSpec;
+use k8s_openapi::jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::reader::{List, Metadata, ReadError, Reader};
+use crate::Controller;
+use crate::api::names::object_name;
+
+/// A holder writes the time of its own clock, which may differ from the API server's.
+const CLOCK_SLACK_SECONDS: i64 = 30;
+
+/// The Lease of a controller.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Leader {
+    /// Such as `provisioner`.
+    pub controller: String,
+    /// As `namespace/name`.
+    pub lease: String,
+    /// None if the Lease was released or has expired.
+    pub holder: Option<String>,
+}
+
+pub(super) struct Leases {
+    all: Vec<Lease>,
+    now: Timestamp,
+}
+
+#[derive(Deserialize)]
+struct Lease {
+    metadata: Metadata,
+    #[serde(default)]
+    spec: LeaseSpec,
+}
+
+impl Leases {
+    /// None if they are forbidden.
+    pub(super) async fn read(reader: &Reader) -> Result<Option<Self>, ReadError> {
+        let list = List::new("/apis/coordination.k8s.io/v1", "leases");
+        let list = list.fields("metadata.namespace!=kube-node-lease");
+        let mut all = Vec::new();
+        let is_allowed = reader.objects(list, |lease| all.push(lease)).await?;
+        Ok(is_allowed.then(|| Self { all, now: reader.now() }))
+    }
+
+    pub(super) fn leaders(&self, driver: &str) -> Vec<Leader> {
+        let leader = |controller: &Controller| {
+            let name = object_name(&controller.lease(driver));
+            // An earlier installation may have left one in another namespace.
+            let leases = self.all.iter().filter(|it| it.metadata.name == name);
+            let lease = leases.max_by_key(|it| it.expiry())?;
+            let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
+            Some(Leader {
+                controller: controller.to_possible_value()?.get_name().to_owned(),
+                lease: format!("{}/{name}", lease.metadata.namespace),
+                holder: lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty()),
+            })
+        };
+        Controller::value_variants().iter().filter_map(leader).collect()
+    }
+}
+
+impl Lease {
+    fn expiry(&self) -> i64 {
+        let renewed = self.spec.renew_time.as_ref().map_or(0, |it| it.0.as_second());
+        renewed + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))
+    }
+}

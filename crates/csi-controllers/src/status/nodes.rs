@@ -1,0 +1,194 @@
+//! The state of each driver on each node, from the CSINode, the Node and the driver's pod.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use csi_identity::State;
+use serde::{Deserialize, Serialize};
+
+use super::pods::{Pods, Writer};
+use super::reader::{CORE, List, Metadata, ReadError, Reader, STORAGE};
+use crate::identity::annotation::{Identity, PREFIX};
+
+/// A driver on a node.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Node {
+    /// Name of the node.
+    pub name: String,
+    /// Whether the CSINode lists the driver.
+    pub registered: bool,
+    /// The conclusion from all objects.
+    pub state: NodeState,
+    /// Why it is not [`NodeState::Ready`].
+    pub reason: String,
+    /// What the driver has published. Left out if it is known to be out of date.
+    pub identity: Option<Identity>,
+}
+
+/// How a driver is doing on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum NodeState {
+    /// Probe says that it is not ready, or fails.
+    NotReady,
+    /// The kubelet has not accepted it.
+    NotRegistered,
+    /// The process that wrote the annotation has ended.
+    Stale,
+    /// The Node is not ready, or gone.
+    NodeDown,
+    /// It publishes nothing, or nothing confirms that it still runs.
+    Unknown,
+    /// Registered and ready, and both its container and its node are running.
+    Ready,
+}
+
+pub(super) struct Nodes {
+    pub(super) by_driver: BTreeMap<String, Vec<Node>>,
+    names: Vec<String>,
+}
+
+/// What a CSINode says about a driver.
+#[derive(Default)]
+struct Entry {
+    is_listed: bool,
+    annotation: Option<Result<Identity, String>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Health {
+    Ready,
+    Down(&'static str),
+    Unknown,
+}
+
+#[derive(Deserialize)]
+struct CsiNode {
+    metadata: Metadata,
+    spec: Spec,
+}
+
+#[derive(Deserialize)]
+struct Spec {
+    drivers: Option<Vec<Listed>>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    name: String,
+}
+
+impl Nodes {
+    /// None if CSINodes are forbidden.
+    pub(super) async fn read(
+        reader: &Reader,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Option<Self>, ReadError> {
+        let (mut names, mut entries) = (Vec::new(), Vec::new());
+        let csi_nodes_and_pods = async {
+            let add = |it: CsiNode| {
+                let wanted = it.entries().into_iter().filter(|(driver, _)| is_wanted(driver));
+                let node = &it.metadata.name;
+                entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
+                names.push(it.metadata.name);
+            };
+            if !reader.objects(List::new(STORAGE, "csinodes"), add).await? {
+                return Ok(None);
+            }
+            let pods = entries.iter().filter_map(|(.., entry)| entry.identity()?.pod.as_deref());
+            let pods = pods.collect();
+            Pods::read(reader, pods).await.map(Some)
+        };
+        let (pods, health) = tokio::try_join!(csi_nodes_and_pods, read_health(reader))?;
+        let Some(pods) = pods else { return Ok(None) };
+
+        let mut by_driver = BTreeMap::<_, Vec<_>>::new();
+        for (driver, name, entry) in entries {
+            let health = health.as_ref().map_or(Health::Unknown, |all| {
+                all.get(&name).copied().unwrap_or(Health::Down("the Node is gone"))
+            });
+            let writer =
+                entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change()));
+            // Uninstalling a chart takes the driver's rights away before it can clean up.
+            if !entry.is_listed && writer == Some(Writer::PodGone) {
+                continue;
+            }
+            let (state, reason) = entry.judge(health, writer);
+            let is_current = !matches!(state, NodeState::Stale | NodeState::NodeDown);
+            let identity = entry.annotation.and_then(Result::ok).filter(|_| is_current);
+            let node = Node { name, registered: entry.is_listed, state, reason, identity };
+            by_driver.entry(driver).or_default().push(node);
+        }
+        Ok(Some(Self { by_driver, names }))
+    }
+
+    pub(super) fn other_than(&self, nodes: &[Node]) -> Vec<String> {
+        let own: BTreeSet<_> = nodes.iter().map(|it| &it.name).collect();
+        self.names.iter().filter(|name| !own.contains(name)).cloned().collect()
+    }
+}
+
+impl CsiNode {
+    fn entries(&self) -> BTreeMap<&str, Entry> {
+        let mut entries = BTreeMap::<&str, Entry>::new();
+        for driver in self.spec.drivers.iter().flatten() {
+            entries.entry(&driver.name).or_default().is_listed = true;
+        }
+        for (key, text) in &self.metadata.annotations {
+            if let Some(driver) = key.strip_prefix(PREFIX) {
+                entries.entry(driver).or_default().annotation = Some(text.parse());
+            }
+        }
+        entries
+    }
+}
+
+impl Entry {
+    fn identity(&self) -> Option<&Identity> {
+        self.annotation.as_ref()?.as_ref().ok()
+    }
+
+    /// Bad news is believed as it is. "Ready" needs the Node and the pod to confirm it.
+    fn judge(&self, health: Health, writer: Option<Writer>) -> (NodeState, String) {
+        use NodeState::*;
+        let (identity, writer) = match (health, &self.annotation, writer) {
+            (Health::Down(reason), ..) => return (NodeDown, reason.to_owned()),
+            (_, Some(Ok(identity)), Some(writer)) => (identity, writer),
+            (_, Some(Err(error)), _) => return (Unknown, format!("invalid annotation: {error}")),
+            _ => return (Unknown, "it runs without --publish-identity".to_owned()),
+        };
+        let unconfirmed = |why| (Unknown, format!("its last report is unconfirmed: {why}"));
+        match (writer, &identity.registration) {
+            (Writer::PodGone, _) => (Stale, "the pod that published it is gone".to_owned()),
+            (Writer::Ended(reason), _) => (Stale, reason),
+            _ if !identity.is_ready() => (NotReady, identity.readiness.reason.clone()),
+            (_, Some(it)) if !identity.registration_is(State::Registered) => {
+                let colon = if it.reason.is_empty() { "" } else { ": " };
+                (NotRegistered, format!("{}{colon}{}", it.state, it.reason))
+            }
+            // The registrar sees a driver die before the next Probe does.
+            (_, Some(it)) if !it.reason.is_empty() => (NotReady, it.reason.clone()),
+            _ if !self.is_listed => (NotRegistered, "the CSINode does not list it".to_owned()),
+            (Writer::Unready, _) => (NotReady, "its container is not ready".to_owned()),
+            (Writer::Unknown(why), _) => unconfirmed(why),
+            _ if health == Health::Unknown => unconfirmed("the Node cannot be read"),
+            (Writer::Running, _) => (Ready, String::new()),
+        }
+    }
+}
+
+async fn read_health(reader: &Reader) -> Result<Option<BTreeMap<String, Health>>, ReadError> {
+    let mut nodes = BTreeMap::new();
+    let add = |[name, status]: [&str; 2]| {
+        // Such as Ready,SchedulingDisabled
+        let health = match status.split(',').next() {
+            Some("Ready") => Health::Ready,
+            Some("") => Health::Unknown,
+            _ => Health::Down("the Node is not ready"),
+        };
+        nodes.insert(name.to_owned(), health);
+    };
+    let is_allowed = reader.rows(List::new(CORE, "nodes"), ["Name", "Status"], add).await?;
+    Ok(is_allowed.then_some(nodes))
+}

@@ -1,0 +1,110 @@
+//! `csi-identity status`
+
+mod summary;
+mod text;
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use csi_controllers::status::{self, Report};
+use csi_identity::{PluginName, parse_duration};
+use kube::Config;
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use serde::Serialize;
+
+use self::summary::Summary;
+use crate::output::{Format, printable, write_json};
+
+/// Show the versions and the readiness of the drivers in a cluster
+///
+/// Finds the cluster as kubectl does, and only reads. Versions and readiness come from drivers that
+/// run with --publish-identity. Nodes, leaders, and claims and attachments that wait are shown for
+/// every driver.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Exit codes:
+  0  no problem found
+  1  a driver has a problem
+  2  wrong arguments, or the cluster cannot be read")]
+pub(crate) struct Status {
+    /// Show the details of this driver, such as disk.acme.io [default: one line for each driver]
+    driver: Option<PluginName>,
+    /// Use this kubeconfig [default: $KUBECONFIG, ~/.kube/config, or the pod's service account]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Use this context of the kubeconfig [default: the current one]
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// Give up if a request takes longer than this
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
+    timeout: Duration,
+    /// Format of the result
+    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    output: Format,
+}
+
+#[derive(Serialize)]
+struct Json<'a> {
+    drivers: &'a [Summary<'a>],
+    unchecked: &'a [String],
+}
+
+impl Status {
+    pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
+        let report = self.read().await.map_err(|it| anyhow!(printable(&format!("{it:#}"))))?;
+        let is_named = self.driver.is_some();
+        let mut drivers: Vec<_> =
+            report.drivers.iter().map(|driver| Summary::new(driver, is_named)).collect();
+        drivers.sort_by_key(|it| it.problems.is_empty());
+        let unchecked = &report.unchecked;
+        match (self.output, &drivers[..]) {
+            (Format::Json, drivers) => write_json(out, &Json { drivers, unchecked })?,
+            (Format::Text, [driver]) if is_named => {
+                text::write_details(out, driver, unchecked, &self.cluster_flags())?;
+            }
+            (Format::Text, drivers) => text::write_table(out, drivers, unchecked)?,
+        }
+        Ok(ExitCode::from(u8::from(drivers.iter().any(|it| !it.problems.is_empty()))))
+    }
+
+    async fn read(&self) -> anyhow::Result<Report> {
+        let config = self.config().await?;
+        let server = format!("API server {}", config.cluster_url);
+        // The messages of kube contain their causes.
+        let client = csi_controllers::connect(config).map_err(|it| anyhow!("{server}: {it}"))?;
+        status::read(client, self.driver.as_ref(), self.timeout).await.context(server)
+    }
+
+    async fn config(&self) -> anyhow::Result<Config> {
+        let choice = KubeConfigOptions { context: self.context.clone(), ..Default::default() };
+        let file = self.kubeconfig.as_ref().map_or_else(Kubeconfig::read, Kubeconfig::read_from);
+        let config = match file {
+            Ok(file) => Config::from_custom_kubeconfig(file, &choice).await,
+            Err(error) if self.is_chosen() => Err(error),
+            Err(error) => Config::incluster().map_err(|_| error),
+        };
+        config.map_err(|error| anyhow!("{error}; check --kubeconfig and --context"))
+    }
+
+    /// Whether the user has named a cluster. Then the pod's own must not take its place.
+    fn is_chosen(&self) -> bool {
+        let has_variable = std::env::var_os("KUBECONFIG").is_some_and(|it| !it.is_empty());
+        self.kubeconfig.is_some() || self.context.is_some() || has_variable
+    }
+
+    /// The flags that lead kubectl to the same cluster.
+    fn cluster_flags(&self) -> String {
+        let flag = |name: &str, value: &str| match value
+            .chars()
+            .all(|it| it.is_alphanumeric() || "-_./:@".contains(it))
+        {
+            true => format!(" --{name}={value}"),
+            false => format!(" --{name}='{}'", value.replace('\'', r"'\''")),
+        };
+        let file = self.kubeconfig.iter().map(|it| flag("kubeconfig", &it.to_string_lossy()));
+        file.chain(self.context.iter().map(|it| flag("context", it))).collect()
+    }
+}

@@ -1,0 +1,186 @@
+//! Sums up a driver: nodes and objects with the same cause become one sentence.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use csi_controllers::status::{Driver, Identity, Node, NodeState, Operation, Waiting};
+use serde::Serialize;
+
+/// Names that a sentence gives as examples.
+const MAX_NAMES: usize = 3;
+/// Reasons that get their own sentence, for each state or operation. They may differ on each node.
+const MAX_REASONS: usize = 3;
+
+#[derive(Serialize)]
+pub(super) struct Summary<'a> {
+    /// None if no node is known to be ready, but some may be.
+    pub(super) ready: Option<usize>,
+    /// The number of nodes with each version.
+    versions: BTreeMap<&'a str, usize>,
+    /// These make the exit code 1.
+    pub(super) problems: Vec<String>,
+    /// What differs or waits without being a problem.
+    pub(super) notes: Vec<String>,
+    pub(super) unknown: Vec<String>,
+    #[serde(flatten)]
+    pub(super) driver: &'a Driver,
+}
+
+impl<'a> Summary<'a> {
+    /// A driver that `is_named` by the user is expected to run somewhere.
+    pub(super) fn new(driver: &'a Driver, is_named: bool) -> Self {
+        let in_state = |state| driver.nodes.iter().filter(move |it| it.state == state);
+        let ready = in_state(NodeState::Ready).count();
+        let unknown = group(in_state(NodeState::Unknown), |it| (it.identity.is_some(), &it.reason));
+        let unknown = unknown.iter().take(MAX_REASONS).map(|((has_version, reason), nodes)| {
+            let facts = if *has_version { "readiness" } else { "version and readiness" };
+            format!("{facts} on {}: {reason}", count(nodes.len(), "node"))
+        });
+        let unknown: Vec<_> = unknown.collect();
+
+        let mut problems = Vec::new();
+        let is_needed = is_named || !driver.storage_classes.is_empty();
+        if driver.registered == Some(0) && driver.nodes.is_empty() && is_needed {
+            problems.push("not registered on any node".to_owned());
+        }
+        problems.extend(node_problems(driver));
+        problems.extend(missing_leaders(driver));
+        problems.extend(waits(driver, true));
+        Self {
+            ready: driver.registered.and(Some(ready)).filter(|_| ready > 0 || unknown.is_empty()),
+            versions: versions(driver).iter().map(|(it, nodes)| (*it, nodes.len())).collect(),
+            problems,
+            notes: [differences(driver), waits(driver, false)].concat(),
+            unknown,
+            driver,
+        }
+    }
+}
+
+/// The nodes with each version, the most common one first.
+pub(super) fn versions(driver: &Driver) -> Vec<(&str, Vec<&Node>)> {
+    by_fact(driver, |identity| Some(identity.version.as_str()))
+}
+
+/// The same for the lists of capabilities.
+pub(super) fn capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)> {
+    by_fact(driver, |identity| match identity.capabilities.as_deref()? {
+        [] => Some("none".to_owned()),
+        names => Some(names.join(", ")),
+    })
+}
+
+/// Groups items by a key, the largest group first.
+pub(super) fn group<T: Copy, K: Ord>(
+    items: impl IntoIterator<Item = T>,
+    key: impl Fn(T) -> K,
+) -> Vec<(K, Vec<T>)> {
+    let mut groups = BTreeMap::<K, Vec<T>>::new();
+    items.into_iter().for_each(|item| groups.entry(key(item)).or_default().push(item));
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, items)| Reverse(items.len()));
+    groups
+}
+
+pub(super) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Such as `a, b, c and 7 more`.
+pub(super) fn some_of(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMES);
+    let first = names.take(MAX_NAMES).map(|it| it.to_string()).collect::<Vec<_>>().join(", ");
+    if more == 0 { first } else { format!("{first} and {more} more") }
+}
+
+fn by_fact<'a, K: Ord>(
+    driver: &'a Driver,
+    fact: impl Fn(&'a Identity) -> Option<K>,
+) -> Vec<(K, Vec<&'a Node>)> {
+    let groups = group(&driver.nodes, |node| fact(node.identity.as_ref()?));
+    groups.into_iter().filter_map(|(fact, nodes)| Some((fact?, nodes))).collect()
+}
+
+/// Groups by the most common reasons, and puts all others into one last group.
+fn by_reason<'a, T>(
+    items: impl IntoIterator<Item = &'a T>,
+    reason: impl Fn(&'a T) -> &'a str,
+) -> Vec<(String, Vec<&'a T>)> {
+    let given = |it| Some(reason(it)).filter(|it| !it.is_empty()).unwrap_or("no reason given");
+    let mut groups = group(items, |it| given(it).to_owned());
+    if groups.len() > MAX_REASONS {
+        let rest = groups.split_off(MAX_REASONS - 1);
+        let reason = format!("{} other reasons, such as: {}", rest.len(), rest[0].0);
+        groups.push((reason, rest.into_iter().flat_map(|(_, items)| items).collect()));
+    }
+    groups
+}
+
+fn names(nodes: &[&Node]) -> String {
+    some_of(nodes.iter().map(|it| &it.name))
+}
+
+fn node_problems(driver: &Driver) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (state, words) in [
+        (NodeState::NotReady, "not ready"),
+        (NodeState::NotRegistered, "not registered"),
+        (NodeState::Stale, "stale identity"),
+        (NodeState::NodeDown, "unavailable"),
+    ] {
+        let nodes = driver.nodes.iter().filter(|it| it.state == state);
+        for (reason, nodes) in by_reason(nodes, |it| &it.reason) {
+            let probes = nodes.iter().filter_map(|it| Some(&it.identity.as_ref()?.readiness));
+            let since = probes.filter(|it| it.reason == reason).map(|it| it.since).min();
+            let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
+            problems.push(format!("{words} on {}{since}: {reason}", names(&nodes)));
+        }
+    }
+    problems
+}
+
+/// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
+fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
+    let free = driver.leaders.iter().flatten().filter(|it| it.holder.is_none());
+    free.filter(|it| ["provisioner", "attacher"].contains(&it.controller.as_str()))
+        .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
+}
+
+fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
+    let all = driver.claims.iter().chain(&driver.attachments).flatten();
+    let mut sentences = Vec::new();
+    for (operation, all) in group(all.filter(|it| it.stuck == stuck), |it| it.operation) {
+        let (noun, goal) = match operation {
+            Operation::Schedule => ("claim", "a node"),
+            Operation::Expand => ("claim", "expansion"),
+            Operation::Attach => ("volume", "attachment"),
+            Operation::Detach => ("volume", "detachment"),
+            _ => ("claim", "a volume"),
+        };
+        let name = |it: &&Waiting| match &it.node {
+            Some(node) => format!("{} on {node}", it.name),
+            None => it.name.clone(),
+        };
+        for (reason, all) in by_reason(all, |it| &it.reason) {
+            let (plural, verb) = if all.len() == 1 { ("", "waits") } else { ("s", "wait") };
+            let names = some_of(all.iter().map(name));
+            sentences.push(format!("{noun}{plural} {names} {verb} for {goal}: {reason}"));
+        }
+    }
+    sentences
+}
+
+/// The nodes that are not like most.
+fn differences(driver: &Driver) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (version, nodes) in versions(driver).iter().skip(1).take(MAX_REASONS) {
+        notes.push(format!("version {version} on {}", names(nodes)));
+    }
+    for (list, nodes) in capabilities(driver).iter().skip(1).take(MAX_REASONS) {
+        notes.push(format!("other capabilities on {}: {list}", names(nodes)));
+    }
+    if !driver.absent_from.is_empty() && !driver.nodes.is_empty() {
+        notes.push(format!("absent from {}", some_of(driver.absent_from.iter())));
+    }
+    notes
+}

@@ -1,0 +1,159 @@
+//! Writes the status for people, with what is wrong on the first screen.
+
+use std::io::{self, Write};
+
+use csi_controllers::status::{Driver, NodeState, Waiting};
+
+use super::summary::{Summary, capabilities, count, group, some_of, versions};
+use crate::output::printable;
+
+const UNKNOWN: &str = "?";
+/// Problems of all drivers below the table, and the characters of each.
+const MAX_PROBLEMS: usize = 10;
+const MAX_LENGTH: usize = 240;
+const IMAGE: &str = concat!("ghcr.io/csi-identity/csi-identity:", env!("CARGO_PKG_VERSION"));
+
+/// Writes one line for each driver, and their problems.
+pub(super) fn write_table(
+    out: &mut dyn Write,
+    drivers: &[Summary],
+    unchecked: &[String],
+) -> io::Result<()> {
+    if drivers.is_empty() {
+        writeln!(out, "No CSI driver found.")?;
+        return write_section(out, "Unknown", unchecked);
+    }
+    let mut rows = vec![["DRIVER", "VERSIONS", "READY", "LEADER", "WAITING"].map(str::to_owned)];
+    let troubled = drivers.iter().filter(|it| !it.problems.is_empty()).count();
+    let share = (MAX_PROBLEMS / troubled.max(1)).max(1);
+    let (mut problems, mut unknown) = (Vec::new(), Vec::new());
+    for summary @ Summary { driver, .. } in drivers {
+        let name = &driver.name;
+        let ready = format!("{}/{}", number(summary.ready), number(driver.registered));
+        rows.push([name.clone(), version_list(driver), ready, leader(driver), waiting(driver)]);
+        let line = |text: &String| format!("{name}: {}", shorten(text));
+        problems.extend(summary.problems.iter().take(share).map(line));
+        if let more @ 1.. = summary.problems.len().saturating_sub(share) {
+            problems.push(format!("{name}: {more} more; see `csi-identity status {name}`"));
+        }
+        unknown.extend(summary.unknown.iter().map(line));
+    }
+    write_columns(out, &rows)?;
+    write_section(out, "Problems", &problems)?;
+    write_section(out, "Unknown", &[&unknown, unchecked].concat())
+}
+
+/// Writes all about one driver. `flags` lead kubectl to its cluster.
+pub(super) fn write_details(
+    out: &mut dyn Write,
+    summary: &Summary,
+    unchecked: &[String],
+    flags: &str,
+) -> io::Result<()> {
+    let driver = summary.driver;
+    let capabilities = capabilities(driver).into_iter().next().map(|(list, _)| list);
+    let (ready, registered) = (number(summary.ready), number(driver.registered));
+    let rows = [
+        ("Driver:", driver.name.clone()),
+        ("Versions:", version_list(driver)),
+        ("Capabilities:", capabilities.unwrap_or_else(|| UNKNOWN.to_owned())),
+        ("Nodes:", format!("{ready} ready of {registered} registered")),
+        ("Leaders:", leader_list(driver)),
+        ("Waiting:", waiting(driver)),
+    ];
+    write_columns(out, &rows.map(|(title, value)| [title.to_owned(), value]))?;
+    write_section(out, "Problems", &summary.problems)?;
+    write_section(out, "Good to know", &summary.notes)?;
+    write_section(out, "Unknown", &[&summary.unknown, unchecked].concat())?;
+
+    let (node, name) = (node_to_examine(driver).unwrap_or("NODE"), &driver.name);
+    let command = format!(
+        "kubectl{flags} debug node/{node} -it --profile=sysadmin --image={IMAGE} \
+         --arguments-only -- doctor {name}"
+    );
+    writeln!(out, "\nTo examine a node:\n  {}", printable(&command))
+}
+
+/// The node in the worst state that can still start a pod.
+fn node_to_examine(driver: &Driver) -> Option<&str> {
+    let running = driver.nodes.iter().filter(|it| it.state != NodeState::NodeDown);
+    let worst = running.min_by_key(|it| it.state);
+    let troubled = worst.filter(|it| it.state < NodeState::Unknown).map(|it| &it.name);
+    troubled.or(driver.absent_from.first()).or(worst.map(|it| &it.name)).map(String::as_str)
+}
+
+fn version_list(driver: &Driver) -> String {
+    match &versions(driver)[..] {
+        [] => UNKNOWN.to_owned(),
+        [(version, nodes)] if nodes.len() == driver.nodes.len() => (*version).to_owned(),
+        all => some_of(all.iter().map(|(version, nodes)| format!("{version} ({})", nodes.len()))),
+    }
+}
+
+/// The replica with the most Leases, and how many other replicas hold one.
+fn leader(driver: &Driver) -> String {
+    let Some(leaders) = &driver.leaders else { return UNKNOWN.to_owned() };
+    match &group(leaders.iter().filter_map(|it| it.holder.as_deref()), replica)[..] {
+        [] if leaders.is_empty() => "-".to_owned(),
+        [] => "none".to_owned(),
+        [(only, _)] => (*only).to_owned(),
+        [(first, _), others @ ..] => format!("{first} +{}", others.len()),
+    }
+}
+
+fn leader_list(driver: &Driver) -> String {
+    let Some(leaders @ [_, ..]) = driver.leaders.as_deref() else { return leader(driver) };
+    let holders = group(leaders, |it| it.holder.as_deref().map_or("none", replica));
+    let holders = holders.iter().map(|(holder, leases)| {
+        let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
+        format!("{holder} ({})", controllers.join(", "))
+    });
+    holders.collect::<Vec<_>>().join(", ")
+}
+
+/// The pod or host in the identity of a Lease's holder, without the random suffix.
+fn replica(holder: &str) -> &str {
+    holder.split_once('_').map_or(holder, |(name, _)| name)
+}
+
+fn waiting(driver: &Driver) -> String {
+    let part = |all: &Option<Vec<Waiting>>, noun| match all.as_deref() {
+        None => Some(format!("{UNKNOWN} {noun}s")),
+        Some([]) => None,
+        Some(all) => Some(count(all.len(), noun)),
+    };
+    let parts = [part(&driver.claims, "claim"), part(&driver.attachments, "attachment")];
+    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
+}
+
+fn number(number: Option<usize>) -> String {
+    number.map_or_else(|| UNKNOWN.to_owned(), |it| it.to_string())
+}
+
+fn shorten(text: &str) -> String {
+    match text.char_indices().nth(MAX_LENGTH) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+fn write_columns<const N: usize>(out: &mut dyn Write, rows: &[[String; N]]) -> io::Result<()> {
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|it| printable(it))).collect();
+    let length = |cell: &String| cell.chars().count();
+    let width = |column: usize| rows.iter().map(|row| length(&row[column])).max().unwrap_or(0);
+    for row in &rows {
+        let padded =
+            |(column, cell)| format!("{cell}{}", " ".repeat(width(column) + 2 - length(cell)));
+        let line: String = row.iter().enumerate().map(padded).collect();
+        writeln!(out, "{}", line.trim_end())?;
+    }
+    Ok(())
+}
+
+fn write_section(out: &mut dyn Write, title: &str, lines: &[String]) -> io::Result<()> {
+    if !lines.is_empty() {
+        writeln!(out, "\n{title}:")?;
+    }
+    lines.iter().try_for_each(|line| writeln!(out, "- {}", printable(line)))
+}

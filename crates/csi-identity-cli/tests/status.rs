@@ -1,0 +1,363 @@
+//! `status` against an API server with fixed answers.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::{fs, thread};
+
+use serde_json::{Value, json};
+
+use crate::program::{Output, Program, free_port, run};
+
+const DRIVER: &str = "disk.acme.io";
+/// The clock of the server, which is far from that of the test.
+const DATE: &str = "Thu, 02 Jan 2020 12:00:00 GMT";
+const NOW: &str = "2020-01-02T12:00:00Z";
+const EARLIER: &str = "2020-01-02T10:00:00Z";
+const READY: &str = "\
+version: 1.2.3
+capabilities: CONTROLLER_SERVICE
+readiness: ready since 2020-01-02T10:00:00Z
+registration: registered since 2020-01-02T10:00:00Z
+";
+
+#[derive(Clone, Default)]
+struct Cluster {
+    /// By plural. Nodes and pods also have the `cells` of their row in a table.
+    objects: BTreeMap<&'static str, Vec<Value>>,
+    /// Ends of paths.
+    forbidden: Vec<&'static str>,
+}
+
+impl Cluster {
+    fn with_nodes(names: &[&str]) -> Self {
+        let mut cluster = Self::default();
+        names.iter().for_each(|name| cluster.add_node(name));
+        cluster
+    }
+
+    fn add_node(&mut self, name: &str) {
+        let pod = format!("{name}-x7k2p");
+        let identity = format!("{READY}pod: storage/{pod}\n");
+        let annotations = json!({format!("csi-identity.github.io/{DRIVER}"): identity});
+        let metadata = json!({"name": name, "annotations": annotations});
+        self.add(
+            "csinodes",
+            json!({"metadata": metadata, "spec": {"drivers": [{"name": DRIVER}]}}),
+        );
+        self.add("nodes", json!({"cells": [name, "Ready,SchedulingDisabled"]}));
+        let state = json!({"running": {"startedAt": EARLIER}});
+        let running = |name| json!({"name": name, "ready": true, "state": state});
+        let pod = json!({
+            "cells": [pod, "Running", "2/2", "0"],
+            "metadata": {"name": pod},
+            "spec": {"containers": [{"name": "agent", "args": ["--publish-identity"]}]},
+            "status": {"containerStatuses": [running("agent"), running("other")]},
+        });
+        self.add("pods", pod);
+    }
+
+    fn add_claim(&mut self, name: &str, events: &[[&str; 3]]) -> &mut Value {
+        for [kind, reason, message] in events {
+            let about = json!({"uid": name});
+            let event = json!({"involvedObject": about, "type": kind, "reason": reason, "message": message});
+            self.add("events", event);
+        }
+        let metadata = json!({
+            "namespace": "shop",
+            "name": name,
+            "uid": name,
+            "creationTimestamp": NOW,
+            "annotations": {"volume.kubernetes.io/storage-provisioner": DRIVER},
+        });
+        let spec =
+            json!({"storageClassName": "disk", "resources": {"requests": {"storage": "2Gi"}}});
+        self.add("persistentvolumeclaims", json!({"metadata": metadata, "spec": spec}));
+        self.last("persistentvolumeclaims")
+    }
+
+    fn add_lease(&mut self, name: &str, renewed: &str) {
+        let spec = json!({"holderIdentity": "ctl-0_f3a9", "leaseDurationSeconds": 15, "renewTime": renewed});
+        self.add(
+            "leases",
+            json!({"metadata": {"namespace": "storage", "name": name}, "spec": spec}),
+        );
+    }
+
+    fn add(&mut self, plural: &'static str, object: Value) {
+        self.objects.entry(plural).or_default().push(object);
+    }
+
+    fn last(&mut self, plural: &str) -> &mut Value {
+        self.objects.get_mut(plural).unwrap().last_mut().unwrap()
+    }
+
+    /// Replaces a line in the annotation of the last node.
+    fn publish(&mut self, line: &str) {
+        let key = format!("csi-identity.github.io/{DRIVER}");
+        let text = &mut self.last("csinodes")["metadata"]["annotations"][key];
+        *text = json!(format!("{}{line}\n", text.as_str().unwrap()));
+    }
+
+    /// The status of a container in the last pod, which has had a restart.
+    fn container(&mut self, index: usize) -> &mut Value {
+        self.last("pods")["cells"][3] = json!("1 (5m ago)");
+        &mut self.last("pods")["status"]["containerStatuses"][index]
+    }
+
+    /// Runs the command with two files in `KUBECONFIG` and a login plugin.
+    fn status(&self, args: &str) -> Output {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = |port| json!({"server": format!("http://127.0.0.1:{port}"), "insecure-skip-tls-verify": true});
+        let context = |name, cluster, user| json!({"name": name, "context": {"cluster": cluster, "user": user, "namespace": "shop"}});
+        let clusters = json!({
+            "clusters": [
+                {"name": "up", "cluster": server(listener.local_addr().unwrap().port())},
+                {"name": "down", "cluster": server(free_port())},
+            ],
+            "contexts": [context("up", "up", "me"), context("down", "down", "me"), context("expired", "up", "old")],
+            "current-context": "up",
+        });
+        let login = json!({"command": "/bin/echo", "args": [r#"{"status": {"token": "fresh"}}"#]});
+        let users = json!({"users": [
+            {"name": "me", "user": {"exec": login}},
+            {"name": "old", "user": {"token": "old"}},
+        ]});
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("clusters"), clusters.to_string()).unwrap();
+        fs::write(folder.path().join("users"), users.to_string()).unwrap();
+        let cluster = self.clone();
+        thread::spawn(move || listener.incoming().flatten().for_each(|it| cluster.serve(&it)));
+        let files = format!("{0}/clusters:{0}/users", folder.path().display());
+        Program::start_with(&format!("status {args}"), |it| it.env_clear().env("KUBECONFIG", files))
+            .wait()
+    }
+
+    /// Answers one request, with pages of two objects.
+    fn serve(&self, mut stream: &TcpStream) {
+        let lines = BufReader::new(stream).lines().map_while(Result::ok);
+        let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
+        let Some((path, query)) = head.strip_prefix("GET ").and_then(|it| it.split_once('?'))
+        else {
+            return;
+        };
+        let all = self.objects.get(path.rsplit('/').next().unwrap()).map_or(&[][..], Vec::as_slice);
+        let token = query.split(['&', ' ']).find_map(|it| it.strip_prefix("continue="));
+        let first = token.map_or(0, |it| it.parse().unwrap());
+        let end = all.len().min(first + 2);
+        let columns = ["Name", "Status", "Ready", "Restarts"].map(|name| json!({"name": name}));
+        let body = json!({
+            "metadata": {"continue": (end < all.len()).then(|| end.to_string())},
+            "columnDefinitions": columns,
+            if head.contains("as=Table") { "rows" } else { "items" }: all[first..end],
+        });
+        let code = match self.forbidden.iter().any(|end| path.ends_with(end)) {
+            _ if !head.contains("Bearer fresh") => 401,
+            true => 403,
+            false => 200,
+        };
+        let answer = format!("HTTP/1.1 {code} \r\ndate: {DATE}\r\nconnection: close\r\n\r\n{body}");
+        let _ = stream.write_all(answer.as_bytes());
+    }
+}
+
+#[track_caller]
+fn expect_exactly(output: &Output, code: i32, part: &str) {
+    output.expect(code, &[]);
+    assert!(output.stdout.contains(part), "{}", output.stdout);
+}
+
+#[test]
+fn each_driver_has_one_line() {
+    let mut cluster = Cluster::with_nodes(&["a", "b", "c"]);
+    cluster.publish("version: 1.3.0");
+    cluster.last("csinodes")["spec"]["drivers"] = json!([{"name": DRIVER}, {"name": "nfs.io"}]);
+    cluster.add_lease("disk-acme-io", NOW);
+    cluster.add_claim("new", &[]);
+    let expected = "\
+DRIVER        VERSIONS              READY  LEADER  WAITING
+disk.acme.io  1.2.3 (2), 1.3.0 (1)  3/3    ctl-0   1 claim
+nfs.io        ?                     ?/1    -       -
+
+Unknown:
+- nfs.io: version and readiness on 1 node: it runs without --publish-identity
+";
+    expect_exactly(&cluster.status(""), 0, expected);
+}
+
+#[test]
+fn details_name_nodes_and_reasons() {
+    let mut cluster = Cluster::with_nodes(&["a", "b", "c"]);
+    cluster.publish(&format!("readiness: not_ready since {NOW}: array is down"));
+    cluster.publish("version: 1.3.0\ncapabilities: none");
+    cluster.add("csinodes", json!({"metadata": {"name": "d"}, "spec": {"drivers": null}}));
+    cluster.add_lease("disk-acme-io", NOW);
+    cluster.add_lease("external-attacher-leader-disk-acme-io", EARLIER);
+    let expected = "\
+Driver:        disk.acme.io
+Versions:      1.2.3 (2), 1.3.0 (1)
+Capabilities:  CONTROLLER_SERVICE
+Nodes:         2 ready of 3 registered
+Leaders:       ctl-0 (provisioner), none (attacher)
+Waiting:       -
+
+Problems:
+- not ready on c since 2020-01-02T12:00:00Z: array is down
+- the attacher has no leader: Lease storage/external-attacher-leader-disk-acme-io is not held
+
+Good to know:
+- version 1.3.0 on c
+- other capabilities on c: none
+- absent from d
+
+To examine a node:
+  kubectl --context=up debug node/c ";
+    let output = cluster.status("disk.acme.io --context up");
+    expect_exactly(&output, 1, expected);
+    output.expect(1, &["-- doctor disk.acme.io"]);
+    cluster.status("typo.acme.io").expect(1, &["not registered on any node"]);
+}
+
+#[test]
+fn ready_needs_a_running_writer_on_a_running_node() {
+    type Change = fn(&mut Cluster);
+    let cases: [(&str, Change); 16] = [
+        ("ready", |_| {}),
+        ("ready", |it| it.container(1)["state"] = json!({"waiting": {}})),
+        ("stale", |it| it.container(0)["state"] = json!({"waiting": {}})),
+        ("stale", |it| it.container(0)["state"]["running"]["startedAt"] = json!(NOW)),
+        ("stale", |it| it.container(0)["lastState"] = json!({"terminated": {"finishedAt": NOW}})),
+        ("stale", |it| it.publish("pod: storage/gone")),
+        ("stale", |it| {
+            it.publish("pod: storage/static");
+            it.container(0)["state"]["running"]["startedAt"] = json!(NOW);
+            it.last("pods")["cells"] = json!(["static", "Running", "2/2", "0"]);
+            it.last("pods")["metadata"]["name"] = json!("static");
+        }),
+        ("not_ready", |it| it.container(0)["ready"] = json!(false)),
+        ("not_ready", |it| it.publish(&format!("registration: registered since {NOW}: it died"))),
+        ("node_down", |it| it.last("nodes")["cells"][1] = json!("NotReady")),
+        ("node_down", |it| it.last("nodes")["cells"][0] = json!("another")),
+        ("not_registered", |it| it.last("csinodes")["spec"] = json!({})),
+        ("not_registered", |it| it.publish(&format!("registration: refused since {NOW}: no"))),
+        ("unknown", |it| it.publish("pod:")),
+        ("unknown", |it| it.publish("pod: a?b/c")),
+        ("unknown", |it| it.publish("readiness: ready")),
+    ];
+    let mut cluster = Cluster::default();
+    for (index, (_, change)) in cases.iter().enumerate() {
+        cluster.add_node(&format!("node-{index}"));
+        change(&mut cluster);
+    }
+    let report = cluster.status("-o json").json();
+    for (index, (state, _)) in cases.iter().enumerate() {
+        let node = &report["drivers"][0]["nodes"][index];
+        assert_eq!(node["state"], *state, "{node}");
+    }
+}
+
+#[test]
+fn the_annotation_of_an_uninstalled_driver_is_ignored() {
+    let mut cluster = Cluster::with_nodes(&["a"]);
+    cluster.publish("pod: storage/gone");
+    cluster.last("csinodes")["spec"] = json!({});
+    cluster.status("").expect(0, &["No CSI driver found."]);
+}
+
+#[test]
+fn what_waits_has_its_reason() {
+    let mut cluster = Cluster::with_nodes(&["a"]);
+    cluster.add("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": DRIVER}));
+    let routine = ["Normal", "ExternalProvisioning", "waiting"];
+    cluster.add_claim("failed", &[["Warning", "ProvisioningFailed", "pool is full"], routine]);
+    cluster.add_claim("old", &[routine])["metadata"]["creationTimestamp"] = json!(EARLIER);
+    for (name, reason) in [("unused", "WaitForFirstConsumer"), ("used", "WaitForPodScheduled")] {
+        cluster.add_claim(name, &[["Normal", reason, "pod"]])["metadata"]["annotations"] =
+            json!({});
+    }
+    for (name, size) in [("bound", "2048Mi"), ("small", "1Gi")] {
+        let claim = cluster.add_claim(name, &[["Warning", "VolumeResizeFailed", "too large"]]);
+        claim["spec"]["volumeName"] = json!(name);
+        claim["status"] = json!({"capacity": {"storage": size}});
+    }
+    for (name, deleted, status) in [
+        ("fine", None, json!({"attached": true})),
+        ("in", None, json!({"attachError": {"message": "no slot"}})),
+        ("out", Some(NOW), json!({"attached": true, "detachError": {"message": "busy"}})),
+    ] {
+        let spec =
+            json!({"attacher": DRIVER, "nodeName": "a", "source": {"persistentVolumeName": name}});
+        let metadata = json!({"deletionTimestamp": deleted});
+        cluster.add(
+            "volumeattachments",
+            json!({"metadata": metadata, "spec": spec, "status": status}),
+        );
+    }
+    let expected = "4 claims, 2 attachments
+
+Problems:
+- claim shop/failed waits for a volume: pool is full
+- claim shop/old waits for a volume: waiting
+- claim shop/small waits for expansion: too large
+- volume in on a waits for attachment: no slot
+- volume out on a waits for detachment: busy
+
+Good to know:
+- claim shop/used waits for a node: pod
+";
+    expect_exactly(&cluster.status(DRIVER), 1, expected);
+}
+
+#[test]
+fn many_different_reasons_fit_on_one_screen() {
+    let mut cluster = Cluster::default();
+    for index in 0..250 {
+        cluster.add_node(&format!("node-{index}"));
+        cluster.publish(&format!("readiness: broken since {NOW}: disk {index} failed"));
+        cluster.container(0)["ready"] = json!(false);
+    }
+    let output = cluster.status(DRIVER);
+    output.expect(1, &["0 ready of 250", "and 245 more: 248 other reasons"]);
+    assert!(output.stdout.lines().count() < 24);
+}
+
+#[test]
+fn few_rights_show_what_they_may() {
+    let mut cluster = Cluster::with_nodes(&["a"]);
+    cluster.add_claim("new", &[]);
+    for (forbidden, code, texts) in [
+        ("/pods", 0, ["1.2.3 ?/1", "pods in namespace storage: not allowed"]),
+        ("/nodes", 0, ["1.2.3 ?/1", "the Node cannot be read"]),
+        ("/csinodes", 0, ["?/?", "1 claim"]),
+        ("/volumeattachments", 0, ["1/1", "1 claim, ? attachments"]),
+        ("v1/persistentvolumeclaims", 0, ["1 claim", "claims outside namespace shop"]),
+        ("", 2, ["API server", "RBAC forbids all lists"]),
+    ] {
+        cluster.forbidden = vec![forbidden];
+        cluster.status("").expect(code, &texts);
+    }
+}
+
+#[test]
+fn a_cluster_that_cannot_be_read_is_an_error() {
+    let cluster = Cluster::default();
+    cluster.status("--context down").expect(2, &["http://127.0.0.1:", "Connection refused"]);
+    cluster.status("--context expired").expect(2, &["log in again"]);
+    cluster.status("--context typo").expect(2, &["typo", "check --kubeconfig and --context"]);
+    run("status --kubeconfig /missing").expect(2, &["/missing"]);
+}
+
+#[test]
+fn control_characters_do_not_reach_the_terminal() {
+    let text = "a\u{1b}[2J\u{9b}\u{7}\rb";
+    let mut cluster = Cluster::with_nodes(&["a"]);
+    cluster.publish(&format!("version: {text}\nreadiness: {text} since {NOW}: {text}"));
+    cluster.add_claim("failed", &[["Warning", "ProvisioningFailed", text]]);
+    cluster.add_lease("disk-acme-io", NOW);
+    cluster.last("leases")["spec"]["holderIdentity"] = json!(text);
+    for args in ["", DRIVER, "-o json"] {
+        let output = cluster.status(args);
+        output.expect(1, &["[2J"]);
+        assert!(!output.stdout.contains(|it: char| it.is_control() && it != '\n'), "{args}");
+    }
+}
