@@ -2,6 +2,8 @@
 #
 # The driver here is csi-identity itself, which has no volumes. Put yours in place of the container "driver", and its name
 # in place of disk.example.org.
+#
+# It needs no access to the API server. docs/status.md has the flags and roles that publish version and readiness.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:

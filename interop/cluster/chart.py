@@ -12,6 +12,8 @@ VALUES = {
     "storageClass.thin=yes": "must be one of true, false",
     "dataDir=data": 'dataDir: expected an absolute path, got "data"',
     "driverName=Loop": 'driverName: expected lower-case letters, digits, dots and dashes, got "Loop"',
+    "startupTaint=a:NoSchedule": "startupTaint: expected a key without value and effect",
+    "startupTaint=a,sidecars=true": "startupTaint: nothing would remove the taint",
 }
 # What a second installation needs for itself, and what is said without it
 SECOND = {
@@ -25,6 +27,13 @@ SECOND = {
 def refuse_mistakes() -> str:
     mirrored = "--set=images.driver=mirror.example.org/csi-driver-loop:v0.1.0"
     expect("--controllers" not in cluster.helm("template", "loop", CHART, mirrored), "0.1.0 needs the sidecars")
+    # `--reuse-values` from an older release leaves the values unset.
+    for option in (mirrored, "--set=sidecars=true", "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"):
+        manifest = cluster.helm("template", "loop", CHART, option)
+        expect(not any(it in manifest for it in ("--publish-identity", "--gate-on-readiness", "csinodes")), option)
+    for version, is_known in (("1.36.4", False), ("1.37.0-k3s1", True)):
+        manifest = cluster.helm("template", "loop", CHART, f"--kube-version={version}")
+        expect(("preventPodSchedulingIfMissing" in manifest) == is_known, version)
     for value, message in VALUES.items():
         expect_refusal(message, "template", "loop", CHART, f"--set={value}")
     # Other charts that depend on this one may add the first two.

@@ -6,6 +6,9 @@ spec:
   attachRequired: false
   storageCapacity: true
   fsGroupPolicy: File
+  {{- if and .Values.preventPodSchedulingIfMissing (semverCompare ">=1.37.0-0" .Capabilities.KubeVersion.Version) }}
+  preventPodSchedulingIfMissing: true
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -21,7 +24,11 @@ spec:
       serviceAccountName: {{ .Release.Name }}
       priorityClassName: system-node-critical
       nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
-      tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
+      {{- $tolerations := .Values.tolerations }}
+      {{- with .Values.startupTaint }}
+      {{- $tolerations = append ($tolerations | default list) (dict "key" . "operator" "Exists") }}
+      {{- end }}
+      tolerations: {{- toYaml $tolerations | nindent 8 }}
       securityContext:
         # The sockets and the kubelet's directories belong to root.
         runAsUser: 0
@@ -41,6 +48,17 @@ spec:
             {{- end }}
             {{- if not (include "sidecars" .) }}
             - --controllers=provisioner,resizer,snapshotter
+            {{- end }}
+            {{- if include "identity.supported" . }}
+            {{- if .Values.publishIdentity }}
+            - --publish-identity
+            {{- end }}
+            {{- if .Values.gateOnReadiness }}
+            - --gate-on-readiness
+            {{- end }}
+            {{- with .Values.startupTaint }}
+            - --startup-taint={{ . }}
+            {{- end }}
             {{- end }}
             - --endpoint=unix:///csi/csi.sock
             - --kubelet-registration-path={{ .Values.kubeletDir }}/plugins/{{ .Values.driverName }}/csi.sock

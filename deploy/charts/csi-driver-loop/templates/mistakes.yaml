@@ -6,6 +6,15 @@
 {{- end }}
 {{- end }}
 
+{{- with .Values.startupTaint }}
+{{- if not (regexMatch "^([a-z0-9.-]+/)?[A-Za-z0-9_.-]+$" .) }}
+{{- fail (printf "startupTaint: expected a key without value and effect, got %q" .) }}
+{{- end }}
+{{- if not (include "identity.supported" $) }}
+{{- fail "startupTaint: nothing would remove the taint; it needs sidecars=false and an image newer than 0.1.1" }}
+{{- end }}
+{{- end }}
+
 {{- $names := dict "driverName" .Values.driverName "storageClass.name" .Values.storageClass.name }}
 {{- $objects := list
   (list "rbac.authorization.k8s.io/v1" "ClusterRole" .Release.Name)

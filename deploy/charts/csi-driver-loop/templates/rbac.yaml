@@ -29,13 +29,26 @@ rules:
     verbs: [get]
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshots]
-    verbs: [get, update]
+    verbs: [get, list, update]
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents]
     verbs: [get, list, watch, patch]
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents/status]
     verbs: [patch]
+  {{- if include "identity.published" . }}
+  - apiGroups: [storage.k8s.io]
+    resources: [csinodes]
+    verbs: [get, list, watch, patch]
+  {{- end }}
+  {{- if .Values.startupTaint }}
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list, watch, patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [csinodes]
+    verbs: [get]
+  {{- end }}
   {{- if include "sidecars.exist" . }}
   {{- include "sidecars.clusterRules" . | nindent 2 }}
   {{- end }}
