@@ -1,0 +1,79 @@
+"""`csi-identity status` with 5,000 nodes: copies of the real Node, its CSINode and the pod of csi-driver-loop."""
+
+import json
+import re
+import statistics
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import cluster
+from cluster import NODE, api
+from identity import CSINODE, LOOP, PREFIX, Json, annotation
+from processes import BUILT, wait_for
+from volumes import expect
+
+NODES, THREADS, RUNS = 5000, 4, 5
+PODS = "/api/v1/namespaces/kube-system/pods"
+# Numbers of the nodes where something is wrong
+BROKEN, DEAD, KILLED = 1234, 2345, 3456
+# A kubelet reports up to 50.
+IMAGES = [
+    {
+        "names": [f"registry.example.org/app-{it}@sha256:{it:064}", f"registry.example.org/app-{it}:1"],
+        "sizeBytes": 10**8,
+    }
+    for it in range(50)
+]
+
+
+def measure() -> str:
+    """Leaves the cluster without controllers and scheduler, which would act on nodes that have no kubelet."""
+    wait_for("the identity is published", lambda: "registration: registered" in annotation(LOOP))
+    for part in {"controllers", "scheduler"} & set(cluster.parts):
+        cluster.stop_part(part)
+    originals = [api(f"/api/v1/nodes/{NODE}"), api(CSINODE), api(f"{PODS}?labelSelector=app=loop")["items"][0]]
+    with ThreadPoolExecutor(THREADS) as pool:
+        list(pool.map(lambda first: copy(originals, range(first, NODES, THREADS)), range(1, THREADS + 1)))
+
+    times, sizes, screens = zip(*(run_status() for _ in range(RUNS)), strict=True)
+    seconds, screen = statistics.median(times), screens[0]
+    expected = [f"{NODES - 3}/{NODES}", "array is down", *(f"copy-{it}" for it in (BROKEN, DEAD, KILLED))]
+    expect(all(text in screen for text in expected) and screen.count("\n") < 24, screen)
+    result = f"{seconds:.1f} s (median of {RUNS}, at most {max(times):.1f} s) and {max(sizes):.0f} MB at the peak"
+    expect(seconds <= 3 and max(sizes) <= 50, f"{result}; expected at most 3 s and 50 MB")
+    return f"{result}\n\n{screen}"
+
+
+def copy(originals: list[Json], numbers: range) -> None:
+    ask, text = cluster.connect(), json.dumps(originals)
+    for number in numbers:
+        # With the letters of Kubernetes' random suffixes
+        name = "loop-" + f"{number:05}".translate(str.maketrans("0123456789", "bcdfghjklm"))
+        renamed = text.replace(NODE, f"copy-{number}").replace(originals[2]["metadata"]["name"], name)
+        node, csinode, pod = json.loads(renamed)
+        for it in (node, csinode, pod):
+            del it["metadata"]["uid"], it["metadata"]["resourceVersion"]
+        node["status"]["images"] = IMAGES
+        container = pod["status"]["containerStatuses"][0]
+        container["restartCount"] = int(number % 50 == 0)
+        if number == BROKEN:
+            annotations, key = csinode["metadata"]["annotations"], PREFIX + LOOP.name
+            annotations[key] = re.sub(r"ready (since \S+)", r"not_ready \1: array is down", annotations[key])
+        if number == DEAD:
+            node["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
+        if number == KILLED:
+            container |= {"ready": False, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
+        ask("/api/v1/nodes", node)
+        ask("/apis/storage.k8s.io/v1/csinodes", csinode)
+        ask(f"{PODS}/{name}/status", ask(PODS, pod) | {"status": pod["status"]}, "PUT")
+
+
+def run_status() -> tuple[float, float, str]:
+    """Seconds, peak megabytes, and the output."""
+    command = [BUILT / "csi-identity", "status", f"--kubeconfig={cluster.WORK}/admin.kubeconfig"]
+    began = time.monotonic()
+    # The peak of a direct child would include the memory of this script.
+    ended = subprocess.run(["busybox", "time", "-f", "%M", *command], capture_output=True, text=True, check=False)
+    expect(ended.returncode == 1, ended.stdout + ended.stderr)
+    return time.monotonic() - began, int(ended.stderr.split()[-1]) * 1024 / 1e6, ended.stdout
