@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod attached;
 pub(crate) mod attributes;
 pub(crate) mod driver;
+pub(crate) mod migration;
 pub(crate) mod ownership;
 pub(crate) mod parameters;
 pub(crate) mod secrets;

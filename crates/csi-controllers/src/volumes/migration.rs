@@ -1,0 +1,336 @@
+//! In-tree migration: translates volumes and StorageClasses from before CSI for the driver that now serves them.
+//!
+//! The kubelet translates the same volumes with `k8s.io/csi-translation-lib`, so our results have to match that
+//! library's. `interop/migration.py` compares the two.
+
+mod aws;
+mod azure;
+mod gce;
+mod zones;
+
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+/// A volume plugin that was part of Kubernetes until a CSI driver replaced it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InTree {
+    AwsEbs,
+    GcePd,
+    AzureDisk,
+    AzureFile,
+    Cinder,
+    Portworx,
+    Vsphere,
+}
+
+impl InTree {
+    const ALL: [Self; 7] = [
+        Self::AwsEbs,
+        Self::GcePd,
+        Self::AzureDisk,
+        Self::AzureFile,
+        Self::Cinder,
+        Self::Portworx,
+        Self::Vsphere,
+    ];
+
+    /// The plugin that a CSI driver replaces.
+    pub(crate) fn of_driver(csi_driver_name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.driver() == csi_driver_name)
+    }
+
+    /// The plugin of a volume's source.
+    pub(crate) fn of_volume(spec: &PersistentVolumeSpec) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| match kind {
+            Self::AwsEbs => spec.aws_elastic_block_store.is_some(),
+            Self::GcePd => spec.gce_persistent_disk.is_some(),
+            Self::AzureDisk => spec.azure_disk.is_some(),
+            Self::AzureFile => spec.azure_file.is_some(),
+            Self::Cinder => spec.cinder.is_some(),
+            Self::Portworx => spec.portworx_volume.is_some(),
+            Self::Vsphere => spec.vsphere_volume.is_some(),
+        })
+    }
+
+    /// The plugin's name, as in the `provisioner` of a StorageClass.
+    pub(crate) fn plugin(self) -> &'static str {
+        match self {
+            Self::AwsEbs => "kubernetes.io/aws-ebs",
+            Self::GcePd => "kubernetes.io/gce-pd",
+            Self::AzureDisk => "kubernetes.io/azure-disk",
+            Self::AzureFile => "kubernetes.io/azure-file",
+            Self::Cinder => "kubernetes.io/cinder",
+            Self::Portworx => "kubernetes.io/portworx-volume",
+            Self::Vsphere => "kubernetes.io/vsphere-volume",
+        }
+    }
+
+    /// Fails for a plugin that we cannot translate, with the same message as the translations.
+    pub(crate) fn check(self) -> Result<(), String> {
+        match self {
+            Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),
+            _ => Err(self.unsupported()),
+        }
+    }
+
+    /// Translates the parameters and allowed topologies of a class. Its `provisioner` stays the plugin's name.
+    pub(crate) fn class_to_csi(self, mut class: StorageClass) -> Result<StorageClass, String> {
+        match self {
+            Self::AwsEbs => aws::class_to_csi(&mut class)?,
+            Self::GcePd => gce::class_to_csi(&mut class)?,
+            Self::AzureDisk => azure::class_to_csi(&mut class)?,
+            _ => return Err(self.unsupported()),
+        }
+        // Azure's driver reads `fsType` itself.
+        if self != Self::AzureDisk {
+            prefix_fs_type(&mut class);
+        }
+        Ok(class)
+    }
+
+    /// Turns an in-tree volume into a CSI volume, for calls to the driver. The result must not be written back.
+    pub(crate) fn volume_to_csi(
+        self,
+        mut volume: PersistentVolume,
+    ) -> Result<PersistentVolume, String> {
+        let spec = volume.spec.get_or_insert_default();
+        let source = match self {
+            Self::AwsEbs => aws::take_source(&volume.metadata, spec)?,
+            Self::GcePd => gce::take_source(&volume.metadata, spec)?,
+            Self::AzureDisk => azure::take_source(spec)?,
+            _ => return Err(self.unsupported()),
+        };
+        require_handle(&source.volume_handle)?;
+        spec.csi = Some(CSIPersistentVolumeSource { driver: self.driver().into(), ..source });
+        Ok(volume)
+    }
+
+    /// Turns a new CSI volume into the in-tree volume that is stored for a class of this plugin.
+    ///
+    /// Secret references and most attributes are lost, because in-tree sources have no fields for them.
+    pub(crate) fn volume_from_csi(
+        self,
+        mut volume: PersistentVolume,
+    ) -> Result<PersistentVolume, String> {
+        self.check()?;
+        let spec = volume.spec.get_or_insert_default();
+        let source = spec.csi.take().filter(|source| source.driver == self.driver());
+        let source = source.ok_or_else(|| format!("expected a CSI volume of {}", self.driver()))?;
+        require_handle(&source.volume_handle)?;
+        match self {
+            Self::AwsEbs => aws::set_source(&mut volume.metadata, spec, source)?,
+            Self::GcePd => gce::set_source(&mut volume.metadata, spec, source)?,
+            Self::AzureDisk => azure::set_source(spec, source)?,
+            _ => return Err(self.unsupported()),
+        }
+        Ok(volume)
+    }
+
+    /// Completes the handle of a translated volume from the ID of its node, so that it matches ListVolumes.
+    pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
+        self.check()?;
+        require_handle(handle)?;
+        match self {
+            Self::GcePd => gce::repair_handle(handle, node_id),
+            _ => Ok(handle.into()),
+        }
+    }
+
+    fn driver(self) -> &'static str {
+        match self {
+            Self::AwsEbs => "ebs.csi.aws.com",
+            Self::GcePd => "pd.csi.storage.gke.io",
+            Self::AzureDisk => "disk.csi.azure.com",
+            Self::AzureFile => "file.csi.azure.com",
+            Self::Cinder => "cinder.csi.openstack.org",
+            Self::Portworx => "pxd.portworx.com",
+            Self::Vsphere => "csi.vsphere.vmware.com",
+        }
+    }
+
+    fn unsupported(self) -> String {
+        format!(
+            "in-tree volumes of {} are not supported; keep the original sidecar for them",
+            self.plugin()
+        )
+    }
+}
+
+fn require_handle(handle: &str) -> Result<(), String> {
+    if handle.is_empty() { Err("the volume ID is empty".into()) } else { Ok(()) }
+}
+
+/// Moves `fsType` to the parameter that the provisioner keeps from the driver. If a class has both, that one wins.
+fn prefix_fs_type(class: &mut StorageClass) {
+    if let Some(parameters) = &mut class.parameters
+        && let Some((_, fs_type)) =
+            parameters.extract_if(.., |key, _| key.eq_ignore_ascii_case("fstype")).last()
+    {
+        parameters.entry("csi.storage.k8s.io/fstype".into()).or_insert(fs_type);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::InTree::{AwsEbs, AzureDisk, GcePd};
+    use super::*;
+
+    const ZONE: &str = "topology.kubernetes.io/zone";
+    const REGION: &str = "topology.kubernetes.io/region";
+    const BETA_ZONE: &str = "failure-domain.beta.kubernetes.io/zone";
+    const EBS_ZONE: &str = "topology.ebs.csi.aws.com/zone";
+    const GKE_ZONE: &str = "topology.gke.io/zone";
+
+    fn class(parameters: Value, allowed: Option<(&str, &[&str])>) -> StorageClass {
+        let allowed = allowed.map(
+            |(key, values)| json!([{"matchLabelExpressions": [{"key": key, "values": values}]}]),
+        );
+        from_value(json!({"parameters": parameters, "allowedTopologies": allowed})).unwrap()
+    }
+
+    fn volume(labels: Value, spec: Value) -> PersistentVolume {
+        from_value(json!({"metadata": {"labels": labels}, "spec": spec})).unwrap()
+    }
+
+    fn affinity(labels: &[(&str, &[&str])]) -> Value {
+        let all: Value = labels
+            .iter()
+            .map(|(key, values)| json!({"key": key, "operator": "In", "values": values}))
+            .collect();
+        json!({"required": {"nodeSelectorTerms": [{"matchExpressions": all}]}})
+    }
+
+    #[test]
+    fn classes_get_the_parameters_and_zones_of_the_driver() {
+        let fs_type = "csi.storage.k8s.io/fstype";
+        for (kind, old, new) in [
+            (
+                AwsEbs,
+                class(json!({"fsType": "xfs", "iopsPerGB": "9", "Zones": "a,b"}), None),
+                class(
+                    json!({fs_type: "xfs", "iopsPerGB": "9", "allowautoiopspergbincrease": "true"}),
+                    Some((EBS_ZONE, &["a", "b"])),
+                ),
+            ),
+            (
+                GcePd,
+                class(json!({"fstype": "ext4", fs_type: "xfs"}), Some((BETA_ZONE, &["a"]))),
+                class(json!({fs_type: "xfs"}), Some((GKE_ZONE, &["a"]))),
+            ),
+            (
+                AzureDisk,
+                class(json!({"fsType": "xfs"}), Some((ZONE, &["0", "eastus-1"]))),
+                class(
+                    json!({"fsType": "xfs"}),
+                    Some(("topology.disk.csi.azure.com/zone", &["", "eastus-1"])),
+                ),
+            ),
+        ] {
+            assert_eq!(kind.class_to_csi(old), Ok(new));
+        }
+    }
+
+    #[test]
+    fn a_class_names_its_zones_once() {
+        for class in [
+            class(json!({"zone": "a", "zones": "b"}), None),
+            class(json!({"zone": "a"}), Some((ZONE, &["a"]))),
+        ] {
+            let expected =
+                "expected only one of zone, zones and allowedTopologies in the StorageClass";
+            assert_eq!(GcePd.class_to_csi(class).unwrap_err(), expected);
+        }
+    }
+
+    #[test]
+    fn an_old_ebs_volume_loses_its_beta_keys() {
+        let old = json!({
+            "awsElasticBlockStore": {"volumeID": "aws://eu-west-1a/vol-1", "fsType": "xfs"},
+            "nodeAffinity": affinity(&[(BETA_ZONE, &["a"]), ("failure-domain.beta.kubernetes.io/region", &["r"])]),
+        });
+        let new = json!({
+            "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "fsType": "xfs", "volumeAttributes": {"partition": "0"}},
+            "nodeAffinity": affinity(&[(EBS_ZONE, &["a"]), (REGION, &["r"])]),
+        });
+        assert_eq!(AwsEbs.volume_to_csi(volume(json!({}), old)), Ok(volume(json!({}), new)));
+    }
+
+    #[test]
+    fn a_new_ebs_volume_gets_zone_and_region() {
+        let new = json!({
+            "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "volumeAttributes": {"partition": "2"}},
+            "nodeAffinity": affinity(&[(EBS_ZONE, &["eu-west-1a"])]),
+        });
+        let stored = json!({
+            "awsElasticBlockStore": {"volumeID": "vol-1", "partition": 2},
+            "nodeAffinity": affinity(&[(ZONE, &["eu-west-1a"]), (REGION, &["eu-west-1"])]),
+        });
+        let labels = json!({ZONE: "eu-west-1a", REGION: "eu-west-1"});
+        assert_eq!(AwsEbs.volume_from_csi(volume(json!({}), new)), Ok(volume(labels, stored)));
+    }
+
+    #[test]
+    fn a_gce_disk_in_two_zones_is_regional() {
+        let labels = json!({BETA_ZONE: "us-east1-c__us-east1-b"});
+        let old = json!({"gcePersistentDisk": {"pdName": "d"}, "accessModes": ["ReadOnlyMany", "ReadWriteMany"]});
+        let handle = "projects/UNSPECIFIED/regions/us-east1/disks/d";
+        let new = json!({
+            "csi": {"driver": "pd.csi.storage.gke.io", "volumeHandle": handle, "volumeAttributes": {"partition": ""}},
+            "nodeAffinity": affinity(&[(GKE_ZONE, &["us-east1-b", "us-east1-c"])]),
+            "accessModes": ["ReadWriteOnce"],
+        });
+        assert_eq!(GcePd.volume_to_csi(volume(labels.clone(), old)), Ok(volume(labels, new)));
+    }
+
+    #[test]
+    fn an_azure_disk_is_translated_both_ways() {
+        let uri = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/disks/d";
+        let old = json!({"azureDisk": {
+            "diskName": "d", "diskURI": uri, "kind": "Managed", "cachingMode": "None", "fsType": "xfs", "readOnly": true,
+        }});
+        let new = json!({"csi": {
+            "driver": "disk.csi.azure.com", "volumeHandle": uri, "fsType": "xfs", "readOnly": true,
+            "volumeAttributes": {"kind": "Managed", "cachingmode": "None", "fstype": "xfs"},
+        }});
+        let (old, new) = (volume(json!({}), old), volume(json!({}), new));
+        assert_eq!(AzureDisk.volume_to_csi(old.clone()).unwrap(), new);
+        assert_eq!(AzureDisk.volume_from_csi(new).unwrap(), old);
+    }
+
+    #[test]
+    fn volumes_that_the_driver_cannot_serve_are_refused() {
+        for (kind, spec, message) in [
+            (AwsEbs, json!({"awsElasticBlockStore": {"volumeID": ""}}), "the volume ID is empty"),
+            (
+                AwsEbs,
+                json!({"gcePersistentDisk": {"pdName": "d"}}),
+                "expected a volume with awsElasticBlockStore",
+            ),
+            (GcePd, json!({"gcePersistentDisk": {"pdName": ""}}), "the disk name is empty"),
+            (
+                AzureDisk,
+                json!({"azureDisk": {"kind": "Shared"}}),
+                r#"expected an Azure disk of kind Managed, got "Shared""#,
+            ),
+        ] {
+            assert_eq!(kind.volume_to_csi(volume(json!({}), spec)).unwrap_err(), message);
+        }
+    }
+
+    #[test]
+    fn other_plugins_need_the_original_sidecar() {
+        let volume = volume(json!({}), json!({"cinder": {"volumeID": "1"}}));
+        let kind = InTree::of_driver("cinder.csi.openstack.org").unwrap();
+        assert_eq!(InTree::of_volume(volume.spec.as_ref().unwrap()), Some(kind));
+        let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the original sidecar for them";
+        assert_eq!(kind.check().unwrap_err(), message);
+        assert_eq!(kind.class_to_csi(StorageClass::default()).unwrap_err(), message);
+        assert_eq!(kind.volume_to_csi(volume.clone()).unwrap_err(), message);
+        assert_eq!(kind.volume_from_csi(volume).unwrap_err(), message);
+        assert_eq!(kind.repair_handle("1", "node").unwrap_err(), message);
+    }
+}

@@ -1,0 +1,140 @@
+//! Translates volumes and classes of AWS Elastic Block Store.
+
+use k8s_openapi::api::core::v1::{
+    AWSElasticBlockStoreVolumeSource, CSIPersistentVolumeSource, PersistentVolumeSpec,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::zones;
+
+const ZONE_KEY: &str = "topology.ebs.csi.aws.com/zone";
+
+pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
+    if let Some(parameters) = &mut class.parameters
+        && parameters.keys().any(|key| key.eq_ignore_ascii_case("iopsPerGB"))
+    {
+        // Without this, the driver refuses small volumes that the plugin created.
+        parameters.entry("allowautoiopspergbincrease".into()).or_insert_with(|| "true".into());
+    }
+    zones::class_to_csi(class, ZONE_KEY)
+}
+
+/// Removes the in-tree source, translates the node affinity, and returns the source for the driver.
+pub(super) fn take_source(
+    metadata: &ObjectMeta,
+    spec: &mut PersistentVolumeSpec,
+) -> Result<CSIPersistentVolumeSource, String> {
+    let disk =
+        spec.aws_elastic_block_store.take().ok_or("expected a volume with awsElasticBlockStore")?;
+    zones::volume_to_csi(metadata, spec, ZONE_KEY);
+    Ok(CSIPersistentVolumeSource {
+        volume_handle: handle(&disk.volume_id)?.into(),
+        fs_type: disk.fs_type,
+        read_only: disk.read_only,
+        volume_attributes: Some(
+            [("partition".into(), disk.partition.unwrap_or(0).to_string())].into(),
+        ),
+        ..Default::default()
+    })
+}
+
+/// Gives a volume the in-tree form of a source, with its labels and node affinity.
+pub(super) fn set_source(
+    metadata: &mut ObjectMeta,
+    spec: &mut PersistentVolumeSpec,
+    source: CSIPersistentVolumeSource,
+) -> Result<(), String> {
+    let partition = source.volume_attributes.unwrap_or_default().remove("partition");
+    let partition = partition
+        .map(|text| text.parse().map_err(|_| format!("expected a partition number, got {text:?}")));
+    spec.aws_elastic_block_store = Some(AWSElasticBlockStoreVolumeSource {
+        volume_id: source.volume_handle,
+        fs_type: source.fs_type,
+        read_only: source.read_only,
+        partition: partition.transpose()?,
+    });
+    zones::volume_from_csi(metadata, spec, ZONE_KEY, region_of)
+}
+
+/// Removes `aws://ZONE/` from a volume ID that has it.
+fn handle(volume_id: &str) -> Result<&str, String> {
+    let Some(url) = volume_id.strip_prefix("aws://") else { return Ok(volume_id) };
+    // The kubelet parses a URL. With escapes or a query, it would see another ID than we do.
+    let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    match url.split_once('/').map(|(zone, path)| (zone, path.trim_matches('/'))) {
+        Some((zone, id)) if plain(zone) && plain(id) && id.starts_with("vol-") => Ok(id),
+        _ => Err(format!("expected a volume ID like aws://ZONE/vol-ID, got {volume_id:?}")),
+    }
+}
+
+fn region_of(zone: &str) -> Option<&str> {
+    let dashes: Vec<_> = zone.match_indices('-').map(|(index, _)| index).collect();
+    match dashes[..] {
+        // An availability zone ends with the region's digit and a letter.
+        [_, last] | [_, _, last] if zone.len() == last + 3 => zone.get(..last + 2),
+        // Local Zones and Wavelength Zones add two or four words to the region.
+        [_, _, end, _] | [_, _, end, _, _, _] => zone.get(..end),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn other_urls_are_refused() {
+        for id in [
+            "aws://vol-1",
+            "aws://a/",
+            "aws://a/snap-1",
+            "aws://a/vol-1/2",
+            "aws://a/vol-%31",
+            "aws://a?/vol-1",
+        ] {
+            assert_eq!(
+                handle(id),
+                Err(format!("expected a volume ID like aws://ZONE/vol-ID, got {id:?}"))
+            );
+        }
+    }
+
+    #[test]
+    fn each_kind_of_zone_has_a_region() {
+        for (zone, region) in [
+            ("eu-west-1a", Some("eu-west-1")),
+            ("us-gov-west-1b", Some("us-gov-west-1")),
+            ("eu-central-1-ham-1a", Some("eu-central-1")),
+            ("eu-west-2-wl1-lon-wlz-1", Some("eu-west-2")),
+            ("eu-west-1", None),
+            ("eu-west-é", None),
+            ("euw1-az1", None),
+        ] {
+            assert_eq!(region_of(zone), region, "{zone}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn each_form_gives_the_bare_id(prefix in "(aws://[a-z0-9-]{0,12}/)?", id in "vol-[0-9a-f]{8,17}") {
+            let text = prefix + &id;
+            prop_assert_eq!(handle(&text), Ok(id.as_str()));
+        }
+
+        #[test]
+        fn any_url_gives_one_id_or_an_error(text in "aws://(vol-|/|a|.){0,6}") {
+            prop_assert!(handle(&text).ok().is_none_or(|id| id.starts_with("vol-") && !id.contains('/')));
+        }
+
+        #[test]
+        fn a_zone_starts_with_its_region(zone in "[aé1-]{0,16}") {
+            prop_assert!(region_of(&zone).is_none_or(|region| zone.starts_with(region) && region != zone));
+        }
+    }
+}

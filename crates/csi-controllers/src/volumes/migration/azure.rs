@@ -1,0 +1,122 @@
+//! Translates volumes and classes of Azure Disk. Volumes keep their node affinity in both directions.
+
+use k8s_openapi::api::core::v1::{
+    AzureDiskVolumeSource, CSIPersistentVolumeSource, PersistentVolumeSpec,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+use super::zones;
+
+const ZONE_KEY: &str = "topology.disk.csi.azure.com/zone";
+const MANAGED: &str = "Managed";
+
+pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
+    zones::class_to_csi(class, ZONE_KEY)?;
+    // A bare number is the fault domain of a node outside any zone. The driver reports an empty zone there.
+    let zones = zones::allowed(class)
+        .filter(|label| label.key == ZONE_KEY)
+        .flat_map(|label| &mut label.values);
+    zones.filter(|zone| zone.bytes().all(|byte| byte.is_ascii_digit())).for_each(String::clear);
+    Ok(())
+}
+
+/// Removes the in-tree source and returns the source for the driver.
+pub(super) fn take_source(
+    spec: &mut PersistentVolumeSpec,
+) -> Result<CSIPersistentVolumeSource, String> {
+    let disk = spec.azure_disk.take().ok_or("expected a volume with azureDisk")?;
+    if let Some(kind) = disk.kind.filter(|kind| !kind.eq_ignore_ascii_case(MANAGED)) {
+        return Err(format!("expected an Azure disk of kind {MANAGED}, got {kind:?}"));
+    }
+    let attributes = [
+        ("kind", Some(MANAGED.into())),
+        ("cachingmode", disk.caching_mode),
+        ("fstype", disk.fs_type.clone()),
+    ];
+    Ok(CSIPersistentVolumeSource {
+        volume_handle: disk.disk_uri,
+        // Unlike a CSI source, an Azure source can be stored with an empty type.
+        fs_type: disk.fs_type.filter(|fs_type| !fs_type.is_empty()),
+        read_only: disk.read_only,
+        volume_attributes: Some(
+            attributes.into_iter().filter_map(|(key, value)| Some((key.into(), value?))).collect(),
+        ),
+        ..Default::default()
+    })
+}
+
+/// Gives a volume the in-tree form of a source.
+pub(super) fn set_source(
+    spec: &mut PersistentVolumeSpec,
+    source: CSIPersistentVolumeSource,
+) -> Result<(), String> {
+    let uri = source.volume_handle;
+    let attributes = source.volume_attributes.unwrap_or_default();
+    let attribute = |name: &str| {
+        let found = attributes
+            .iter()
+            .find(|(key, value)| key.eq_ignore_ascii_case(name) && !value.is_empty());
+        found.map(|(_, value)| value.clone())
+    };
+    spec.azure_disk = Some(AzureDiskVolumeSource {
+        disk_name: disk_name(&uri)
+            .ok_or_else(|| format!("expected the URI of an Azure disk, got {uri:?}"))?
+            .into(),
+        disk_uri: uri,
+        kind: Some(MANAGED.into()),
+        caching_mode: attribute("cachingmode"),
+        // Set even if empty, or the API server would fill in ext4.
+        fs_type: Some(attribute("fstype").or(source.fs_type).unwrap_or_default()),
+        read_only: Some(source.read_only.unwrap_or(false)),
+    });
+    Ok(())
+}
+
+/// The name in the URL of a blob or in the resource ID of a managed disk.
+fn disk_name(uri: &str) -> Option<&str> {
+    let [first, second, last] =
+        if uri.get(..4).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http")) {
+            ["http", "://", "/vhds/"]
+        } else {
+            ["/subscriptions/", "/resourceGroups/", "/providers/Microsoft.Compute/disks/"]
+        };
+    let (_, name) = uri.split_once(first)?.1.split_once(second)?.1.rsplit_once(last)?;
+    (!name.is_empty()).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn other_uris_have_no_disk_name() {
+        for uri in [
+            "disk",
+            "https://blob.example/vhds/",
+            "/subscriptions/s/providers/Microsoft.Compute/disks/d",
+            "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/snapshots/d",
+        ] {
+            assert_eq!(disk_name(uri), None, "{uri}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn both_forms_give_the_name(owner in "[^/]{1,9}", name in "[^/]{1,20}") {
+            let managed = format!("/subscriptions/s/resourceGroups/{owner}/providers/Microsoft.Compute/disks/{name}");
+            for uri in [managed, format!("https://{owner}/vhds/{name}")] {
+                prop_assert_eq!(disk_name(&uri), Some(name.as_str()));
+            }
+        }
+
+        #[test]
+        fn a_name_is_the_end_of_its_uri(uri in "(http://)?(/vhds/|.){0,6}") {
+            prop_assert!(disk_name(&uri).is_none_or(|name| !name.is_empty() && uri.ends_with(name)));
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Translates volumes and classes of GCE Persistent Disk.
+
+use std::fmt;
+
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, GCEPersistentDiskVolumeSource, PersistentVolumeSpec,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::zones;
+
+const ZONE_KEY: &str = "topology.gke.io/zone";
+/// A part of a handle that the driver has to look up.
+const UNSPECIFIED: &str = "UNSPECIFIED";
+
+pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
+    zones::class_to_csi(class, ZONE_KEY)
+}
+
+/// Removes the in-tree source, translates node affinity and access modes, and returns the source for the driver.
+pub(super) fn take_source(
+    metadata: &ObjectMeta,
+    spec: &mut PersistentVolumeSpec,
+) -> Result<CSIPersistentVolumeSource, String> {
+    let disk = spec.gce_persistent_disk.take().ok_or("expected a volume with gcePersistentDisk")?;
+    zones::volume_to_csi(metadata, spec, ZONE_KEY);
+    // The plugin accepted any list of modes, and old volumes have lists that the driver refuses.
+    if let Some(modes) = &mut spec.access_modes {
+        let has = |mode: &str| modes.iter().any(|other| other == mode);
+        let read_only = has("ReadOnlyMany") && !has("ReadWriteOnce") && !has("ReadWriteMany");
+        *modes = vec![if read_only { "ReadOnlyMany" } else { "ReadWriteOnce" }.into()];
+    }
+    let partition = disk.partition.filter(|&number| number != 0).map(|number| number.to_string());
+    Ok(CSIPersistentVolumeSource {
+        volume_handle: handle(metadata, require_name(&disk.pd_name)?)?,
+        fs_type: disk.fs_type,
+        read_only: disk.read_only,
+        volume_attributes: Some([("partition".into(), partition.unwrap_or_default())].into()),
+        ..Default::default()
+    })
+}
+
+/// Gives a volume the in-tree form of a source, with its labels and node affinity.
+pub(super) fn set_source(
+    metadata: &mut ObjectMeta,
+    spec: &mut PersistentVolumeSpec,
+    source: CSIPersistentVolumeSource,
+) -> Result<(), String> {
+    let partition = source
+        .volume_attributes
+        .unwrap_or_default()
+        .remove("partition")
+        .filter(|text| !text.is_empty());
+    let partition = partition
+        .map(|text| text.parse().map_err(|_| format!("expected a partition number, got {text:?}")));
+    spec.gce_persistent_disk = Some(GCEPersistentDiskVolumeSource {
+        pd_name: require_name(Resource::parse(&source.volume_handle)?.name)?.into(),
+        fs_type: source.fs_type,
+        read_only: source.read_only,
+        partition: partition.transpose()?,
+    });
+    zones::volume_from_csi(metadata, spec, ZONE_KEY, region_of)
+}
+
+pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, String> {
+    let disk = Resource::parse(handle)?;
+    if disk.project != UNSPECIFIED {
+        return Ok(handle.into());
+    }
+    let node = Resource::parse(node_id)?;
+    let location = match (disk.scope, disk.location) {
+        ("zones", UNSPECIFIED) => node.location,
+        ("regions", UNSPECIFIED) => zones::common_region(&[node.location], region_of)?,
+        ("zones" | "regions", known) => known,
+        _ => return Err(format!("expected the ID of a zonal or regional disk, got {handle:?}")),
+    };
+    Ok(Resource { project: node.project, location, ..disk }.to_string())
+}
+
+/// The ID of a disk or a node. It is displayed as that of a disk.
+struct Resource<'a> {
+    project: &'a str,
+    /// `zones` or `regions`.
+    scope: &'a str,
+    location: &'a str,
+    name: &'a str,
+}
+
+impl<'a> Resource<'a> {
+    fn parse(id: &'a str) -> Result<Self, String> {
+        match id.split('/').collect::<Vec<_>>()[..] {
+            [_, project, scope, location, _, name, ..] => {
+                Ok(Self { project, scope, location, name })
+            }
+            _ => Err(format!(
+                "expected an ID like projects/PROJECT/zones/ZONE/KIND/NAME, got {id:?}"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "projects/{}/{}/{}/disks/{}", self.project, self.scope, self.location, self.name)
+    }
+}
+
+fn handle(metadata: &ObjectMeta, name: &str) -> Result<String, String> {
+    // Unlike for the node affinity, the beta label comes first.
+    let mut labels = [zones::BETA, zones::STABLE]
+        .into_iter()
+        .filter_map(|keys| zones::label(metadata, keys.zone));
+    let zones: Vec<_> = labels
+        .find(|label| !label.is_empty())
+        .unwrap_or(UNSPECIFIED)
+        .split(zones::SEPARATOR)
+        .collect();
+    let (scope, location) = match zones[..] {
+        [zone] => ("zones", zone),
+        _ => ("regions", zones::common_region(&zones, region_of)?),
+    };
+    Ok(Resource { project: UNSPECIFIED, scope, location, name }.to_string())
+}
+
+fn require_name(name: &str) -> Result<&str, String> {
+    if name.is_empty() { Err("the disk name is empty".into()) } else { Ok(name) }
+}
+
+fn region_of(zone: &str) -> Option<&str> {
+    zone.rsplit_once('-')
+        .map(|(region, _)| region)
+        .filter(|region| region.matches('-').count() == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const NODE: &str = "projects/p/zones/us-east1-b/instances/n";
+
+    #[test]
+    fn the_node_fills_in_what_is_unspecified() {
+        for (old, new) in [
+            ("UNSPECIFIED/zones/UNSPECIFIED", "p/zones/us-east1-b"),
+            ("UNSPECIFIED/zones/us-east1-c", "p/zones/us-east1-c"),
+            ("UNSPECIFIED/regions/UNSPECIFIED", "p/regions/us-east1"),
+            ("other/zones/us-east1-c", "other/zones/us-east1-c"),
+        ] {
+            assert_eq!(
+                repair_handle(&format!("projects/{old}/disks/d"), NODE),
+                Ok(format!("projects/{new}/disks/d"))
+            );
+        }
+    }
+
+    #[test]
+    fn a_disk_is_in_one_region() {
+        for zones in [&[][..], &["us-east1"], &["us-east1-b", ""], &["us-east1-b", "us-west1-b"]] {
+            let expected = format!("expected valid zones of one region, got {zones:?}");
+            assert_eq!(zones::common_region(zones, region_of), Err(expected));
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_handle_survives_parsing(id in "projects/[^/]{1,9}/(zones|regions)/[^/]{1,9}/disks/[^/]{1,9}") {
+            prop_assert_eq!(&Resource::parse(&id).unwrap().to_string(), &id);
+        }
+
+        #[test]
+        fn repair_keeps_the_name_and_is_idempotent(id in "((UNSPECIFIED|zones|regions|.?)/){0,7}d") {
+            if let Ok(repaired) = repair_handle(&id, NODE) {
+                prop_assert_eq!(repaired.split('/').nth(5), id.split('/').nth(5));
+                prop_assert_eq!(repair_handle(&repaired, NODE), Ok(repaired));
+            }
+        }
+    }
+}

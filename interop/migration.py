@@ -1,0 +1,194 @@
+"""Gives generated in-tree volumes and classes to our translation and to Kubernetes' library, and compares."""
+
+import json
+import re
+import subprocess
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from processes import Failure, cargo, go, pinned
+
+TEXT = """\
+## In-tree volumes
+
+Generated volumes and StorageClasses of AWS EBS, GCE PD and Azure Disk, many of them invalid, translated by our controllers
+and by Kubernetes ({}). Only we refuse an empty volume ID or disk name, a partition
+number beyond 32 bits, an `aws://` ID with characters that no zone or volume has, and a class with both `zone` and `zones`,
+of which the library picks one at random.
+"""
+SAME, BOTH_REFUSE, WE_REFUSE = OUTCOMES = ["same result", "both refuse", "only we refuse"]
+
+AWS, GCE, AZURE = "ebs.csi.aws.com", "pd.csi.storage.gke.io", "disk.csi.azure.com"
+SOURCES = {
+    AWS: "awsElasticBlockStore",
+    GCE: "gcePersistentDisk",
+    AZURE: "azureDisk",
+    "file.csi.azure.com": "azureFile",
+    "cinder.csi.openstack.org": "cinder",
+    "pxd.portworx.com": "portworxVolume",
+    "csi.vsphere.vmware.com": "vsphereVolume",
+    "nfs.csi.k8s.io": "nfs",
+    "disk.example.org": "csi",
+}
+LABELS = [f"{age}.kubernetes.io/{name}" for age in ("topology", "failure-domain.beta") for name in ("zone", "region")]
+ZONE_KEYS = {AWS: f"topology.{AWS}/zone", GCE: "topology.gke.io/zone", AZURE: f"topology.{AZURE}/zone"}
+ZONES = {
+    AWS: ["eu-west-2a", "eu-west-2b", "eu-west-2-man-1a", "eu-west-2-wl1-lon-wlz-1"] * 3 + ["us-gov-west-1a"],
+    GCE: ["us-east1-b", "us-east1-c", "us-east1-d"] * 3 + ["europe-west4-a"],
+    AZURE: ["eastus-1", "eastus-2", "0", "12"],
+}
+HANDLES = {
+    AWS: ["vol-0a1b2c3d", "aws:///vol-0a1b2c3d", "aws://eu-west-2a/vol-0123456789abcdef0"],
+    GCE: [
+        f"projects/{project}/{location}/disks/data"
+        for project in ("shop", "UNSPECIFIED")
+        for location in ("zones/us-east1-c", "zones/UNSPECIFIED", "regions/us-west1", "regions/UNSPECIFIED")
+    ],
+    AZURE: [
+        "/subscriptions/1234/resourceGroups/shop/providers/Microsoft.Compute/disks/data",
+        "https://blob.example/vhds/data.vhd",
+    ],
+}
+HUGE_PARTITION = str(2**32 + 1)
+
+Object = dict[str, Any]
+# The call, the driver and the input.
+Request = tuple[str, str, Any]
+
+
+def compare(*_: object, seed: int = 1, rounds: int = 500) -> tuple[str, list[str], list[list[str]]]:
+    """Returns a section of the page, or fails at the first difference that is not intended."""
+    requests: list[Request] = [("plugin", driver, {source: {}}) for driver, source in SOURCES.items()]
+    for driver in ZONES:
+        requests += Generator(driver, seed).requests(rounds)
+    answers = ask(cargo("translation", "translation"), requests)
+    pairs = ask(go("./judge", "translation"), [(*request, ours) for request, ours in zip(requests, answers)])
+
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    for (call, driver, given), (ours, theirs) in zip(requests, pairs, strict=True):
+        if "Err" in theirs:
+            outcome = BOTH_REFUSE
+        else:
+            outcome = WE_REFUSE if we_refuse(call, driver, given, theirs["Ok"]) else SAME
+        if not (ours == theirs if outcome == SAME else "Err" in ours):
+            raise Failure(f"{call} of {driver}: expected: {outcome}\ninput: {given}\nours: {ours}\ntheirs: {theirs}")
+        counts[call][outcome] += 1
+    rows = [[f"`{call}`", *(str(count[outcome]) for outcome in OUTCOMES)] for call, count in counts.items()]
+    return TEXT.format(pinned("k8s.io/csi-translation-lib", "translation")), ["function", *OUTCOMES], rows
+
+
+def ask(program: Path, requests: Sequence[object]) -> list[Any]:
+    lines = "".join(json.dumps(request) + "\n" for request in requests)
+    output = subprocess.run([program], input=lines, stdout=subprocess.PIPE, encoding="utf-8", check=True, timeout=300)
+    return [json.loads(line) for line in output.stdout.splitlines()]
+
+
+def we_refuse(call: str, driver: str, given: Any, result: Any) -> bool:
+    """Whether we have to refuse an input that the library accepts."""
+    if call == "class_to_csi":
+        return {"zone", "zones"} <= {key.lower() for key in given["parameters"]}
+    if call in ("volume_to_csi", "volume_from_csi"):
+        sources = given["spec"] | result["spec"]
+        csi, disk = sources["csi"], sources[SOURCES[driver]]
+        empty = csi["volumeHandle"] == "" or disk.get("pdName") == ""
+        huge = driver != AZURE and csi["volumeAttributes"].get("partition") == HUGE_PARTITION
+        odd_url = call == "volume_to_csi" and re.match(r"aws://.*[^\w./-]", disk.get("volumeID", ""), re.ASCII)
+        return empty or huge or bool(odd_url)
+    return result == ""
+
+
+class Generator:
+    """Makes requests for one driver. No map has a key in two spellings: the library would pick one at random."""
+
+    def __init__(self, driver: str, seed: int) -> None:
+        self.driver = driver
+        self.random = Random(f"{driver} {seed}")
+
+    def requests(self, rounds: int) -> Iterator[Request]:
+        for _ in range(rounds):
+            yield "class_to_csi", self.driver, self.storage_class()
+            yield "volume_to_csi", self.driver, self.volume({SOURCES[self.driver]: self.in_tree_source()})
+            yield "volume_from_csi", self.driver, self.volume({"csi": self.csi_source()})
+            node = self.damage(f"projects/nodes/zones/{self.zone()}/instances/node-1", 0.2)
+            yield "repair_handle", self.driver, [self.handle(), node]
+
+    def storage_class(self) -> Object:
+        parameters = self.some(type="ssd", fsType=self.pick("xfs", ""), iopsPerGB="10", cachingMode="None")
+        parameters |= self.some(0.2, zone=",".join(self.zones()), zones=self.pick(",", ", ").join(self.zones()))
+        terms = [{"matchLabelExpressions": self.requirements()} for _ in self.few()]
+        return {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "metadata": {"name": "standard"},
+            "provisioner": "kubernetes.io/any",
+            "parameters": self.any_case(parameters),
+            **self.some(allowedTopologies=terms, mountOptions=["noatime"], reclaimPolicy="Retain"),
+        }
+
+    def volume(self, source: Object) -> Object:
+        labels = self.some(0.3, **{key: "__".join(self.zones()) for key in [*LABELS, "team"]})
+        terms = [{"matchExpressions": self.requirements(operator=self.pick("In", "In", "NotIn"))} for _ in self.few()]
+        affinity = self.some(0.9, required={"nodeSelectorTerms": terms})
+        modes = [self.pick("ReadWriteOnce", "ReadOnlyMany", "ReadWriteMany", "ReadWriteOncePod") for _ in self.few()]
+        return {
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {"name": "data", **self.some(0.8, labels=labels, annotations={"note": "kept"})},
+            "spec": source | self.some(0.8, nodeAffinity=affinity, accessModes=modes, capacity={"storage": "1Gi"}),
+        }
+
+    def in_tree_source(self) -> Object:
+        source = self.mount_fields()
+        if self.driver == AZURE:
+            kind = self.pick("Managed", "Managed", "managed", "Shared", "")
+            source |= self.some(kind=kind, cachingMode=self.pick("None", "ReadOnly", ""))
+            return source | {"diskName": "other", "diskURI": self.handle()}
+        source |= self.some(partition=self.pick(0, 1, 255, -1))
+        return source | ({"volumeID": self.handle()} if self.driver == AWS else {"pdName": self.damage("data", 0.2)})
+
+    def csi_source(self) -> Object:
+        attributes = self.some(fsType=self.pick("btrfs", ""), cachingMode=self.pick("None", ""), kind="Shared")
+        attributes |= self.some(partition=self.pick("0", "1", "02", "+3", "-1", "", " 1", "one", HUGE_PARTITION))
+        source = {"driver": self.driver, "volumeHandle": self.handle(), "volumeAttributes": self.any_case(attributes)}
+        return source | self.mount_fields() | self.some(nodeStageSecretRef={"name": "key", "namespace": "default"})
+
+    def mount_fields(self) -> Object:
+        return self.some(fsType=self.pick("ext4", "xfs", ""), readOnly=self.pick(True, False))
+
+    def requirements(self, **fields: str) -> list[Object]:
+        keys = [ZONE_KEYS[self.driver]] * 3 + [*LABELS, "rack"]
+        return [{"key": self.pick(*keys), "values": self.zones(), **fields} for _ in self.few()]
+
+    def handle(self) -> str:
+        return self.damage(self.pick(*HANDLES[self.driver]), 0.4)
+
+    def zones(self) -> list[str]:
+        return [self.zone() for _ in self.few()]
+
+    def zone(self) -> str:
+        return self.damage(self.pick(*ZONES[self.driver]), 0.1)
+
+    def damage(self, text: str, chance: float) -> str:
+        """Sometimes cuts a text short, or changes one of its words or separators."""
+        if self.random.random() >= chance:
+            return text
+        parts = re.split("([/-])", text)
+        index = self.random.randrange(len(parts))
+        before, part, after = "".join(parts[:index]), parts[index], "".join(parts[index + 1 :])
+        extra = self.pick("/", "-", "/x", "-x", " ", "?", "#", "%", "%41", ":1", "@", "_", "雪")
+        return before + self.pick("", after, part.upper() + after, part + extra + after, extra + part + after)
+
+    def any_case(self, fields: Object) -> Object:
+        return {self.pick(key, key.lower(), key.upper()): value for key, value in fields.items()}
+
+    def some(self, chance: float = 0.5, /, **fields: object) -> Object:
+        return {key: value for key, value in fields.items() if self.random.random() < chance}
+
+    def few(self) -> range:
+        return range(self.pick(0, 1, 1, 1, 1, 2, 2, 3))
+
+    def pick(self, *choices: Any) -> Any:
+        return self.random.choice(choices)
