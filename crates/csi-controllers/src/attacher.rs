@@ -106,9 +106,9 @@ impl Worker for Attachments {
         let (message, time) = (error.to_string(), Time(Timestamp::now()));
         let value = json!({"message": shorten(&message), "time": time, "errorCode": code});
         let field = if step == "detach" { "detachError" } else { "attachError" };
-        if let Err(Error::Forbidden(_) | Error::Failed(_) | Error::Unreachable(_)) =
-            self.save(id, json!({field: value})).await
-        {
+        let saved = self.save(id, json!({field: value})).await;
+        // What does not come from the driver needs an operator, and there may be no pod.
+        if !matches!(saved, Err(Error::Gone)) && (saved.is_err() || error.code().is_none()) {
             events.warning(id.reference::<VolumeAttachment>(&()), "AttachmentFailed", error);
         }
     }

@@ -23,6 +23,7 @@ use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
 use crate::runtime::watch::Watches;
+use crate::volumes::migration::InTree;
 use crate::volumes::space::SpaceChanges;
 use crate::{Controller, attacher, resizer, snapshotter};
 
@@ -113,6 +114,11 @@ impl Replica {
             let driver = presence.driver(|_| true).await;
             let node = driver.node().map(|node| &node.name);
             tracing::info!(?controllers, driver = driver.name, node, "controllers started");
+            if let Some(Err(limit)) = driver.in_tree().map(InTree::check)
+                && controllers != [Controller::Snapshotter]
+            {
+                tracing::warn!("{limit}");
+            }
             let instance = node.cloned().unwrap_or_else(|| config.options.replica());
             let events = Events::start(client.clone(), driver.name.clone(), instance);
             let mut watches = Watches::new(client.clone(), Arc::clone(&driver));

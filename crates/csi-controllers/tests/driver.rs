@@ -44,12 +44,20 @@ struct State {
 }
 
 impl Driver {
-    /// Serves the driver of `node-1` until the sender is dropped. Some drivers can do `more`.
     pub(crate) fn start(
         socket: &Path,
         more: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
-        let plugin = Plugin::new(NAME, "1.2.3").unwrap();
+        Self::start_as(NAME, socket, more)
+    }
+
+    /// Serves the driver of `node-1` until the sender is dropped. Some drivers can do `more`.
+    pub(crate) fn start_as(
+        name: &str,
+        socket: &Path,
+        more: &[ControllerCapability],
+    ) -> (Self, oneshot::Sender<()>) {
+        let plugin = Plugin::new(name, "1.2.3").unwrap();
         let driver = Self {
             state: Arc::default(),
             readiness: plugin.readiness(),
@@ -162,9 +170,9 @@ impl Controller for Driver {
         state.secrets = request.secrets;
         state.attributes = request.mutable_parameters;
         let size = request.capacity_range.unwrap_or_default().required_bytes;
-        state.volumes.insert(request.name.clone(), size);
+        state.volumes.insert(format!("vol-{}", request.name), size);
         let volume = Volume {
-            volume_id: request.name,
+            volume_id: format!("vol-{}", request.name),
             capacity_bytes: size,
             content_source: request.volume_content_source,
             accessible_topology: request.accessibility_requirements.unwrap().requisite,

@@ -10,6 +10,7 @@ mod expansion;
 mod groups;
 mod identity;
 mod leaders;
+mod migration;
 mod nodes;
 mod readiness;
 mod settings;

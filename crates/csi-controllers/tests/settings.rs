@@ -55,7 +55,7 @@ async fn a_node_deployment_needs_no_directory() {
     cluster.create_claim("data", &[]);
     cluster.run_controllers();
     eventually("a capacity", || cluster.api.all("csistoragecapacities").len() == 1).await;
-    eventually("a volume", || cluster.driver.volumes().concat().starts_with("k8s-")).await;
+    eventually("a volume", || cluster.driver.volumes().concat().starts_with("vol-k8s-")).await;
 }
 
 #[tokio::test]

@@ -43,6 +43,8 @@ pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// On a PersistentVolume: the driver that has created it.
 pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// On a claim or volume from before CSI: the driver that serves it now.
+pub(crate) const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
 /// On a PersistentVolume: the secret for its deletion. Always there, empty without a secret.
 pub(crate) const DELETION_SECRET: [&str; 2] = [
     "volume.kubernetes.io/provisioner-deletion-secret-name",

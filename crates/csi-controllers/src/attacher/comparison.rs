@@ -61,7 +61,11 @@ async fn find_lost(context: &Context, handles: &Index<String>) -> Result<HashSet
     let published = list_volumes(context).await?;
 
     let is_lost = |(_, volume, node): &(Id, String, String)| {
-        let handle = handles.get(volume);
+        // The ID of an in-tree volume may lack what only the ID of its node says.
+        let handle = handles.get(volume).map(|handle| {
+            let repaired = context.driver.in_tree().filter(|_| !published.contains_key(&handle));
+            repaired.and_then(|kind| kind.repair_handle(&handle, node).ok()).unwrap_or(handle)
+        });
         handle.is_some_and(|it| !published.get(&it).is_some_and(|nodes| nodes.contains(node)))
     };
     Ok(attached.into_iter().filter(is_lost).map(|(name, ..)| name).collect())

@@ -152,6 +152,7 @@ impl Capacity {
             ),
         };
         let mut classes = self.classes.all().await?;
+        classes.retain(|it| driver.replaces(&it.provisioner).is_none());
         // The scheduler does not look if volumes are created at once.
         classes.retain(|it| !is_immediate(it) || config.settings.capacity_for_immediate_binding);
         let mut wanted = BTreeMap::<Subject, _>::new();

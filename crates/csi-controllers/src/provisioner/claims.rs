@@ -214,6 +214,10 @@ impl Claims {
         if !config.features.attributes_classes {
             claim.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
+        let class = match driver.replaces(&class.provisioner) {
+            Some(kind) => kind.class_to_csi(class)?,
+            None => class,
+        };
         let order = Order::new(claim, class, &config.cluster)?;
         let places = self.places(&order, attempts).await?;
         let attributes = match order.attributes_class() {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::error::Error;
 use crate::api::key::{Id, Key};
+use crate::volumes::migration::InTree;
 
 use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool};
 use crate::api::quantity;
@@ -215,6 +216,9 @@ fn check_claim(
     let Some(volume) = volume.filter(|_| is_bound) else {
         return Err(format!("claim {name} has no volume yet"));
     };
+    if InTree::of_volume(volume).is_some() {
+        return Err(format!("claim {name} has an in-tree volume, which cannot be cloned"));
+    }
     let csi = volume.csi.as_ref().filter(|_| owner != Some(Owner::OtherDriver));
     let Some(csi) = csi else {
         return Err(format!("the volume of claim {name} belongs to another driver"));

@@ -74,6 +74,8 @@ impl Worker for Expansion {
         }
         let expands_itself = driver.can(ControllerCapability::ExpandVolume);
         let Some(size) = next_size(claim, volume, expands_itself) else { return Ok(()) };
+        // This fails for the kinds of in-tree volumes that need the original.
+        access::csi_volume(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
         let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff());
         let job = Job { claim, volume, size };

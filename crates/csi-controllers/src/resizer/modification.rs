@@ -45,6 +45,9 @@ impl Worker for Modification {
             return Err("the feature gate VolumeAttributesClass of the resizer is off".into());
         }
         if let Step::Change(class) = step {
+            if volume.spec.as_ref().is_some_and(|spec| spec.csi.is_none()) {
+                return Err("an in-tree volume cannot have a VolumeAttributesClass".into());
+            }
             attempts.begin("modify", &(&id.uid, class))?;
             presence.check_ready()?;
             return self.change(&claim, &volume, class, attempts).await;

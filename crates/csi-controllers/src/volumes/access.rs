@@ -9,12 +9,17 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::volumes::driver::Driver;
+use crate::volumes::migration::InTree;
 
-/// A volume as its driver knows it. Fails if it has no ID there.
+/// A volume as its driver knows it, also an in-tree one. Fails if it has no ID there.
 pub(crate) fn csi_volume(
     volume: &PersistentVolume,
 ) -> Result<(PersistentVolumeSpec, CSIPersistentVolumeSource), String> {
-    let spec = volume.spec.clone().unwrap_or_default();
+    let spec = match volume.spec.as_ref().and_then(InTree::of_volume) {
+        Some(kind) => kind.volume_to_csi(volume.clone())?.spec,
+        None => volume.spec.clone(),
+    };
+    let spec = spec.unwrap_or_default();
     let csi = spec.csi.clone().ok_or("the volume is not one of a CSI driver")?;
     Ok((spec, csi))
 }

@@ -7,8 +7,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, StorageClass, VolumeAttachment};
 use kube::ResourceExt;
 
-use crate::api::names::{MANAGED_BY, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE};
+use crate::api::names::{MANAGED_BY, MIGRATED_TO, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE};
 use crate::volumes::driver::Driver;
+use crate::volumes::migration::InTree;
 
 /// Who manages an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,12 +28,14 @@ impl Driver {
     pub(crate) fn owner_of_claim(&self, claim: &PersistentVolumeClaim) -> Option<Owner> {
         let annotations = claim.annotations();
         let provisioner = PROVISIONERS.iter().find_map(|key| annotations.get(*key))?;
-        Some(self.owner(*provisioner == self.name, annotations.get(SELECTED_NODE)))
+        let is_migrated = self.replaces(provisioner).is_some() && self.is_migration_target(claim);
+        Some(self.owner(*provisioner == self.name || is_migrated, annotations.get(SELECTED_NODE)))
     }
 
     pub(crate) fn owner_of_volume(&self, volume: &PersistentVolume) -> Owner {
         let Some(spec) = &volume.spec else { return Owner::OtherDriver };
-        if spec.csi.as_ref().is_none_or(|csi| csi.driver != self.name) {
+        let is_migrated = InTree::of_volume(spec).is_some_and(|it| self.in_tree() == Some(it));
+        if !is_migrated && spec.csi.as_ref().is_none_or(|csi| csi.driver != self.name) {
             return Owner::OtherDriver;
         }
         let Some(node) = self.node() else { return Owner::Us };
@@ -45,9 +48,13 @@ impl Driver {
 
     /// Whether a volume is ours, and no other provisioner has made it.
     pub(crate) fn may_delete(&self, volume: &PersistentVolume) -> bool {
-        // People can also write PersistentVolumes themselves, without the annotation.
-        let provisioner = volume.annotations().get(PROVISIONED_BY);
-        self.owner_of_volume(volume) == Owner::Us && provisioner.is_none_or(|it| *it == self.name)
+        let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
+        let is_made_here = match volume.annotations().get(PROVISIONED_BY) {
+            Some(provisioner) => *provisioner == self.name || self.replaces(provisioner).is_some(),
+            // People can also write PersistentVolumes themselves, without the annotation.
+            None => is_csi || self.is_migration_target(volume),
+        };
+        is_made_here && self.owner_of_volume(volume) == Owner::Us
     }
 
     /// Who manages the content of a snapshot, which names a `driver`.
@@ -56,7 +63,7 @@ impl Driver {
     }
 
     pub(crate) fn owns_class(&self, class: &StorageClass) -> bool {
-        class.provisioner == self.name
+        class.provisioner == self.name || self.replaces(&class.provisioner).is_some()
     }
 
     pub(crate) fn owns_attachment(&self, attachment: &VolumeAttachment) -> bool {
@@ -66,6 +73,20 @@ impl Driver {
     /// What the kubelet of a node has registered of this driver.
     pub(crate) fn entry_in<'a>(&self, node: &'a CSINode) -> Option<&'a CSINodeDriver> {
         node.spec.drivers.iter().find(|it| it.name == self.name)
+    }
+
+    /// The in-tree plugin whose volumes this driver serves.
+    pub(crate) fn in_tree(&self) -> Option<InTree> {
+        InTree::of_driver(&self.name)
+    }
+
+    /// The same, if it has this name.
+    pub(crate) fn replaces(&self, plugin: &str) -> Option<InTree> {
+        self.in_tree().filter(|it| it.plugin() == plugin)
+    }
+
+    fn is_migration_target(&self, object: &impl ResourceExt) -> bool {
+        object.annotations().get(MIGRATED_TO) == Some(&self.name)
     }
 
     fn owner(&self, is_this_driver: bool, node: Option<&String>) -> Owner {
@@ -115,6 +136,26 @@ mod tests {
                 let content: kube::api::DynamicObject = from_value(object).unwrap();
                 driver.owner_of_content(content.data["driver"].as_str().unwrap(), &content)
             }
+        }
+    }
+
+    #[test]
+    fn which_in_tree_volumes_are_deleted() {
+        let (name, scope) = ("ebs.csi.aws.com".into(), Scope::Cluster { has_topology: true });
+        let driver = Driver { name, scope, ..Driver::example() };
+        for (source, annotations, expected) in [
+            ("awsElasticBlockStore", json!({PROVISIONED_BY: "kubernetes.io/aws-ebs"}), true),
+            ("awsElasticBlockStore", json!({MIGRATED_TO: "ebs.csi.aws.com"}), true),
+            ("awsElasticBlockStore", json!({PROVISIONED_BY: "other"}), false),
+            ("awsElasticBlockStore", json!({}), false),
+            ("gcePersistentDisk", json!({PROVISIONED_BY: "kubernetes.io/aws-ebs"}), false),
+        ] {
+            let volume = json!({"metadata": {"annotations": annotations}, "spec": {source: {}}});
+            assert_eq!(
+                driver.may_delete(&from_value(volume.clone()).unwrap()),
+                expected,
+                "{volume}"
+            );
         }
     }
 

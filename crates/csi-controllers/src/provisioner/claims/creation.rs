@@ -93,9 +93,13 @@ impl Claims {
     async fn save(&self, order: &Order, created: Volume) -> Result<bool, Error> {
         let Context { client, driver, config, events, space, .. } = &self.context;
         let (name, id) = (&order.name, created.volume_id.clone());
-        let mut volume = match check(order, &created)
-            .map(|()| order.volume(driver, &config.cluster, created))
-        {
+        let volume =
+            check(order, &created).map(|()| order.volume(driver, &config.cluster, created));
+        let volume = match driver.replaces(&order.class.provisioner) {
+            Some(kind) => volume.and_then(|volume| kind.volume_from_csi(volume)),
+            None => volume,
+        };
+        let mut volume = match volume {
             Ok(volume) => volume,
             // After a restart, it is unknown whether the volume has been used meanwhile.
             Err(reason) if !order.is_new || id.is_empty() || self.saved(name).await?.is_some() => {

@@ -1,0 +1,84 @@
+//! Volumes and StorageClasses from before CSI.
+
+use csi_controllers::Controller::{Attacher, Provisioner, Resizer};
+use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
+use csi_identity::Endpoint;
+use serde_json::json;
+
+use crate::driver::{Driver, TOPOLOGY_KEY};
+use crate::{Cluster, cluster, eventually};
+
+/// A driver that replaces a plugin, and a claim for that plugin.
+async fn start(driver: &str, plugin: &str) -> Cluster {
+    let mut cluster = cluster::start(Provisioner).await;
+    cluster.options.controllers.extend([Attacher, Resizer]);
+    let socket = cluster.folder.path().join("cloud.sock");
+    cluster.plugin.endpoint = Endpoint::from_path(&socket).unwrap();
+    (cluster.driver, cluster.running) =
+        Driver::start_as(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
+    let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [TOPOLOGY_KEY]}]);
+    cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
+    let class = json!({"provisioner": plugin, "parameters": {"fsType": "xfs"}});
+    cluster.api.patch("storageclasses", "disk", &class);
+    cluster.create_claim("data", &[]);
+    let annotations = json!({"volume.kubernetes.io/storage-provisioner": driver});
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "data",
+        &json!({"metadata": {"annotations": annotations}}),
+    );
+    cluster.run_controllers();
+    cluster
+}
+
+async fn attach_and_expand(cluster: &Cluster, driver: &str) {
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    let source = json!({"persistentVolumeName": cluster.claim("data")["spec"]["volumeName"]});
+    let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    let spec = json!({"resources": {"requests": {"storage": "2Gi"}}});
+    let change = json!({"spec": spec, "status": {"capacity": {"storage": "1Gi"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &change);
+}
+
+#[tokio::test]
+async fn the_life_of_an_ebs_volume() {
+    let cluster = start("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
+    attach_and_expand(&cluster, "ebs.csi.aws.com").await;
+    let id = cluster.driver.volumes().concat();
+    let source = cluster.api.all("persistentvolumes")[0]["spec"]["awsElasticBlockStore"].take();
+    assert_eq!([&source["volumeID"], &source["fsType"]], [&*id, "xfs"]);
+    eventually("it is attached", || cluster.driver.is_attached(&id)).await;
+    cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
+    cluster.api.delete("volumeattachments", "a");
+    cluster.delete_with_volume("data").await;
+    assert!(!cluster.driver.is_attached(&id));
+}
+
+#[tokio::test]
+async fn other_kinds_get_an_event_and_no_call() {
+    let (driver, plugin) = ("cinder.csi.openstack.org", "kubernetes.io/cinder");
+    let cluster = start(driver, plugin).await;
+    cluster.wait_for_event("ProvisioningFailed", "keep the original").await;
+    let volume = json!({
+        "metadata": {"name": "old", "annotations": {"pv.kubernetes.io/provisioned-by": plugin}},
+        "spec": {
+            "capacity": {"storage": "1Gi"},
+            "cinder": {"volumeID": "1"},
+            "claimRef": cluster.claim("data")["metadata"],
+            "persistentVolumeReclaimPolicy": "Delete",
+        },
+    });
+    cluster.api.put("persistentvolumes", volume);
+    attach_and_expand(&cluster, driver).await;
+    cluster.wait_for_event("AttachmentFailed", "keep the original").await;
+    cluster.wait_for_event("VolumeResizeFailed", "keep the original").await;
+    cluster.api.delete("volumeattachments", "a");
+    cluster.delete_claim("data");
+    cluster.wait_for_event("VolumeFailedDelete", "keep the original").await;
+    for call in
+        ["CreateVolume", "ControllerPublishVolume", "ControllerExpandVolume", "DeleteVolume"]
+    {
+        assert_eq!(cluster.driver.count(call), 0);
+    }
+}
