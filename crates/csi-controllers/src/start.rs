@@ -15,7 +15,7 @@ use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::api::client::{Throttle, connect, connect_throttled};
+use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Throttle, connect, connect_limited};
 use crate::api::error::with_causes;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
@@ -209,7 +209,9 @@ async fn run_controllers(
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
     let (server, settings) = (api_server(config)?, &config.settings);
-    let connect = |rate, burst| connect_throttled(server.clone(), Throttle::new(rate, burst));
+    let at_once = if config.deployment == Deployment::Node { FEW_REQUESTS } else { MANY_REQUESTS };
+    let connect =
+        |rate, burst| connect_limited(server.clone(), at_once, Throttle::new(rate, burst));
     let client = connect(settings.kube_api_qps, settings.kube_api_burst)?;
     let capacity_client = match settings.kube_api_capacity_qps {
         None => client.clone(),

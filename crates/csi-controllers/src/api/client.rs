@@ -11,10 +11,12 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use kube::api::{PostParams, Request};
 use kube::client::ConfigExt;
 use kube::client::retry::RetryPolicy;
-use kube::{Client, Config};
+use kube::{Api, Client, Config, Resource};
 use parking_lot::Mutex;
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use tower::limit::ConcurrencyLimitLayer;
 use tower::retry::RetryLayer;
@@ -33,7 +35,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A watch is silent for minutes, also if the server has lost its power.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Each request at the same time has its own connection, which takes memory on both sides.
-const MAX_REQUESTS: usize = 8;
+pub(crate) const FEW_REQUESTS: usize = 8;
+/// For a process that works for the whole cluster.
+pub(crate) const MANY_REQUESTS: usize = 32;
 /// After 429, 503 and 504. If the server says how long to wait, this is only the least.
 const RETRIES: u32 = 5;
 const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
@@ -43,11 +47,12 @@ const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_s
 /// It asks as often as there is work, and less often if the server wants it. It obeys the proxy and
 /// the impersonation of a kubeconfig.
 pub fn connect(config: Config) -> kube::Result<Client> {
-    connect_throttled(config, None)
+    connect_limited(config, FEW_REQUESTS, None)
 }
 
-pub(crate) fn connect_throttled(
+pub(crate) fn connect_limited(
     mut config: Config,
+    at_once: usize,
     throttle: Option<Throttle>,
 ) -> kube::Result<Client> {
     if config.headers.iter().all(|(name, _)| name != USER_AGENT) {
@@ -109,7 +114,7 @@ pub(crate) fn connect_throttled(
         }
     };
     let service = ServiceBuilder::new()
-        .layer(ConcurrencyLimitLayer::new(MAX_REQUESTS))
+        .layer(ConcurrencyLimitLayer::new(at_once))
         .filter_async(wait)
         .layer(TimeoutLayer::new(TIME_LIMIT))
         .layer(config.base_uri_layer())
@@ -119,4 +124,15 @@ pub(crate) fn connect_throttled(
         .map_err(BoxError::from)
         .service(http);
     Ok(Client::new(service, config.default_namespace))
+}
+
+/// Creates an object, without the work of parsing the answer.
+pub(crate) async fn create<K: Resource + Clone + Serialize>(
+    objects: &Api<K>,
+    object: &K,
+) -> kube::Result<()> {
+    let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
+    let request = Request::new(objects.resource_url()).create(&PostParams::default(), body);
+    let client = objects.clone().into_client();
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
 }

@@ -9,10 +9,12 @@ use futures_util::{StreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 use tokio::sync::mpsc;
+
+use crate::api::client::create;
 
 /// Limits of the API server, in bytes.
 const MAX_NAME: usize = 253;
@@ -141,9 +143,9 @@ async fn publish(client: Client, event: &Event) -> kube::Result<()> {
     let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
     let name = event.metadata.name.as_deref().unwrap_or_default();
     let events = Api::<Event>::namespaced(client, namespace);
-    match events.create(&PostParams::default(), event).await {
+    match create(&events, event).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {}
-        result => return result.map(drop),
+        result => return result,
     }
     let query = ListParams::default().fields(&format!("metadata.name={name}"));
     let mut all = events.list(&query).await?.items.into_iter();

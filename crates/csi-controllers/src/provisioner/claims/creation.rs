@@ -1,12 +1,11 @@
 //! Calls CreateVolume, and acts on its answer.
 
 use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
-use k8s_openapi::api::core::v1::PersistentVolume;
-use kube::api::PostParams;
 use kube::{Api, ResourceExt};
 use tonic::Code;
 
 use super::{Claims, home};
+use crate::api::client::create;
 use crate::api::error::Error;
 use crate::provisioner::nodes;
 use crate::provisioner::order::{Order, requested_bytes};
@@ -114,11 +113,8 @@ impl Claims {
         };
         volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
         space.add(Change::of(&volume));
-        match Api::<PersistentVolume>::all(client.clone())
-            .create(&PostParams::default(), &volume)
-            .await
-        {
-            Ok(_) => {}
+        match create(&Api::all(client.clone()), &volume).await {
+            Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 return self.settle(order, id).await.map(|()| false);
             }
