@@ -52,7 +52,7 @@ impl Monitor {
 
     /// The result of the latest Probe, or `None` before the first. Notifies only of changes.
     ///
-    /// `ready: false` is [`Readiness::Starting`]. An error, or no answer, is
+    /// `ready: false` is [`Readiness::Starting`]. An error other than UNIMPLEMENTED, or no answer, is
     /// [`Readiness::NotReady`]. Without [`keep_probing`](Self::keep_probing), only health requests
     /// and the registration cause Probes.
     pub fn readiness(&self) -> watch::Receiver<Option<Readiness>> {

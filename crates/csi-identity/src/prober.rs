@@ -146,6 +146,10 @@ impl Prober {
     fn to_readiness(&self, answer: Result<bool, &CallError>) -> Readiness {
         match answer {
             Ok(true) => Readiness::Ready,
+            // As for `/readyz`: waiting would not help.
+            Err(CallError::Status(status)) if status.code() == tonic::Code::Unimplemented => {
+                Readiness::Ready
+            }
             Ok(false) => match self.local.as_ref().map(ReadinessHandle::get) {
                 Some(starting @ Readiness::Starting(_)) => starting,
                 _ => Readiness::Starting("Probe answered ready=false".into()),
