@@ -25,12 +25,15 @@ pub(super) fn watch(
     queue: &Queue,
     needs_work: fn(&PersistentVolumeClaim) -> bool,
 ) {
-    // Not all nodes should read each claim, so each knows the volumes that were made for another one.
-    let moved = Index::<()>::default();
+    // Not all nodes should read each claim, so each knows the names of its volumes.
+    let own = Index::<()>::default();
     if context.driver.node().is_some() {
-        let (moved, queue) = (moved.clone(), queue.clone());
+        let (own, queue) = (own.clone(), queue.clone());
         watches.volumes.push(Box::new(move |event| {
-            let is_new = moved.update(event, |volume| moved_claim(volume).map(drop));
+            let is_new = own.update(event, |volume| {
+                volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_ref().and(Some(()))
+            });
+            // The claim may have come first.
             if let (true, Event::Apply(volume)) = (is_new, event) {
                 moved_claim(volume).into_iter().for_each(|claim| queue.add(claim));
             }
@@ -41,7 +44,7 @@ pub(super) fn watch(
         Event::Apply(claim) | Event::InitApply(claim) => {
             let may_be_ours = driver.node().is_none()
                 || driver.owner_of_claim(claim) == Some(Owner::Us)
-                || moved.get(volume_name(claim)).is_some();
+                || own.get(volume_name(claim)).is_some();
             queue.set(Id::of(claim), may_be_ours && needs_work(claim));
         }
         Event::Delete(claim) => queue.set(Id::of(claim), false),
