@@ -83,9 +83,10 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
 }
 
 async fn wait_for_crds(context: &Context, versions: &[Kind], peers: Option<Peers>) -> Kind {
+    const NO_CRD: &str = "their CRD is not installed";
     let mut logged = String::new();
     loop {
-        let mut problem = "their CRD is not installed".to_owned();
+        let mut problem = NO_CRD.to_owned();
         for kind in versions {
             let contents = Api::<Content>::all_with(context.client.clone(), kind);
             match contents.list(&ListParams::default().limit(1)).await.map_err(Error::from) {
@@ -98,7 +99,13 @@ async fn wait_for_crds(context: &Context, versions: &[Kind], peers: Option<Peers
             }
         }
         if problem != logged {
-            tracing::info!("not managing {} for now: {problem}", Content::plural(&versions[0]));
+            let text = format!("not managing {} for now: {problem}", Content::plural(&versions[0]));
+            // Many charts have no rights for groups.
+            if problem == NO_CRD || versions != [Kind::Single] {
+                tracing::info!("{text}");
+            } else {
+                tracing::warn!("{text}");
+            }
             logged = problem;
         }
         let [interval, per_node] = POLL_INTERVAL;

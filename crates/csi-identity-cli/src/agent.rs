@@ -7,7 +7,14 @@ use csi_identity::{AgentOptions, Endpoint};
 
 use crate::controllers::Controllers;
 
-/// Register a plugin with the kubelet, report its health, and turn claims into its volumes
+#[cfg_attr(
+    feature = "kubernetes",
+    doc = "Register a plugin with the kubelet, report its health, and turn claims into its volumes"
+)]
+#[cfg_attr(
+    not(feature = "kubernetes"),
+    doc = "Register a plugin with the kubelet, and report its health"
+)]
 ///
 /// One process does what the sidecars of Kubernetes do. The plugin can be written in any language,
 /// start later and be restarted. The agent keeps it registered until it is stopped.

@@ -35,7 +35,7 @@ struct Registrar {
     /// The kubelet's plugins_registry directory
     #[arg(long, default_value = "/registration")]
     plugin_registration_path: PathBuf,
-    /// Time limit for a call to the plugin
+    /// Time limit for a call to the plugin; at least 10s count, because NodeGetInfo is one of them
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     timeout: Duration,
     /// Address for /healthz, such as :9809
@@ -120,6 +120,11 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
         }
         #[cfg(feature = "kubernetes")]
         program => controllers::parse(program, args, &mut notes)?,
+        #[cfg(not(feature = "kubernetes"))]
+        name @ ("csi-provisioner" | "csi-attacher" | "csi-resizer" | "csi-snapshotter") => {
+            let reason = format!("{name} needs a build with --features kubernetes\n");
+            clap::Error::raw(ErrorKind::InvalidSubcommand, reason).exit()
+        }
         #[cfg(not(feature = "kubernetes"))]
         _ => return None,
     };

@@ -1,4 +1,4 @@
-//! The program called as `csi-node-driver-registrar` or `livenessprobe`, with their flags.
+//! The program called by the name of a sidecar, with its flags.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -131,4 +131,18 @@ fn flags_without_effect_are_accepted() {
     let livenessprobe =
         start(LIVENESSPROBE, "--feature-gates=A=true --log_dir=/tmp --health-port=PORT");
     assert_eq!(livenessprobe.get("/healthz").0, 500);
+}
+
+#[cfg(feature = "kubernetes")]
+#[test]
+fn the_log_of_a_controller_names_what_is_not_obeyed() {
+    let node = Node::new();
+    // No request is sent before there is a driver.
+    let flags =
+        "--master=http://cluster.invalid --logtostderr --worker-threads=many --feature-gates=A=1";
+    let attacher = start("csi-attacher", &format!("--csi-address={} {flags}", node.socket()));
+    wait_for(|| attacher.stderr().contains("controllers wait for the plugin"));
+    for text in ["--logtostderr", "--worker-threads", "gate A=1", "without --leader-election"] {
+        assert_eq!(attacher.stderr().matches(text).count(), 1, "{}", attacher.stderr());
+    }
 }

@@ -23,7 +23,9 @@ pub(crate) async fn parameters(
     let kind = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");
     let classes = Api::<DynamicObject>::all_with(client.clone(), &kind);
     let Some(class) = classes.get_opt(name).await? else {
-        return Err(format!("VolumeAttributesClass {name} does not exist").into());
+        return Err(
+            format!("VolumeAttributesClass {name} does not exist in storage.k8s.io/v1").into()
+        );
     };
     if class.data["driverName"] != *driver.name {
         return Err(format!("VolumeAttributesClass {name} is for another driver").into());
