@@ -90,6 +90,26 @@ async fn a_restart_during_create_volume_leaves_nothing_behind() {
 }
 
 #[tokio::test]
+async fn a_file_of_the_first_release_is_finished() {
+    let cluster = Cluster::start().await;
+    let dir = cluster.folder.path().join("unfinished-volumes");
+    std::fs::create_dir(&dir).unwrap();
+    let file = dir.join("pvc-3201acd0-3159-4598-91b2-bebe3d1775eb.json");
+    std::fs::write(file, include_str!("unfinished-format-1.json")).unwrap();
+    let metadata = json!({
+        "name": "source",
+        "uid": "4d3fe3fc-d139-4900-96dd-07682468eefa",
+        "finalizers": ["provisioner.storage.kubernetes.io/cloning-protection"],
+    });
+    cluster.api.put("persistentvolumeclaims", json!({"metadata": metadata}));
+    cluster.run_controllers();
+    // Its claim is gone.
+    eventually("the volume is deleted", || cluster.driver.count("DeleteVolume") == 1).await;
+    eventually("the file is gone", || cluster.unfinished() == 0).await;
+    assert_eq!(cluster.claim("source")["metadata"]["finalizers"], json!([]));
+}
+
+#[tokio::test]
 async fn a_damaged_file_stops_nothing_and_stays() {
     let cluster = Cluster::start().await;
     let dir = cluster.folder.path().join("unfinished-volumes");
