@@ -228,8 +228,8 @@ CAUSES: dict[str, tuple[Callable[[ExitStack], None], str]] = {
 
 
 def in_debug_pod() -> list[str]:
-    """Runs the command of docs/agent.md."""
-    page = (INTEROP.parent / "docs/agent.md").read_text()
+    """Runs the command of docs/troubleshooting.md."""
+    page = (INTEROP.parent / "docs/troubleshooting.md").read_text()
     command = next(line for line in page.splitlines() if line.startswith("$ kubectl debug node/"))
     command = command.removeprefix("$ kubectl ").replace("NODE", cluster.NODE).replace(" -it ", " ")
     cluster.import_image("csi-identity:0.1.1")
