@@ -36,7 +36,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
-          image: csi-identity:0.1.1
+          image: csi-identity:0.1.2
           args:
             - serve
             - --endpoint=unix:///csi/csi.sock
@@ -61,7 +61,7 @@ spec:
           volumeMounts:
             - {name: plugin, mountPath: /csi}
         - name: agent
-          image: csi-identity:0.1.1
+          image: csi-identity:0.1.2
           args:
             - agent
             - --endpoint=/csi/csi.sock

@@ -232,7 +232,7 @@ def in_debug_pod() -> list[str]:
     page = (INTEROP.parent / "docs/troubleshooting.md").read_text()
     command = next(line for line in page.splitlines() if line.startswith("$ kubectl debug node/"))
     command = command.removeprefix("$ kubectl ").replace("NODE", cluster.NODE).replace(" -it ", " ")
-    cluster.import_image("csi-identity:0.1.1")
+    cluster.import_image("csi-identity:0.1.2")
     pod = next(word for word in kubectl(command).split() if word.startswith("node-debugger-"))
     wait_for("the pod has ended", lambda: "terminated" in kubectl(f"get pod {pod} -o jsonpath={{.status}}"), 30)
     line = kubectl(f"logs {pod}").split("\n")[0]

@@ -2,6 +2,6 @@ apiVersion: v2
 name: csi-driver-loop
 description: Local volumes with a size, snapshots and expansion
 type: application
-version: 0.1.1
-appVersion: 0.1.1
+version: 0.1.2
+appVersion: 0.1.2
 home: https://github.com/csi-identity/csi-identity

@@ -57,7 +57,7 @@ sidecars: false
 
 # The last three are for the sidecars.
 images:
-  driver: ghcr.io/csi-identity/csi-driver-loop:0.1.1
+  driver: ghcr.io/csi-identity/csi-driver-loop:0.1.2
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
