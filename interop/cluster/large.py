@@ -74,6 +74,6 @@ def run_status() -> tuple[float, float, str]:
     command = [BUILT / "csi-identity", "status", f"--kubeconfig={cluster.WORK}/admin.kubeconfig"]
     began = time.monotonic()
     # The peak of a direct child would include the memory of this script.
-    ended = subprocess.run(["busybox", "time", "-f", "%M", *command], capture_output=True, text=True, check=False)
+    ended = subprocess.run(["/usr/bin/time", "-f", "%M", *command], capture_output=True, text=True, check=False)
     expect(ended.returncode == 1, ended.stdout + ended.stderr)
     return time.monotonic() - began, int(ended.stderr.split()[-1]) * 1024 / 1e6, ended.stdout
