@@ -28,7 +28,8 @@ def refuse_mistakes() -> str:
     mirrored = "--set=images.driver=mirror.example.org/csi-driver-loop:v0.1.0"
     expect("--controllers" not in cluster.helm("template", "loop", CHART, mirrored), "0.1.0 needs the sidecars")
     # `--reuse-values` from an older release leaves the values unset.
-    for option in (mirrored, "--set=sidecars=true", "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"):
+    unset = "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"
+    for option in (mirrored, mirrored.replace("0.1.0", "0.1.1"), "--set=sidecars=true", unset):
         manifest = cluster.helm("template", "loop", CHART, option)
         expect(not any(it in manifest for it in ("--publish-identity", "--gate-on-readiness", "csinodes")), option)
     for version, is_known in (("1.36.4", False), ("1.37.0-k3s1", True)):
