@@ -4,6 +4,7 @@ import os
 import subprocess
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from statistics import median
@@ -96,20 +97,34 @@ def measure(ours: bool, roles: list[str], objects: str, sign: bytes, count: int)
     (DIR / "calls").unlink(missing_ok=True)
     version = api(f"{objects}?limit=1")["metadata"]["resourceVersion"]
     requests, events = load.count(), load.count(resources="events")
-    with closing(cluster.open_connection(120)) as connection:
-        connection.request("GET", f"{objects}?watch=true&resourceVersion={version}", headers=cluster.HEADERS)
-        changes = connection.getresponse()
-        processes = [start(ours, role) for role in roles]
-        wait_for("the first call", (DIR / "calls").exists, 120)
-        began, done = time.monotonic(), set[bytes]()
-        while len(done) < count:
-            if not (line := changes.readline()):
-                raise Failure(f"the watch has ended after {len(done)} of {count} objects")
-            if sign in line:
-                done.add(line.partition(b'"uid":"')[2][:36])
-        seconds = time.monotonic() - began
+    processes = [start(ours, role) for role in roles]
+    wait_for("the first call", (DIR / "calls").exists, 120)
+    began, done = time.monotonic(), set[str]()
+    for line in changes(objects, version):
+        if sign in line:
+            done.add(field(line, "uid"))
+        if len(done) == count:
+            break
+    seconds = time.monotonic() - began
     cpu, memory = map(sum, zip(*map(stop, processes)))
     return Result(seconds, load.count() - requests, load.count(resources="events") - events, cpu, memory)
+
+
+def changes(objects: str, version: str) -> Iterator[bytes]:
+    """The lines of a watch. Parsing them would take CPU time from what is measured."""
+    # A busy server ends watches early.
+    while True:
+        with closing(cluster.open_connection(120)) as connection:
+            connection.request("GET", f"{objects}?watch=true&resourceVersion={version}", headers=cluster.HEADERS)
+            for line in connection.getresponse():
+                if not (version := field(line, "resourceVersion")):
+                    raise Failure(f"cannot watch {objects}: {line.decode()}")
+                yield line
+
+
+def field(line: bytes, name: str) -> str:
+    """The first text with this name in some JSON."""
+    return line.partition(f'"{name}":"'.encode())[2].partition(b'"')[0].decode()
 
 
 def start(ours: bool, role: str) -> "subprocess.Popen[str]":
