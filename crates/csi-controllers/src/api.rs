@@ -6,6 +6,7 @@ pub(crate) mod error;
 pub(crate) mod events;
 pub(crate) mod index;
 pub(crate) mod key;
+pub(crate) mod lean;
 pub(crate) mod metadata;
 pub(crate) mod names;
 pub(crate) mod pages;

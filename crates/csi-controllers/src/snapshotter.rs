@@ -65,8 +65,9 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
     let adoption = adopts.then(|| adoption::start(watches, Arc::clone(&snapshots)));
     let peers = adopts.then(|| watches.peers());
     watches.spawn(async move {
-        snapshots.set_kind(wait_for_crds(&snapshots.context, versions, peers).await);
-        let contents = snapshots.contents();
+        let kind = wait_for_crds(&snapshots.context, versions, peers).await;
+        snapshots.set_kind(kind);
+        let contents = Api::all_with(snapshots.context.client.clone(), &kind);
         let Some(node) = snapshots.context.driver.node() else {
             return watch(contents, None, Start::List, Box::new(listener)).await;
         };

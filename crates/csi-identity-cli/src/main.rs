@@ -31,6 +31,11 @@ use std::process::ExitCode;
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+// With the allocator of musl, a busy controller spends a fifth of its time there.
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
+
 /// Run, query and test the Identity service of CSI plugins
 #[derive(Debug, Parser)]
 #[command(name = "csi-identity", version = env!("VERSION"), propagate_version = true, after_help = EXIT_CODES)]

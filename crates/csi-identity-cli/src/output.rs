@@ -34,6 +34,8 @@ pub(crate) fn start_log(verbose: u8, quiet: bool, format: Format) {
         .with_target("csi_identity", ours)
         .with_target("csi_testkit", ours)
         .with_target("grpc_socket", ours)
+        // It repeats at each retry what the controllers say once.
+        .with_target("kube_runtime", if verbose < 2 { Level::ERROR } else { others })
         .with_default(others);
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let layer = match format {

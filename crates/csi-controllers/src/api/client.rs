@@ -37,7 +37,7 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Each request at the same time has its own connection, which takes memory on both sides.
 pub(crate) const FEW_REQUESTS: usize = 8;
 /// For a process that works for the whole cluster.
-pub(crate) const MANY_REQUESTS: usize = 32;
+pub(crate) const MANY_REQUESTS: usize = 16;
 /// After 429, 503 and 504. If the server says how long to wait, this is only the least.
 const RETRIES: u32 = 5;
 const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];

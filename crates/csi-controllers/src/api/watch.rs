@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use crate::api::error::Error;
+use crate::api::lean::Lean;
 use crate::api::pages::PAGE_SIZE;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
@@ -35,7 +36,7 @@ pub(crate) enum Start {
 
 /// Calls the listener with each event. After a break, it may get objects that have not changed.
 pub(crate) async fn watch<K>(
-    objects: Api<K>,
+    objects: Api<Lean<K>>,
     labels: Option<String>,
     start: Start,
     listener: Listener<K>,
@@ -57,7 +58,7 @@ where
 
 /// Returns if there is no right to watch. Then new lists still show the changes.
 async fn list_and_watch<K>(
-    objects: &Api<K>,
+    objects: &Api<Lean<K>>,
     labels: &Option<String>,
     listener: &Listener<K>,
     retry: &mut Retry<'_>,
@@ -75,7 +76,13 @@ where
                 if matches!(event, Event::Apply(_) | Event::Delete(_)) {
                     retry.reset();
                 }
-                listener(&event);
+                listener(&match event {
+                    Event::Apply(it) => Event::Apply(it.0),
+                    Event::InitApply(it) => Event::InitApply(it.0),
+                    Event::Delete(it) => Event::Delete(it.0),
+                    Event::Init => Event::Init,
+                    Event::InitDone => Event::InitDone,
+                });
                 continue;
             }
             Err(InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error)) => {
@@ -93,7 +100,7 @@ where
 
 /// Makes one request. The next one goes on from `version`.
 async fn stream<K>(
-    objects: &Api<K>,
+    objects: &Api<Lean<K>>,
     labels: &Option<String>,
     listener: &Listener<K>,
     version: &mut Option<String>,
@@ -110,9 +117,9 @@ where
         {
             let (latest, event) = match event {
                 WatchEvent::Added(it) | WatchEvent::Modified(it) => {
-                    (it.resource_version(), Event::Apply(it))
+                    (it.resource_version(), Event::Apply(it.0))
                 }
-                WatchEvent::Deleted(it) => (it.resource_version(), Event::Delete(it)),
+                WatchEvent::Deleted(it) => (it.resource_version(), Event::Delete(it.0)),
                 WatchEvent::Bookmark(bookmark) => {
                     *version = Some(bookmark.metadata.resource_version);
                     continue;

@@ -60,14 +60,14 @@ pub(super) fn start(
     }));
     let namespace = config.settings.capacity_namespace.as_deref();
     let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
-    let (api, changes) = (Api::namespaced(client, &namespace), Arc::clone(space));
+    let (watched, changes) = (Api::namespaced(client.clone(), &namespace), Arc::clone(space));
     // When the driver's pod is replaced, the objects of the old one go with it.
-    let listener = move |event: &Event<_>| {
+    let listener = move |event: &Event<CSIStorageCapacity>| {
         if let Event::Delete(_) = event {
             changes.add(Change::Objects);
         }
     };
-    watches.spawn(watch(api.clone(), Some(driver.selector()), Start::Stream, Box::new(listener)));
+    watches.spawn(watch(watched, Some(driver.selector()), Start::Stream, Box::new(listener)));
     if driver.node().is_none() && driver.has_topology() {
         let (known, driver, changes) =
             (Arc::clone(&locations), Arc::clone(driver), Arc::clone(space));
@@ -87,6 +87,7 @@ pub(super) fn start(
     let context = context.clone();
     watches.spawn(async move {
         let owner = owner::find(&context.client, &namespace, &context.config).await;
+        let api = Api::namespaced(client, &namespace);
         Capacity { context, api, classes, locations, owner }.run().await
     });
 }

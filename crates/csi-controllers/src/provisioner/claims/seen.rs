@@ -16,7 +16,7 @@ use crate::volumes::ownership::Owner;
 
 #[derive(Clone, Default)]
 pub(super) struct Seen {
-    /// Claims that wait for their turn, by UID. As JSON they take a tenth of the memory.
+    /// Claims that wait for their turn, by UID. As JSON they take much less memory.
     claims: Arc<Mutex<HashMap<String, Box<[u8]>>>>,
     /// PersistentVolumes that Kubernetes has not bound yet.
     unbound: Index<()>,
@@ -34,11 +34,7 @@ impl Seen {
             Event::Apply(claim) | Event::InitApply(claim)
                 if super::needs_volume(claim, &driver) =>
             {
-                let mut claim = PersistentVolumeClaim { status: None, ..claim.clone() };
-                let metadata = &mut claim.metadata;
-                (metadata.managed_fields, metadata.labels, metadata.finalizers) =
-                    (None, None, None);
-                let text = serde_json::to_vec(&claim).unwrap_or_default();
+                let text = serde_json::to_vec(claim).unwrap_or_default();
                 claims.lock().extend(claim.uid().map(|uid| (uid, text[..].into())));
             }
             Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) => {

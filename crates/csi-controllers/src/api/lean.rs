@@ -1,0 +1,137 @@
+//! Reads objects without their `managedFields`. No controller needs them, and each of their keys
+//! costs several allocations.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use kube::Resource;
+use kube::api::ObjectMeta;
+use serde::de::{DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Lean<K>(pub(crate) K);
+
+impl<K: Resource> Resource for Lean<K> {
+    type DynamicType = K::DynamicType;
+    type Scope = K::Scope;
+
+    fn kind(kind: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(kind)
+    }
+
+    fn group(kind: &K::DynamicType) -> Cow<'_, str> {
+        K::group(kind)
+    }
+
+    fn version(kind: &K::DynamicType) -> Cow<'_, str> {
+        K::version(kind)
+    }
+
+    fn plural(kind: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(kind)
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        self.0.meta()
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        self.0.meta_mut()
+    }
+}
+
+impl<'de, K: Deserialize<'de>> Deserialize<'de> for Lean<K> {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        K::deserialize(Filter(input)).map(Self)
+    }
+}
+
+/// Wraps each party of serde on the way to the fields of the object, and to those of its metadata.
+struct Filter<T>(T);
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Filter<D> {
+    type Error = D::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.0.deserialize_map(Filter(visitor))
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        visitor.visit_some(self)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct
+        newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any
+    }
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Filter<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(f)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
+        self.0.visit_map(Fields { map, is_metadata: false })
+    }
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Filter<S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<S::Value, D::Error> {
+        self.0.deserialize(Filter(input))
+    }
+}
+
+struct Fields<A> {
+    map: A,
+    is_metadata: bool,
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        while let Some(key) = self.map.next_key::<String>()? {
+            if key != "managedFields" {
+                self.is_metadata = key == "metadata";
+                return seed.deserialize(key.into_deserializer()).map(Some);
+            }
+            self.map.next_value::<IgnoredAny>()?;
+        }
+        Ok(None)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
+        if self.is_metadata {
+            self.map.next_value_seed(Filter(seed))
+        } else {
+            self.map.next_value_seed(seed)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::storage::v1::StorageClass;
+    use serde_json::{from_str, json};
+
+    use super::*;
+
+    #[test]
+    fn nothing_else_is_left_out() {
+        let same_names = json!({"managedFields": "a", "metadata": "b"});
+        let metadata = json!({"name": "disk", "managedFields": [{}], "labels": same_names});
+        let text = json!({"metadata": metadata, "parameters": same_names}).to_string();
+        let mut expected: StorageClass = from_str(&text).unwrap();
+        expected.metadata.managed_fields.take().unwrap();
+        assert_eq!(from_str::<Lean<StorageClass>>(&text).unwrap().0, expected);
+    }
+}
