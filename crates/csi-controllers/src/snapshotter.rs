@@ -41,6 +41,11 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     if has_snapshots || is_central {
         manage(context, watches, &[Kind::Single]);
     }
+    if config.settings.node_deployment {
+        tracing::info!(
+            "managing only contents with the label {MANAGED_BY}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
+        );
+    }
     if !config.features.group_snapshots {
         tracing::info!("group snapshots are turned off");
     } else if driver.has_groups || is_central {

@@ -56,7 +56,8 @@ impl Content {
                 return Step::Nothing;
             }
             // Any node may do this, also if the snapshot is nowhere. A member goes with its group.
-            if self.spec.deletion_policy != "Delete" || self.is_member() {
+            if self.spec.deletion_policy != "Delete" || self.is_member() || self.handle().is_none()
+            {
                 return Step::Delete(None);
             }
             if owner == Owner::Us {
@@ -393,7 +394,8 @@ mod tests {
         assert_eq!(deleted, r#"Delete(Some(Single("s1")))"#);
         // No node may have it, for example because its ID was mistyped.
         let deleted = step(&[written_by_hand, being_deleted, protected]);
-        assert_eq!(deleted, "Adopt");
+        assert_eq!(deleted, "Delete(None)");
+        assert_eq!(step(&[written_by_hand, ready, being_deleted, protected]), "Adopt");
         let retained = |it: &mut Value| it["spec"]["deletionPolicy"] = json!("Retain");
         let deleted = step(&[written_by_hand, being_deleted, protected, retained]);
         assert_eq!(deleted, "Delete(None)");
