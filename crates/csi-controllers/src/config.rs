@@ -167,7 +167,11 @@ impl Config {
 
     /// A leader has to stop before its Lease ends, and needs time to renew it before that.
     fn correct_times(&mut self) {
-        let Self { settings, warnings, .. } = self;
+        let Self { settings, warnings, cluster, .. } = self;
+        if cluster.reconcile_sync.is_zero() {
+            cluster.reconcile_sync = ClusterOptions::default().reconcile_sync;
+            warnings.push("--reconcile-sync must be more than 0; using the default".to_owned());
+        }
         let mut limit = |flag: &str, time: &mut Duration, longer: &str, limit: Duration| {
             if *time >= limit {
                 *time = limit / 2;
@@ -232,6 +236,7 @@ mod tests {
     fn what_is_not_obeyed_gets_a_warning() {
         for (flags, expected) in [
             ("--max-entries=5 --kube-api-qps=5 --kube-api-burst=20", ""),
+            ("--reconcile-sync=0", "--reconcile-sync must be more than 0; using the default"),
             ("--modify-timeout=1m", "--modify-timeout has no effect without the resizer"),
             ("--kube-api-burst=20", "--kube-api-burst has no effect without --kube-api-qps"),
             (
