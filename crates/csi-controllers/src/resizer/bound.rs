@@ -35,7 +35,7 @@ pub(super) fn watch(
             });
             // The claim may have come first.
             if let (true, Event::Apply(volume)) = (is_new, event) {
-                moved_claim(volume).into_iter().for_each(|claim| queue.add(claim));
+                bound_claim(volume).into_iter().for_each(|claim| queue.add(claim));
             }
         }));
     }
@@ -52,10 +52,9 @@ pub(super) fn watch(
     }));
 }
 
-/// The claim of a volume, unless the volume has its name from it.
-fn moved_claim(volume: &PersistentVolume) -> Option<Id> {
+fn bound_claim(volume: &PersistentVolume) -> Option<Id> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    (!volume.name_any().ends_with(&format!("-{}", claim.uid.as_ref()?))).then(|| claim.into())
+    (volume.status.as_ref()?.phase.as_deref() == Some("Bound")).then(|| claim.into())
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> &str {
