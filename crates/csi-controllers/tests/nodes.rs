@@ -60,7 +60,7 @@ async fn a_claim_leaves_another_node_only_if_that_is_gone() {
     }
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "node removed does not exist").await;
-    eventually("both are checked", || cluster.api.count("GET nodes") == 2).await;
+    eventually("both are checked", || cluster.api.count("GET nodes") >= 3).await;
     assert_eq!(
         ["node-2", "removed"].map(|it| cluster.selected_node(it)),
         [json!("node-2"), Value::Null]

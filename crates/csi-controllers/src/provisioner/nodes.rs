@@ -16,7 +16,7 @@ use crate::runtime::context::Context;
 /// On a claim that no node takes: the one node that tells the user so.
 pub(super) const REPORTER: &str = "csi-identity/unplaced-reporter";
 /// How long a driver may take to start on a new node.
-const REGISTRATION_TIME: Duration = Duration::from_secs(3 * 60);
+pub(super) const REGISTRATION_TIME: Duration = Duration::from_secs(3 * 60);
 
 /// Why a claim that has `waited` for a node will not get its volume there.
 pub(super) async fn problem(

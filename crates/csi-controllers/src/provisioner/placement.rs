@@ -35,6 +35,7 @@ const TURN_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How often some node checks that the selected node of a waiting claim still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes) {
     let Some(node) = context.driver.node().cloned() else { return };
@@ -74,6 +75,8 @@ struct Claim {
     turn: f64,
     /// How often this node has given it up.
     refusals: u32,
+    /// Whether the last check has found no driver on its node.
+    lacks_driver: bool,
 }
 
 impl Worker for Placement {
@@ -112,7 +115,18 @@ impl Placement {
         let [node, reporter] =
             [SELECTED_NODE, REPORTER].map(|it| claim.annotations().get(it).cloned());
         let size = claim.spec.as_ref().and_then(|it| requested_bytes(it).ok()).unwrap_or_default();
-        claims.insert(id, Claim { class: class_name(claim), size, node, reporter, turn, refusals });
+        claims.insert(
+            id,
+            Claim {
+                class: class_name(claim),
+                size,
+                node,
+                reporter,
+                turn,
+                refusals,
+                lacks_driver: false,
+            },
+        );
         owner != Owner::Us
     }
 
@@ -137,24 +151,40 @@ impl Placement {
         };
         // When all nodes have had their turn, one of them tells the user.
         attempts.delay(turn + round)?;
-        if claim.reporter.as_ref().is_none_or(|it| it == node) {
-            self.forget_if_gone(id).await?;
-        }
-        let is_reporter = match &claim.reporter {
-            Some(reporter) => reporter == node,
-            None => {
-                update::<PersistentVolumeClaim>(client, id, |claim| {
-                    let annotations = claim.annotations.get_or_insert_default();
-                    let other = annotations.insert(REPORTER.to_owned(), node.clone());
-                    other.is_none() && !annotations.contains_key(SELECTED_NODE)
-                })
-                .await?
-            }
-        };
-        if !is_reporter {
-            return Err(attempts.wait(POLL_INTERVAL));
+        attempts.retry_within(POLL_INTERVAL);
+        if !self.is_reporter(id, claim).await? {
+            return Err(Error::Pending("waiting for room, or for another node"));
         }
         Err(format!("no node has taken the claim; on node {node}: {reason}").into())
+    }
+
+    /// Makes this node the one that reports on a claim, unless another does.
+    async fn is_reporter(&self, id: &Id, claim: &Claim) -> Result<bool, Error> {
+        let node = &self.node.name;
+        let other = claim.reporter.as_ref().filter(|it| *it != node);
+        // Now and then, some node checks that the other still exists.
+        if other.is_some() && self.peers.turn(REPORTER_CHECK_INTERVAL).await > POLL_INTERVAL {
+            return Ok(false);
+        }
+        self.forget_if_gone(id).await?;
+        match other {
+            Some(other)
+                if !matches!(
+                    nodes::problem(&self.context, other, Duration::MAX).await,
+                    Ok(Some(_))
+                ) =>
+            {
+                return Ok(false);
+            }
+            None if claim.reporter.is_some() => return Ok(true),
+            _ => {}
+        }
+        update::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
+            let annotations = metadata.annotations.get_or_insert_default();
+            annotations.insert(REPORTER.to_owned(), node.clone()) == claim.reporter
+                && !annotations.contains_key(SELECTED_NODE)
+        })
+        .await
     }
 
     /// False if it is not for the nodes to choose. Fails with the reason why this node cannot.
@@ -190,7 +220,14 @@ impl Placement {
         // Most claims have their volume long before.
         attempts.delay(CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
         self.forget_if_gone(id).await?;
-        match nodes::problem(&self.context, node, attempts.age()).await {
+        let problem = nodes::problem(&self.context, node, Duration::MAX).await;
+        let is_first = matches!(problem, Ok(Some(_))) && !claim.lacks_driver;
+        self.claims.lock().entry(id.clone()).and_modify(|it| it.lacks_driver = is_first);
+        // During a rolling update, the driver is missing for a moment.
+        if is_first && nodes::problem(&self.context, node, Duration::ZERO).await?.is_none() {
+            return Err(attempts.wait(nodes::REGISTRATION_TIME));
+        }
+        match problem {
             Ok(Some(reason)) => {
                 Err(nodes::reschedule(&self.context.client, id, node, reason).await)
             }

@@ -26,6 +26,7 @@ pub(crate) struct Attempts {
     since: Instant,
     failures: u32,
     outages: u32,
+    limit: Duration,
     paused_until: Instant,
     /// A hash of the last error, until the next attempt begins.
     reported: Option<u64>,
@@ -40,6 +41,7 @@ impl Default for Attempts {
             since: now,
             failures: 0,
             outages: 0,
+            limit: Duration::MAX,
             paused_until: now,
             reported: None,
         }
@@ -81,6 +83,11 @@ impl Attempts {
         self.paused_until = self.paused_until.max(Instant::now() + pause);
     }
 
+    /// Limits the backoff of this step.
+    pub(crate) fn retry_within(&mut self, limit: Duration) {
+        self.limit = limit;
+    }
+
     pub(super) fn step(&self) -> &'static str {
         self.step
     }
@@ -119,7 +126,7 @@ impl Attempts {
                 let pause = backoff.first.saturating_mul(2_u32.saturating_pow(self.failures));
                 // Objects that have failed together should not all come again together.
                 let pause = pause.saturating_add(pause.mul_f64(fastrand::f64() / 10.0));
-                self.pause_for(pause.min(backoff.longest));
+                self.pause_for(pause.min(backoff.longest).min(self.limit));
                 self.failures += 1;
                 !matches!(error, Error::Pending(_))
             }
