@@ -363,3 +363,61 @@ async fn metrics_have_the_names_of_the_go_sidecar() {
         assert!(text.lines().any(|it| it == line), "{line} is not in\n{text}");
     }
 }
+
+/// A clone whose first attempt has failed, and whose source is deleted after that.
+async fn start_with_failed_clone(error: Status) -> Cluster {
+    let mut cluster = Cluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+    cluster.set("--retry-interval-start=5m");
+    let key = |part| format!("csi.storage.k8s.io/secret-{part}");
+    let parameters = json!({key("name"): "login", key("namespace"): "default"});
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    cluster.api.put("secrets", json!({"metadata": {"name": "login"}}));
+    let controllers = cluster.run_controllers();
+    cluster.create_claim("source", &[]);
+    eventually("the source is bound", || cluster.is_bound("source")).await;
+    cluster.driver.fail([error]);
+    cluster.create_claim(
+        "clone",
+        &[("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "source"}))],
+    );
+    cluster.wait_for_event("ProvisioningFailed", "busy").await;
+    cluster.delete_claim("source");
+    cluster.wait_for_event("CloningProtection", "Waiting").await;
+    controllers.abort();
+    cluster
+}
+
+#[tokio::test]
+async fn a_source_stays_between_the_attempts_of_its_clone() {
+    let cluster = start_with_failed_clone(Status::internal("busy")).await;
+    cluster.run_controllers();
+    eventually("the clone is bound", || cluster.is_bound("clone")).await;
+    eventually("the source is gone", || cluster.claim("source").is_null()).await;
+}
+
+#[tokio::test]
+async fn an_uncertain_clone_does_not_keep_its_namespace() {
+    let cluster = start_with_failed_clone(Status::aborted("busy")).await;
+    cluster.delete_claim("clone");
+    cluster.api.delete("secrets", "login");
+    cluster.run_controllers();
+    eventually("the source is gone", || cluster.claim("source").is_null()).await;
+    assert_eq!(cluster.unfinished(), 1);
+}
+
+#[tokio::test]
+async fn a_volume_of_the_old_class_is_used_if_it_exists_after_all() {
+    let mut cluster = Cluster::start().await;
+    cluster.set("--retry-interval-start=5m");
+    cluster.run_controllers();
+    cluster.driver.fail([Status::aborted("slow"), Status::already_exists("with other options")]);
+    cluster.create_claim("data", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "slow").await;
+    cluster.api.patch(
+        "storageclasses",
+        "disk",
+        &json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]}),
+    );
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert!(cluster.api.all("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
+}

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::runtime::watcher::Event;
 use kube::{Api, Resource, ResourceExt};
+use tonic::Code;
 
 use self::seen::Seen;
 use super::classes::{Classes, is_immediate};
@@ -27,10 +28,10 @@ use crate::api::names::SELECTED_NODE;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
-use crate::volumes::attributes;
 use crate::volumes::driver::{Driver, Scope};
 use crate::volumes::ownership::Owner;
 use crate::volumes::topology::{Locations, Places, TopologyRequest};
+use crate::volumes::{attributes, secrets};
 
 pub(super) fn start(
     context: &Context,
@@ -180,7 +181,7 @@ impl Claims {
     }
 
     /// Repeats a call whose result is uncertain. Its volume may exist, even if the claim is gone.
-    async fn resume(&self, mut order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
+    async fn resume(&self, order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
         let Context { client, driver, .. } = &self.context;
         let class = self.classes.get(&order.class.name_any()).await.ok();
         attempts.begin(
@@ -190,7 +191,15 @@ impl Claims {
         let saved = self.saved(&order.name).await?;
         // If another node has made a volume meanwhile, ours has to be found and deleted.
         if saved.is_some_and(|it| driver.owner_of_volume(&it) != Owner::OtherNode) {
-            return self.protection.end(&order).await.map(|()| false);
+            return self.protection.finish(&order).await.map(|()| false);
+        }
+        // A namespace that is being deleted has lost claim and secret, and waits for the source.
+        if order.source.as_ref().is_some_and(|it| it.is_here)
+            && let Err(error @ Error::Failed(_)) =
+                secrets::read(client, order.secrets.provisioner.as_ref()).await
+            && let Err(Error::Gone) = order.id().read::<PersistentVolumeClaim>(client).await
+        {
+            return self.protection.unprotect(order).await.and(Err(error));
         }
         // The old class may name a pool that will never answer.
         if let Some(class) = class.filter(|it| it.uid() != order.class.uid())
@@ -198,7 +207,12 @@ impl Claims {
             && needs_volume(&claim, driver)
             && matches!(next_step(&claim, &class), Step::Create)
         {
-            order = Order { is_new: order.is_new, ..self.collect(claim, class, attempts).await? };
+            let new = Order { is_new: order.is_new, ..self.collect(claim, class, attempts).await? };
+            match Box::pin(self.create(&new, attempts)).await {
+                // The old call has worked after all. Only the same call gets its volume.
+                Err(Error::Driver(Code::AlreadyExists, _)) => {}
+                result => return result,
+            }
         }
         self.create(&order, attempts).await
     }

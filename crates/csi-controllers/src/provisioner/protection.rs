@@ -15,13 +15,13 @@ use kube::{Api, ResourceExt};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use super::order::Order;
+use super::order::{Order, is_pending};
 use super::source::{DataSource, Kind, content_of};
 use super::unfinished::Unfinished;
 use crate::api::error::Error;
 use crate::api::key::{Id, Key};
 use crate::api::metadata::{change_finalizer, update};
-use crate::api::names::{BIND_COMPLETED, CLONE_FINALIZER, RESTORE_FINALIZER};
+use crate::api::names::{CLONE_FINALIZER, RESTORE_FINALIZER};
 use crate::api::pages;
 use crate::api::snapshots::VolumeSnapshot;
 use crate::runtime::context::Context;
@@ -62,6 +62,13 @@ pub(super) fn start(
         {
             queue.add(Id::of(claim));
         }
+        if let Event::Apply(clone) | Event::Delete(clone) = event
+            && (!is_pending(clone) || matches!(event, Event::Delete(_)))
+            && let Some(Ok(DataSource::Copy(Kind::Claim, name))) =
+                clone.spec.as_ref().map(DataSource::of)
+        {
+            queue.wake(&Id { key: Key { name, ..Key::of(clone) }, uid: None });
+        }
     }));
     let interval = settings.snapshot_orphan_sweep_interval.unwrap_or(default);
     let has_snapshots = protection.context.driver.can(CreateDeleteSnapshot);
@@ -86,7 +93,12 @@ pub(super) fn start(
 fn is_held(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
     claim.metadata.deletion_timestamp.is_some()
         && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
-        && matches!(driver.owner_of_claim(claim), None | Some(Owner::Us | Owner::SomeNode))
+        && is_watched(claim, driver)
+}
+
+/// Whether this process removes a finalizer that is still there when the claim is deleted.
+fn is_watched(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
+    matches!(driver.owner_of_claim(claim), None | Some(Owner::Us | Owner::SomeNode))
 }
 
 impl Worker for Protection {
@@ -122,18 +134,43 @@ impl Protection {
         let result = self.set(source.kind, &source.id(), true).await;
         drop(lock);
         if result.is_err() && is_first {
-            self.end(order).await?;
+            self.abandon(order).await?;
         }
         result
     }
 
-    /// Forgets an order whose result is certain, and frees its source unless another copy needs it.
-    pub(super) async fn end(&self, order: &Order) -> Result<(), Error> {
+    /// Forgets an order whose claim has its volume.
+    pub(super) async fn finish(&self, order: &Order) -> Result<(), Error> {
+        self.end(order, true).await
+    }
+
+    /// Forgets an order that has surely left no volume.
+    pub(super) async fn abandon(&self, order: &Order) -> Result<(), Error> {
+        self.end(order, false).await
+    }
+
+    /// Keeps an order, but no longer its source.
+    pub(super) async fn unprotect(&self, mut order: Order) -> Result<(), Error> {
+        let Some(source) = order.source.clone() else { return Ok(()) };
+        order.source.iter_mut().for_each(|it| it.is_here = false);
+        self.unfinished.add(&order).await.map_err(|error| error.to_string())?;
+        self.release_if_unused(source.kind, &source.id()).await.map(drop)
+    }
+
+    /// Also frees the source, unless another copy needs it.
+    async fn end(&self, order: &Order, has_volume: bool) -> Result<(), Error> {
         // Held to the end. Otherwise two copies that end together would each leave it to the other.
         let _lock;
         if let Some(source) = order.source.as_ref().filter(|it| it.is_here) {
             _lock = self.lock(&source.key).await;
-            if !self.unfinished.is_copied(|claim, it| it == source && *claim != order.id()) {
+            let mut is_needed =
+                self.unfinished.is_copied(|claim, it| it == source && *claim != order.id());
+            if !is_needed && source.kind == Kind::Claim {
+                // A clone that waits for its next attempt needs it too.
+                let (clones, is_watched) = self.copies(Kind::Claim, &source.key).await?;
+                is_needed = is_watched && clones.iter().any(|it| !has_volume || *it != order.id());
+            }
+            if !is_needed {
                 self.set(source.kind, &source.id(), false).await?;
             }
         }
@@ -172,20 +209,31 @@ impl Protection {
 
     /// False if a claim waits for a copy, or a copy is being made for one that is gone.
     async fn release_if_unused(&self, kind: Kind, source: &Id) -> Result<bool, Error> {
-        let (client, key) = (self.context.client.clone(), &source.key);
-        let _lock = self.lock(key).await;
-        let claims = Api::<PersistentVolumeClaim>::namespaced(client, &key.namespace);
-        let copy = Ok(DataSource::Copy(kind, key.name.clone()));
-        let mut is_needed = self.unfinished.is_copied(|_, it| it.kind == kind && it.key == *key);
-        pages::for_each(&claims, ListParams::default(), |claim| {
-            let is_bound = claim.annotations().contains_key(BIND_COMPLETED);
-            is_needed |= !is_bound && claim.spec.is_some_and(|it| DataSource::of(&it) == copy);
-        })
-        .await?;
+        let _lock = self.lock(&source.key).await;
+        let is_needed = self
+            .unfinished
+            .is_copied(|_, it| it.is_here && it.kind == kind && it.key == source.key)
+            || !self.copies(kind, &source.key).await?.0.is_empty();
         if !is_needed {
             self.write(kind, source, false).await?;
         }
         Ok(!is_needed)
+    }
+
+    /// The claims that wait for a copy, and whether a claim with the name of the source [`is_watched`].
+    async fn copies(&self, kind: Kind, source: &Key) -> Result<(Vec<Id>, bool), Error> {
+        let Context { client, driver, .. } = &self.context;
+        let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
+        let copy = Some(Ok(DataSource::Copy(kind, source.name.clone())));
+        let (mut copies, mut is_source_watched) = (Vec::new(), false);
+        pages::for_each(&claims, ListParams::default(), |claim| {
+            is_source_watched |= claim.name_any() == source.name && is_watched(&claim, driver);
+            if is_pending(&claim) && claim.spec.as_ref().map(DataSource::of) == copy {
+                copies.push(Id::of(&claim));
+            }
+        })
+        .await?;
+        Ok((copies, is_source_watched))
     }
 
     /// Older charts for external-provisioner may not change VolumeSnapshots. Restores work anyway.

@@ -88,13 +88,18 @@ impl Queue {
         }
     }
 
+    /// Looks again at an object, if there is still something to do.
+    pub(crate) fn wake(&self, id: &Id) {
+        self.change(|schedule| schedule.wake(id, Instant::now()));
+    }
+
     /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
     pub(crate) fn wake_detached_volumes(&self, watches: &mut Watches) {
         let queue = self.clone();
         watches.attachments.push(Box::new(move |event| match event {
             Event::Delete(attachment) => {
                 if let Some(volume) = &attachment.spec.source.persistent_volume_name {
-                    queue.change(|schedule| schedule.wake(&Id::named(volume), Instant::now()));
+                    queue.wake(&Id::named(volume));
                 }
             }
             Event::InitDone => queue.wake_all(),

@@ -50,12 +50,18 @@ impl Claims {
         if outcome == Outcome::Uncertain {
             return Err(format!("{error} (asking again)").into());
         }
-        self.protection.end(order).await?;
+        self.protection.abandon(order).await?;
         match outcome {
             // It will stay invalid until the StorageClass is replaced.
             Outcome::Invalid => attempts.pause_for(config.longest_backoff()),
             Outcome::NoSpace => space.add(Change::Class(order.class.name_any())),
             Outcome::Uncertain | Outcome::Failed => {}
+        }
+        // Another node would not help.
+        if let Some(Code::AlreadyExists | Code::PermissionDenied | Code::Unauthenticated) =
+            error.code()
+        {
+            return Err(error);
         }
         // The driver was asked first, because some can copy from other nodes.
         let home = match order.source.as_ref().filter(|_| driver.has_topology()) {
@@ -125,7 +131,7 @@ impl Claims {
                 });
             }
         }
-        self.protection.end(order).await?;
+        self.protection.finish(order).await?;
         tracing::info!(volume = name, claim = %order.id().key, "volume created");
         let note = format!("Successfully provisioned volume {name}");
         events.normal(order.claim.clone(), "ProvisioningSucceeded", &note);
@@ -145,7 +151,7 @@ impl Claims {
             }
             tracing::warn!(volume = id, "left a volume whose claim has one on another node");
         }
-        self.protection.end(order).await
+        self.protection.finish(order).await
     }
 
     /// Deletes a volume that never had a PersistentVolume. After a failure, the order is still
@@ -157,7 +163,7 @@ impl Claims {
             .call(plugin.controller().delete_volume(DeleteVolumeRequest { volume_id, secrets }))
             .await?;
         tracing::info!(volume = order.name, "unused volume deleted");
-        self.protection.end(order).await
+        self.protection.abandon(order).await
     }
 }
 

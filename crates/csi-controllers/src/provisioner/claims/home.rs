@@ -13,6 +13,7 @@ use crate::api::snapshots::VolumeSnapshot;
 use crate::provisioner::nodes;
 use crate::provisioner::source::{Kind, Source, content_of, volume_of};
 use crate::runtime::context::Context;
+use crate::volumes::access::csi_volume;
 
 /// None if the source is not on one node. Fails if that node cannot make a copy now.
 pub(super) async fn find(context: &Context, source: &Source) -> Result<Option<String>, Error> {
@@ -28,21 +29,27 @@ pub(super) async fn find(context: &Context, source: &Source) -> Result<Option<St
 
 async fn node_of_source(context: &Context, source: &Source) -> Result<Option<String>, Error> {
     let client = &context.client;
-    let claim = match source.kind {
-        Kind::Claim => Some(source.key.name.clone()),
+    let (claim, handle) = match source.kind {
+        Kind::Claim => (Some(source.key.name.clone()), None),
         Kind::Snapshot => {
             let snapshot = source.id().read::<VolumeSnapshot>(client).await?;
             let content = content_of(client, &snapshot).await?;
             if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY)) {
                 return Ok(Some(node.clone()));
             }
-            snapshot.spec["source"]["persistentVolumeClaimName"].as_str().map(str::to_owned)
+            let claim = snapshot.spec["source"]["persistentVolumeClaimName"].as_str();
+            (claim.map(str::to_owned), content.and_then(|it| it.spec.source.volume_handle))
         }
     };
     let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.key.namespace);
     let Some(claim) = claim else { return Ok(None) };
     let Some(claim) = claims.get_opt(&claim).await? else { return Ok(None) };
-    let Some(labels) = volume_of(client, &claim).await?.and_then(only_segment) else {
+    // The claim may have another volume than the snapshot was made of.
+    let is_same = |it: &PersistentVolume| {
+        handle.is_none() || csi_volume(it).ok().map(|it| it.1.volume_handle) == handle
+    };
+    let Some(labels) = volume_of(client, &claim).await?.filter(is_same).and_then(only_segment)
+    else {
         return Ok(None);
     };
 
