@@ -5,7 +5,7 @@ use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
 use csi_identity::Endpoint;
 use serde_json::json;
 
-use crate::driver::{Driver, TOPOLOGY_KEY};
+use crate::driver::Driver;
 use crate::{Cluster, cluster, eventually};
 
 /// A driver that replaces a plugin, and a claim for that plugin.
@@ -16,7 +16,9 @@ async fn start(driver: &str, plugin: &str) -> Cluster {
     cluster.plugin.endpoint = Endpoint::from_path(&socket).unwrap();
     (cluster.driver, cluster.running) =
         Driver::start_as(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
-    let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [TOPOLOGY_KEY]}]);
+    let zone = "topology.ebs.csi.aws.com/zone";
+    cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
+    let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
     let class = json!({"provisioner": plugin, "parameters": {"fsType": "xfs"}});
     cluster.api.patch("storageclasses", "disk", &class);
