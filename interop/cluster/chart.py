@@ -1,5 +1,6 @@
 """Mistakes that the chart of csi-driver-loop refuses."""
 
+import re
 import shutil
 
 import cluster
@@ -31,7 +32,8 @@ def refuse_mistakes() -> str:
     unset = "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"
     for option in (mirrored, mirrored.replace("0.1.0", "0.1.1"), "--set=sidecars=true", unset):
         manifest = cluster.helm("template", "loop", CHART, option)
-        expect(not any(it in manifest for it in ("--publish-identity", "--gate-on-readiness", "csinodes")), option)
+        expect(not any(it in manifest for it in ("--publish-identity", "--gate-on-readiness")), option)
+        expect(not re.search(r"\[csinodes\]\s+verbs: .*patch", manifest), option)
     for version, is_known in (("1.36.4", False), ("1.37.0-k3s1", True)):
         manifest = cluster.helm("template", "loop", CHART, f"--kube-version={version}")
         expect(("preventPodSchedulingIfMissing" in manifest) == is_known, version)

@@ -36,6 +36,15 @@ rules:
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents/status]
     verbs: [patch]
+  {{- if not (include "sidecars" .) }}
+  # To find the node of a copy's source, and claims whose node is gone
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get, list]
+  - apiGroups: [storage.k8s.io]
+    resources: [csinodes]
+    verbs: [get, list]
+  {{- end }}
   {{- if include "identity.published" . }}
   - apiGroups: [storage.k8s.io]
     resources: [csinodes]
@@ -44,10 +53,7 @@ rules:
   {{- if .Values.startupTaint }}
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [list, watch, patch]
-  - apiGroups: [storage.k8s.io]
-    resources: [csinodes]
-    verbs: [get]
+    verbs: [watch, patch]
   {{- end }}
   {{- if include "sidecars.exist" . }}
   {{- include "sidecars.clusterRules" . | nindent 2 }}
