@@ -28,6 +28,8 @@ LOGS = WORK / "logs"
 # The API server is where pods look for it: at the first address of the services. So it needs no kube-proxy.
 ADDRESS = "10.96.0.1"
 NODE = "node-1"
+# Those that machines.py can add
+MORE_NODES = ["node-2", "node-3"]
 KUBELET = Path("/var/lib/kubelet")
 # The environment variable in which `enter` names the PID namespace that it leaves
 OUTER_NAMESPACE = "CLUSTER_OUTER_PID_NAMESPACE"
@@ -45,7 +47,7 @@ current-context: c
 TOKENS = """\
 admin,admin,admin,system:masters
 kubelet,system:node:{node},kubelet,system:nodes
-"""
+""" + "".join(f"{node},system:node:{node},{node},system:nodes\n" for node in MORE_NODES)
 KUBELET_CONFIG = """\
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -275,7 +277,7 @@ def loop_devices() -> list[str]:
     """Loop devices of our volumes. The machine may have others."""
     ours = set()
     # The kubelet attaches a second device to the device of a raw block volume.
-    for path in (*WORK.glob("csi-driver-loop/**/*.img"), *WORK.glob("dev/loop*")):
+    for path in (*WORK.glob("csi-driver-loop/**/*.img"), *WORK.glob("nodes/*/disk/*/*.img"), *WORK.glob("dev/loop*")):
         with suppress(FileNotFoundError):
             file = path.stat()
             ours.add((f"{os.major(file.st_dev)}:{os.minor(file.st_dev)}", str(file.st_ino)))
