@@ -7,6 +7,7 @@ import time
 import cluster
 import go_driver
 import network
+import policy
 import scripted
 from cluster import api, kubectl
 from objects import (
@@ -46,6 +47,8 @@ def compare() -> str:
         sidecars = f"--set=sidecars={str(not ours).lower()}"
         cluster.helm("upgrade", "loop", CHART, "--namespace=kube-system", sidecars, *OPTIONS)
         objects = {scenario.__name__: scenario() for scenario in SCENARIOS}
+        if not ours:
+            policy.check_sidecars()
         for kind, scenarios in DRIVERS.items():
             driver = kind(ours)
             driver.start()

@@ -36,19 +36,23 @@ snapshotClass:
   name: loop
   deletionPolicy: Delete
 
-# Write version and readiness to the CSINode, for `csi-identity status`. The driver may then patch all CSINodes.
+# Write version and readiness to the CSINode, for `csi-identity status`. The driver may then patch CSINodes.
 publishIdentity: true
 
 # While the driver on a node is not ready, begin no volume or snapshot there, and report no free capacity.
 gateOnReadiness: true
 
 # Key of a taint that new nodes have, such as loop.csi.internal/not-ready. The driver removes it when it is registered
-# and ready. It may then patch all Nodes.
+# and ready. It may then patch Nodes.
 startupTaint: ""
 
 # From Kubernetes 1.37 on, keep pods with volumes off nodes where the driver is not registered. Turn it off if your
 # autoscaler does not simulate the CSINodes of new nodes.
 preventPodSchedulingIfMissing: true
+
+# From Kubernetes 1.30 on, let the driver on each node change only what belongs to that node. Without this
+# ValidatingAdmissionPolicy, its rights hold for all volumes, claims, snapshots and nodes. SECURITY.md has the details.
+admissionPolicy: true
 
 # Run Kubernetes' own sidecars beside the driver, for comparison, or if a privileged container must not have access to
 # the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity
