@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any
 
@@ -38,6 +38,7 @@ class Subject:
     # For a claim: the name of its volume, in which {uid} is that of the claim
     volume: str = ""
     is_deleted: bool = False
+    status: Json | None = None
 
 
 # A method, or a change that is merged into the object
@@ -84,6 +85,7 @@ def own_writes() -> list[Write]:
         (content(), {"status": {"readyToUse": True}}),
         (content(None), labels({MANAGED_BY: NODE})),
         (content(None, is_deleted=True), finalizers()),
+        (content(None, policy="Delete", is_deleted=True), finalizers()),
         (capacity(), "POST"),
         (event(), "POST"),
         (Subject(f"{CSI_NODES}/{NODE}"), annotations({f"csi-identity.github.io/{DRIVER}": "{}"})),
@@ -116,7 +118,7 @@ def foreign_writes() -> list[Write]:
         *((it, write) for it in contents for write in (finalizers(), {"status": {"readyToUse": True}})),
         (content(OTHER_NODE), labels({MANAGED_BY: NODE})),
         (content(None), labels({MANAGED_BY: OTHER_NODE})),
-        (content(None, policy="Delete", is_deleted=True), finalizers()),
+        (replace(content(None, policy="Delete", is_deleted=True), status={"snapshotHandle": "1"}), finalizers()),
         (content(), {"spec": {"deletionPolicy": "Delete"}}),
         *((it, write) for it in capacities for write in ("POST", "DELETE", {"capacity": "1Ti"})),
         (event(OTHER_NODE), "POST"),
@@ -172,6 +174,8 @@ def existing(subject: Subject) -> Iterator[str]:
         spec = {"volumeName": subject.volume.format(uid=metadata["uid"])}
         code, answer = send("PATCH", path, {"spec": spec, **annotations({"pv.kubernetes.io/bind-completed": "yes"})})
         expect(code == 200, answer)
+    if subject.status:
+        send("PATCH", f"{path}/status", {"status": subject.status})
     if subject.is_deleted:
         api(path, method="DELETE")
     yield path

@@ -141,7 +141,7 @@ spec:
         variables.resource != 'volumesnapshots' ||
         variables.changes.all(it, it == 'finalizers:provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection')
 
-    # Any node may adopt a content without the label, or let it go if its snapshot stays.
+    # Any node may adopt a content without the label, or let it go if there is no snapshot to delete.
     - message: a node may only change its own snapshot contents
       reason: Forbidden
       expression: >-
@@ -152,7 +152,8 @@ spec:
           variables.oldContentNode == '' && !variables.isStatus && variables.changes.all(it,
             it == 'labels:snapshot.storage.kubernetes.io/managed-by' && variables.newContentNode == variables.node ||
             it == 'finalizers:snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection' &&
-              has(variables.old.metadata.deletionTimestamp) && variables.old.spec.deletionPolicy == 'Retain'))
+              has(variables.old.metadata.deletionTimestamp) &&
+              (variables.old.spec.deletionPolicy == 'Retain' || !variables.old.?status.?snapshotHandle.hasValue())))
 
     - message: a node may only publish its own capacity
       reason: Forbidden
