@@ -15,7 +15,7 @@ CAPACITIES = "/apis/storage.k8s.io/v1/namespaces/default/csistoragecapacities"
 ROUNDS = 10
 # Until the nodes have counted each other
 WARM_UP = 35
-# What only claims cause. An idle node reads capacities and CSINodes.
+# What only claims cause. An idle node reads CSINodes.
 OF_CLAIMS = r"persistentvolume\w*|storageclasses|nodes|events"
 PAGE = """\
 ## Many nodes

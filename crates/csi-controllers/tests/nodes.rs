@@ -105,3 +105,22 @@ async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
     assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
     assert_eq!(cluster.api.count("PUT persistentvolumeclaims"), 0);
 }
+
+#[tokio::test]
+async fn an_idle_node_reads_its_capacity_only_after_a_foreign_change() {
+    let mut cluster = start().await;
+    cluster.set("--capacity-poll-interval=10ms");
+    cluster.run_controllers();
+    let reads_after = async |polls| {
+        eventually("polls", || cluster.driver.count("GetCapacity") >= polls).await;
+        cluster.api.count("GET csistoragecapacities")
+    };
+    assert_eq!(reads_after(5).await, reads_after(8).await);
+    let mut object = cluster.api.all("csistoragecapacities").remove(0);
+    object["capacity"] = json!("1Gi");
+    cluster.api.put("csistoragecapacities", object);
+    eventually("it is right again", || {
+        cluster.api.all("csistoragecapacities")[0]["capacity"] == "100Gi"
+    })
+    .await;
+}

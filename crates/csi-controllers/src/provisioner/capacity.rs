@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::objects::{Objects, Subject};
 use super::classes::{Classes, is_immediate};
 use crate::api::error::Error;
+use crate::api::index::Index;
 use crate::api::watch::{Start, watch};
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
@@ -62,12 +63,15 @@ pub(super) fn start(
     let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
     let (watched, changes) = (Api::namespaced(client.clone(), &namespace), Arc::clone(space));
     // When the driver's pod is replaced, the objects of the old one go with it.
+    let versions = Index::default();
+    let seen = versions.clone();
     let listener = move |event: &Event<CSIStorageCapacity>| {
+        seen.update(event, ResourceExt::resource_version);
         if let Event::Delete(_) = event {
             changes.add(Change::Objects);
         }
     };
-    watches.spawn(watch(watched, Some(driver.selector()), Start::Stream, Box::new(listener)));
+    watches.spawn(watch(watched, Some(driver.selector()), Start::List, Box::new(listener)));
     if driver.node().is_none() && driver.has_topology() {
         let (known, driver, changes) =
             (Arc::clone(&locations), Arc::clone(driver), Arc::clone(space));
@@ -88,7 +92,7 @@ pub(super) fn start(
     watches.spawn(async move {
         let owner = owner::find(&context.client, &namespace, &context.config).await;
         let api = Api::namespaced(client, &namespace);
-        Capacity { context, api, classes, locations, owner }.run().await
+        Capacity { context, api, classes, locations, owner, versions }.run().await
     });
 }
 
@@ -98,6 +102,8 @@ struct Capacity {
     classes: Classes,
     locations: Arc<Locations>,
     owner: Option<OwnerReference>,
+    /// Of the objects, as the watch has shown them.
+    versions: Index<String>,
 }
 
 /// The objects that exist, and the topology segments. A driver without a topology has an empty one.
@@ -117,7 +123,11 @@ impl Capacity {
                 () = presence.readiness_changed() => vec![Change::Everything],
             };
             let is_poll = changes.contains(&Change::Everything);
-            state.take_if(|_| is_poll || changes.contains(&Change::Objects));
+            // An idle node sends no request. In the whole cluster, labels of nodes may have changed.
+            let is_current = |(objects, _): &State<'_>| {
+                self.context.driver.node().is_some() && objects.have(&self.versions)
+            };
+            state.take_if(|it| (is_poll && !is_current(it)) || changes.contains(&Change::Objects));
             let result = self.refresh(state.take(), &changes).await;
             if is_poll {
                 next_poll = Instant::now() + interval;

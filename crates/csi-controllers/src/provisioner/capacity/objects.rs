@@ -9,6 +9,7 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, ResourceExt};
 
 use crate::api::error::Error;
+use crate::api::index::Index;
 use crate::api::pages;
 use crate::api::quantity::{from_bytes, to_bytes};
 use crate::volumes::driver::Driver;
@@ -27,6 +28,7 @@ pub(super) struct Objects<'a> {
 
 struct Known {
     name: String,
+    version: Option<String>,
     /// Capacity and largest volume. The API server may write the same size in another way.
     bytes: [Option<i64>; 2],
     has_owner: bool,
@@ -50,6 +52,13 @@ impl<'a> Objects<'a> {
 
     pub(super) fn has(&self, subject: &Subject) -> bool {
         self.known.contains_key(subject)
+    }
+
+    /// Whether there are exactly the objects that we know, in the same versions.
+    pub(super) fn have(&self, versions: &Index<String>) -> bool {
+        versions.is_complete()
+            && versions.values().len() == self.known.len()
+            && self.known.values().all(|it| versions.get(&it.name) == it.version)
     }
 
     /// Deletes all others.
@@ -110,6 +119,7 @@ impl<'a> Objects<'a> {
     fn remember(&mut self, object: CSIStorageCapacity) -> Option<Known> {
         let known = Known {
             name: object.name_any(),
+            version: object.resource_version(),
             bytes: [&object.capacity, &object.maximum_volume_size].map(|it| to_bytes(it.as_ref()?)),
             has_owner: self.owner.is_none_or(|owner| object.owner_references() == [owner.clone()]),
         };
