@@ -105,6 +105,7 @@ def steps() -> dict[str, Callable[[], str]]:
         "memory of the agent": measure_memory,
         "the Node is created again": recreate_node,
         "the driver in Go is stopped": clean_up,
+        "a pod comes before csi-driver-loop": schedule_after_registration,
     }
 
 
@@ -223,6 +224,17 @@ def stay_idle() -> str:
     time.sleep(IDLE_SECONDS)
     expect(0 < before == writes(), f"{before} writes, then {writes()}")
     return f"no write to Node or CSINode in {IDLE_SECONDS} s"
+
+
+def schedule_after_registration() -> str:
+    """Without a volume limit in the CSINode, the scheduler would try again only after five minutes."""
+    stop(LOOP)
+    create("early", "loop", "16Mi")
+    kubectl("wait --for=condition=PodScheduled=false pod/early --timeout=30s")
+    cluster.helm("upgrade", "loop", CHART, "--namespace=kube-system", *OPTIONS)
+    wait_until_ready("early", seconds=30)
+    kubectl("delete pod,pvc early --timeout=60s")
+    return "it waits in the scheduler, and runs when the driver is back"
 
 
 def measure_memory() -> str:

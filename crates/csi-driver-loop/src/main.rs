@@ -120,6 +120,9 @@ async fn main() -> anyhow::Result<()> {
         )
         .volume_expansion(VolumeExpansion::Online)
         .topology(&topology_key, &node)?
+        // The kernel's limit for loop devices. With `preventPodSchedulingIfMissing`, the scheduler
+        // retries a pod at the registration only if that raises a limit, and else after five minutes.
+        .max_volumes(1 << 20)
         // Not whether the disk is full: pods have to end then too.
         .check("loop devices", Check::path("/dev/loop-control"));
     args.controllers.state_dir.get_or_insert(args.data_dir.clone());

@@ -55,8 +55,8 @@ preventPodSchedulingIfMissing: true
 admissionPolicy: true
 
 # Run Kubernetes' own sidecars beside the driver, for comparison, or if a privileged container must not have access to
-# the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity
-# and gateOnReadiness have no effect.
+# the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity,
+# gateOnReadiness and preventPodSchedulingIfMissing have no effect.
 sidecars: false
 
 # The last three are for the sidecars.

@@ -6,7 +6,8 @@ spec:
   attachRequired: false
   storageCapacity: true
   fsGroupPolicy: File
-  {{- if and .Values.preventPodSchedulingIfMissing (semverCompare ">=1.37.0-0" .Capabilities.KubeVersion.Version) }}
+  {{- /* Older images report no volume limit, so their pods would wait for five minutes. */}}
+  {{- if and .Values.preventPodSchedulingIfMissing (include "identity.supported" .) (semverCompare ">=1.37.0-0" .Capabilities.KubeVersion.Version) }}
   preventPodSchedulingIfMissing: true
   {{- end }}
 ---
