@@ -26,7 +26,7 @@ Requests of csi-driver-loop with all its controllers and `--publish-identity`, f
 | --- | --- | --- | --- |
 {rows}
 Each node is a driver and an agent, without a kubelet; only the API server runs. Claims are the mean of {rounds}, without the two
-requests that update a capacity. The server ends each watch after 290 s, which costs one more request. Each node also
+requests that update a capacity. The server ends each watch after 290 s, which costs one more request that the idle minute does not include. Each node also
 receives every change of a claim.
 
 The last column is not measured. It takes the cost of a claim as constant, and multiplies the rest. Above 300 nodes,
