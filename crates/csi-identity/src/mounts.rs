@@ -30,6 +30,10 @@ pub struct Mount {
     pub fs_type: String,
     /// Whether mounts below it reach containers, and those of containers the node.
     pub is_shared: bool,
+    /// The device or address that was mounted, such as `/dev/sda1`.
+    pub source: PathBuf,
+    options: String,
+    fs_options: String,
 }
 
 impl Mounts {
@@ -62,18 +66,31 @@ impl Mounts {
 }
 
 impl Mount {
+    /// Whether this one mount has a flag, such as `ro` or `noexec`.
+    pub fn has_option(&self, option: &str) -> bool {
+        self.options.split(',').any(|it| it == option)
+    }
+
+    /// Whether the file system has an option, for all of its mounts.
+    pub fn has_fs_option(&self, option: &str) -> bool {
+        self.fs_options.split(',').any(|it| it == option)
+    }
+
     /// Reads a line such as `36 35 98:0 /sub /mnt rw,noatime shared:1 - ext3 /dev/root rw`.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.split(|byte| *byte == b' ');
         let mut text = || str::from_utf8(fields.next()?).ok();
         let (id, _parent, device) = (text()?.parse().ok()?, text()?, text()?.split_once(':')?);
         let device = makedev(device.0.parse().ok()?, device.1.parse().ok()?);
-        let (root, point, _options) = (fields.next()?, fields.next()?, fields.next()?);
+        let (root, point, options) = (fields.next()?, fields.next()?, fields.next()?);
         // The number of these fields varies.
         let more = fields.by_ref().take_while(|field| *field != b"-");
         let is_shared = more.filter(|field| field.starts_with(b"shared:")).count() > 0;
         let fs_type = str::from_utf8(fields.next()?).ok()?.to_owned();
-        Some(Self { id, device, root: unescape(root), point: unescape(point), fs_type, is_shared })
+        let [root, point, source] = [root, point, fields.next().unwrap_or_default()].map(unescape);
+        let [options, fs_options] = [options, fields.next().unwrap_or_default()]
+            .map(|it| String::from_utf8_lossy(it).into());
+        Some(Self { id, device, root, point, fs_type, is_shared, source, options, fs_options })
     }
 }
 
@@ -107,6 +124,9 @@ mod tests {
             point: "/a\\b\tc".into(),
             fs_type: "ext3".into(),
             is_shared: true,
+            source: "/dev/root".into(),
+            options: "rw,noatime".into(),
+            fs_options: "rw".into(),
         };
         assert_eq!(Mount::parse(line), Some(expected));
         let line = b"36 35 98:0 / / rw master:1 - ext3 /dev/root rw shared:1";
