@@ -17,13 +17,13 @@ use csi_identity::proto::csi::v1::{
     ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability, VolumeContentSource,
     list_snapshots_response, list_volumes_response,
 };
+use csi_node::check_mount_options;
 use tonic::{Request, Response, Status};
 
 use crate::Driver;
 use crate::file_system::FileSystem;
 use crate::images::{Facts, Image, Source, round_down, round_up};
 use crate::loop_device::Device;
-use crate::mount_options;
 
 /// For claims without a size.
 const DEFAULT_SIZE: u64 = 1 << 30;
@@ -286,7 +286,7 @@ fn file_system(
                 "" => default,
                 name => read_fs_type(name)?,
             };
-            mount_options::check(fs, &mount.mount_flags)?;
+            check_mount_options(fs.name(), &mount.mount_flags)?;
             found = Some(fs);
         }
     }

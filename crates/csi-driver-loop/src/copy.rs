@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::Path;
 
+use csi_node::At;
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use rustix::io::Errno;
 use tonic::Status;
 
 use crate::loop_device::Device;
-use crate::system::At;
 
 /// Copies the content of an image as it is at one moment. Returns whether the copy shares the
 /// blocks of the original.

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use csi_node::At;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,6 @@ use tonic::Status;
 
 use crate::copy::copy;
 use crate::file_system::FileSystem;
-use crate::system::At;
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 const SIZE_UNIT: u64 = 4096;
@@ -298,6 +298,12 @@ impl Image {
         file.sync_all().at(&self.path)?;
         self.size = size;
         Ok(())
+    }
+
+    /// Gives an image that ends in the middle of a sector the size that is reported for it.
+    pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
+        let file = File::options().write(true).open(&self.path);
+        file.and_then(|file| file.set_len(self.size)).at(&self.path)
     }
 
     /// Takes the space again that `fstrim` in a pod or a restored backup has left out, and fills the

@@ -10,11 +10,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use csi_identity::Mounts;
+use csi_node::{At, run};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
-use tonic::Status;
+use tonic::{Code, Status};
 
-use crate::mounts::{mounts, resolve};
-use crate::system::{At, run};
+use crate::system::mounts;
 
 /// Device number of loop devices in the kernel.
 const LOOP_MAJOR: u32 = 7;
@@ -118,35 +118,31 @@ impl Device {
 
     /// Brings the file system into a state that can be copied, and keeps it there.
     pub(crate) fn freeze(&self) -> Result<Frozen<'_>, Status> {
-        if let Some(path) = self.mount_points(&mounts()?)?.first() {
-            run(Command::new("fsfreeze").arg("--freeze").arg(path))?;
+        let mounts = mounts()?;
+        if let Some(path) = self.mount_point(&mounts)?
+            && let Err(error) = run(Command::new("fsfreeze").arg("--freeze").arg(path))
+        {
+            // The kernel finishes a slow freeze although the tool is killed.
+            if error.code() == Code::DeadlineExceeded {
+                self.thaw(&mounts);
+            }
+            return Err(error);
         }
         Ok(Frozen(self))
     }
 
     /// Lets the file system work again, if it was frozen.
     pub(crate) fn thaw(&self, mounts: &Mounts) {
-        if let Ok([path, ..]) = self.mount_points(mounts).as_deref() {
+        if let Ok(Some(path)) = self.mount_point(mounts) {
             // Fails if it was not.
             let _ = run(Command::new("fsfreeze").arg("--unfreeze").arg(path));
         }
     }
 
-    /// Where the file system on the device is mounted, or the device itself.
-    pub(crate) fn mount_points(&self, mounts: &Mounts) -> Result<Vec<PathBuf>, Status> {
+    /// One place where the file system on the device is mounted.
+    fn mount_point<'a>(&self, mounts: &'a Mounts) -> Result<Option<&'a Path>, Status> {
         let number = fs::metadata(&self.path).at(&self.path)?.rdev();
-        let is_ours = |path: &Path| fs::metadata(path).is_ok_and(|file| file.rdev() == number);
-        let ours = mounts.iter().filter(|mount| {
-            mount.device == number
-                || (mount.root.file_name() == self.path.file_name() && is_ours(&mount.point))
-        });
-        Ok(ours.map(|mount| mount.point.clone()).collect())
-    }
-
-    /// Whether the device or its file system is mounted exactly here.
-    pub(crate) fn is_mounted_at(&self, path: &Path) -> Result<bool, Status> {
-        let Some(path) = resolve(path)? else { return Ok(false) };
-        Ok(self.mount_points(&mounts()?)?.contains(&path))
+        Ok(mounts.iter().find(|mount| mount.device == number).map(|mount| &*mount.point))
     }
 }
 

@@ -4,10 +4,10 @@
 //! | file | what it does |
 //! |---|---|
 //! | `controller.rs` | the Controller service: volumes and snapshots |
-//! | `node.rs` | the Node service: mounts |
+//! | `node.rs` | where `csi-node` finds the volumes that it mounts |
 //! | `images.rs`, `copy.rs` | image files, and what is known about them |
 //! | `space.rs` | how much of the disk new volumes may take |
-//! | `loop_device.rs`, `file_system.rs`, `mounts.rs` | what the node does with images |
+//! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
 //! | `data_dir.rs` | the directory belongs to one driver at a time, and its disk is there |
 
 mod controller;
@@ -16,8 +16,6 @@ mod data_dir;
 mod file_system;
 mod images;
 mod loop_device;
-mod mount_options;
-mod mounts;
 mod node;
 mod space;
 mod system;
@@ -29,6 +27,7 @@ use anyhow::Context;
 use clap::Parser;
 use csi_identity::proto::csi::v1::Topology;
 use csi_identity::{Check, ControllerCapability, NodeCapability, Plugin, VolumeExpansion};
+use csi_node::NodeService;
 use rustix::system::uname;
 use tonic::Status;
 
@@ -36,9 +35,8 @@ use crate::data_dir::Place;
 use crate::file_system::FileSystem;
 use crate::images::Images;
 use crate::loop_device::{Devices, create_device_files};
-use crate::mounts::mounts;
 use crate::space::{Disk, keep_blocks};
-use crate::system::check_kernel;
+use crate::system::{check_kernel, mounts};
 
 /// Serve local volumes as image files on the node's disk
 #[derive(Parser)]
@@ -94,7 +92,6 @@ async fn main() -> anyhow::Result<()> {
     let is_empty = driver.volumes.names()?.is_empty() && driver.snapshots.names()?.is_empty();
     driver.place.set_used(!is_empty);
 
-    let service = driver.clone();
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
         .controller_with(
             [
@@ -107,7 +104,7 @@ async fn main() -> anyhow::Result<()> {
                 ControllerCapability::ListSnapshots,
                 ControllerCapability::GetSnapshot,
             ],
-            service.clone(),
+            driver.clone(),
         )
         .node_with(
             [
@@ -116,7 +113,7 @@ async fn main() -> anyhow::Result<()> {
                 NodeCapability::GetVolumeStats,
                 NodeCapability::SingleNodeMultiWriter,
             ],
-            service,
+            NodeService::new(driver.clone()),
         )
         .volume_expansion(VolumeExpansion::Online)
         .topology(&topology_key, &node)?

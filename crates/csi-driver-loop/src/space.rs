@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
+use csi_node::At;
 use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, open, statfs, statvfs};
 use tonic::Status;
 
 use crate::images::{Facts, Image, Images, Source};
-use crate::mounts::mounts;
-use crate::system::At;
+use crate::system::mounts;
 
 /// As the kernel identifies Btrfs.
 const BTRFS: i64 = 0x9123_683e;

@@ -1,8 +1,10 @@
-//! A driver without storage, whose answers a test sets while it runs.
+//! A driver whose answers a test sets while it runs. Its volumes hold data only with `--disks`.
 //!
 //! While there is a file such as `answers/CreateVolume` with the number of a gRPC code, this call does
 //! its work and then fails with the code. `calls` has the calls so far, `volumes/` the volumes, and
 //! `attached/` those that are attached, with their node.
+
+mod disks;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,10 +15,13 @@ use clap::Parser;
 use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
-use csi_identity::{ControllerCapability, Plugin};
+use csi_identity::{ControllerCapability, NodeCapability, Plugin};
+use csi_node::NodeService;
 use kube::Config;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use tonic::{Code, Request, Response, Status};
+
+use crate::disks::Disks;
 
 const LARGEST_VOLUME: i64 = 10 << 30;
 const TOPOLOGY_KEY: &str = "topology.scripted.example.org/node";
@@ -40,6 +45,9 @@ struct Args {
     /// Have volumes that are attached to nodes, expanded without the kubelet, changed and copied
     #[arg(long)]
     network: bool,
+    /// Make those volumes blank disks, which are formatted and mounted, and not expanded or copied
+    #[arg(long, requires = "network")]
+    disks: bool,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -54,7 +62,8 @@ async fn main() -> anyhow::Result<()> {
     fs::create_dir_all(args.dir.join("volumes"))?;
     fs::create_dir_all(args.dir.join("attached"))?;
     let node = args.plugin.node_id.clone().unwrap_or_default();
-    let driver = Driver { dir: args.dir };
+    let disks = args.disks.then(|| Disks { dir: args.dir.clone(), node: node.clone() });
+    let driver = Driver { dir: args.dir, disks: disks.clone() };
     let more = [
         ControllerCapability::PublishUnpublishVolume,
         ControllerCapability::ExpandVolume,
@@ -64,12 +73,19 @@ async fn main() -> anyhow::Result<()> {
         ControllerCapability::ListVolumes,
         ControllerCapability::ListVolumesPublishedNodes,
     ];
-    let more = more.into_iter().filter(|_| args.network);
+    let has = |it: &_| {
+        args.network && (!args.disks || *it == ControllerCapability::PublishUnpublishVolume)
+    };
+    let more = more.into_iter().filter(has);
     let capabilities = [ControllerCapability::CreateDeleteVolume].into_iter().chain(more);
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
         .controller_with(capabilities, driver.clone())
-        .node_with([], driver)
         .topology(TOPOLOGY_KEY, &node)?;
+    let mounts = [NodeCapability::StageUnstageVolume, NodeCapability::GetVolumeStats];
+    let plugin = match disks {
+        Some(disks) => plugin.node_with(mounts, NodeService::new(disks)),
+        None => plugin.node_with([], driver),
+    };
     let controllers = csi_controllers::start_with(
         plugin.monitor(),
         &args.plugin,
@@ -85,6 +101,7 @@ async fn main() -> anyhow::Result<()> {
 #[derive(Clone)]
 struct Driver {
     dir: PathBuf,
+    disks: Option<Disks>,
 }
 
 impl Driver {
@@ -110,10 +127,14 @@ impl Controller for Driver {
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
         let request = request.into_inner();
-        File::create(self.dir.join("volumes").join(&request.name))?;
+        let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
+        match &self.disks {
+            Some(disks) => disks.create(&request.name, capacity_bytes.cast_unsigned())?,
+            None => drop(File::create(self.dir.join("volumes").join(&request.name))?),
+        }
         let volume = Volume {
             volume_id: request.name,
-            capacity_bytes: request.capacity_range.unwrap_or_default().required_bytes,
+            capacity_bytes,
             content_source: request.volume_content_source,
             accessible_topology: request.accessibility_requirements.unwrap_or_default().requisite,
             ..Volume::default()
@@ -134,6 +155,9 @@ impl Controller for Driver {
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Result<Response<ControllerPublishVolumeResponse>, Status> {
         let request = request.into_inner();
+        if let Some(disks) = &self.disks {
+            disks.plug(&request.volume_id, &request.node_id)?;
+        }
         fs::write(self.dir.join("attached").join(&request.volume_id), request.node_id)?;
         let publish_context = [("device".to_owned(), request.volume_id)].into();
         self.answer("ControllerPublishVolume", ControllerPublishVolumeResponse { publish_context })
@@ -143,7 +167,11 @@ impl Controller for Driver {
         &self,
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Result<Response<ControllerUnpublishVolumeResponse>, Status> {
-        _ = fs::remove_file(self.dir.join("attached").join(&request.get_ref().volume_id));
+        let request = request.into_inner();
+        if let Some(disks) = &self.disks {
+            disks.unplug(&request.volume_id, &request.node_id)?;
+        }
+        _ = fs::remove_file(self.dir.join("attached").join(&request.volume_id));
         self.answer("ControllerUnpublishVolume", ControllerUnpublishVolumeResponse {})
     }
 

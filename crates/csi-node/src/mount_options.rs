@@ -25,6 +25,42 @@ const XFS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce
     nogrpid noikeep nolargeio noquota norecovery nouuid pqnoenforce pquota prjquota qnoenforce \
     quota rtdev sunit swalloc swidth sysvgroups uqnoenforce uquota usrquota wsync";
 
+/// What one mount of a file system can have without the others.
+const BIND: &str = "ro nodev noexec nosuid nosymfollow noatime nodiratime";
+
+/// Fails with INVALID_ARGUMENT for a mount option that `ext4` or `xfs` does not have.
+///
+/// Staging does this by itself. Call it in CreateVolume to report a typing error before a
+/// PersistentVolume has copied it.
+pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Status> {
+    check(FileSystem::parse(fs_type)?, options)
+}
+
+pub(crate) fn has(options: &[String], wanted: &str) -> bool {
+    options.iter().flat_map(|options| split(options)).any(|option| option == wanted)
+}
+
+/// The options that apply to a bind mount, unless their opposite comes later.
+pub(crate) fn bind_flags(options: &[String]) -> Vec<&'static str> {
+    let is_set = |flag: &&str| {
+        let all = options.iter().flat_map(|options| split(options));
+        let related =
+            all.filter(|option| option == flag || Some(*option) == flag.strip_prefix("no"));
+        related.last() == Some(flag)
+    };
+    BIND.split(' ').filter(is_set).collect()
+}
+
+/// Fails for an option that the kernel would ignore for a bind mount.
+pub(crate) fn check_bind(options: &[String]) -> Result<(), Status> {
+    let is_known = |option| BIND.split(' ').chain(["", "rw", "defaults"]).any(|it| it == option);
+    let mut options = options.iter().flat_map(|options| split(options));
+    let Some(option) = options.find(|option| !is_known(*option)) else { return Ok(()) };
+    let name = option.split('=').next().unwrap_or_default();
+    let reason = format!("unknown mount option {name:?} for a directory; expected {BIND}");
+    Err(Status::invalid_argument(reason))
+}
+
 /// Fails for an option that neither these lists nor the kernel know.
 pub(crate) fn check(fs: FileSystem, flags: &[String]) -> Result<(), Status> {
     let own = match fs {
@@ -65,7 +101,28 @@ fn kernel_knows(fs: FileSystem, name: &str, value: Option<&str>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn joined_options_are_split_again(
+            options in prop::collection::vec(r#"[a-z]{1,5}(=[a-z]|="[a-z,:]*")?"#, 1..6),
+        ) {
+            let joined = options.join(",");
+            prop_assert_eq!(split(&joined).collect::<Vec<_>>(), options);
+        }
+    }
+
+    #[test]
+    fn the_last_of_two_opposite_flags_counts() {
+        let options = ["noexec,suid,errors=remount-ro", "exec", "nosuid"].map(String::from);
+        assert_eq!(bind_flags(&options), ["nosuid"]);
+    }
 
     #[test]
     fn only_unknown_options_are_refused() {

@@ -1,0 +1,50 @@
+//! Which gRPC code a failure gets. The kubelet decides by it whether to clean up.
+
+use std::io;
+use std::path::Path;
+
+use tonic::{Code, Status};
+
+/// Turns errors of the system into gRPC errors: `fs::read(&path).at(&path)?`.
+///
+/// Unlike `?` alone, it names the file, and does not report a missing one as a missing volume.
+pub trait At<T> {
+    /// Adds the path or program that the error is about.
+    fn at(self, what: impl AsRef<Path>) -> Result<T, Status>;
+}
+
+impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
+    fn at(self, what: impl AsRef<Path>) -> Result<T, Status> {
+        self.map_err(|error| {
+            let error = error.into();
+            let code = match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    Code::ResourceExhausted
+                }
+                io::ErrorKind::FileTooLarge => Code::OutOfRange,
+                // The machine has no memory or no process left at the moment.
+                io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock => Code::Unavailable,
+                _ => Code::Internal,
+            };
+            Status::new(code, format!("{}: {error}", what.as_ref().display()))
+        })
+    }
+}
+
+/// The error of a call that leaves something mounted or attached. After most codes the kubelet
+/// believes that nothing is, and never cleans up.
+pub(crate) fn unfinished(error: Status) -> Status {
+    match error.code() {
+        Code::AlreadyExists | Code::DeadlineExceeded => error,
+        _ => Status::unavailable(error.message()),
+    }
+}
+
+/// The error of a call that has tried to undo its work.
+pub(crate) fn undone(error: Status, undo: Result<(), Status>) -> Status {
+    match undo {
+        Ok(()) => error,
+        Err(left) if left.message() == error.message() => unfinished(error),
+        Err(left) => Status::unavailable(format!("{}; {}", error.message(), left.message())),
+    }
+}

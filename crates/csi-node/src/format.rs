@@ -1,0 +1,84 @@
+//! The only way to `mkfs`: the driver's record says that a disk never had data, and the disk agrees.
+
+use std::process::Command;
+use std::time::Duration;
+
+use tonic::Status;
+
+use crate::device::{BLOCK, Device};
+use crate::file_system::FileSystem;
+use crate::holders::wait_until_free;
+use crate::storage::{Record, Storage};
+use crate::superblock::{Superblock, is_zero};
+use crate::tool::{Limit, run_with};
+use crate::volume::Volume;
+
+/// How much is read at each end of a disk.
+const EDGE: u64 = 1 << 20;
+
+/// Formats a blank disk if the volume needs a file system. Afterwards the record says
+/// [`Record::Used`], and only then may a pod get the disk.
+pub(crate) async fn prepare(
+    storage: &dyn Storage,
+    volume: &Volume,
+    device: &Device,
+    has_serial: bool,
+    limit: Duration,
+) -> Result<(), Status> {
+    let failed = |verb: &str, error: Status| {
+        let (id, error) = (&volume.id, error.message());
+        Status::unavailable(format!("cannot {verb} whether {id} ever had data: {error}"))
+    };
+    let record = storage.record(volume).await.map_err(|error| failed("read", error))?;
+    if record == Record::Used {
+        return Ok(());
+    }
+    if !volume.is_block {
+        let fs = FileSystem::parse(&volume.fs_type)?;
+        if volume.is_read_only {
+            let reason = format!("{} is blank and read-only, so it has no file system", volume.id);
+            return Err(Status::failed_precondition(reason));
+        }
+        if !has_serial {
+            let reason = format!("cannot format {}: the driver names no serial number", volume.id);
+            return Err(Status::failed_precondition(reason));
+        }
+        wait_until_free(device, limit)?;
+        if let Some(found) = contradiction(device, record, fs, limit)? {
+            return Err(Status::failed_precondition(format!(
+                "{} is recorded as blank, but {device} has {found}; not formatting it",
+                volume.id
+            )));
+        }
+        storage.set_record(volume, Record::Formatting).await.map_err(|it| failed("record", it))?;
+        fs.make(device, limit)?;
+        tracing::info!(volume = volume.id, %device, fs = fs.name(), "blank disk formatted");
+    }
+    storage.set_record(volume, Record::Used).await.map_err(|error| failed("record", error))
+}
+
+/// What a disk has, but cannot have if its record is right.
+fn contradiction(
+    device: &Device,
+    record: Record,
+    fs: FileSystem,
+    limit: Duration,
+) -> Result<Option<String>, Status> {
+    let size = device.size()?;
+    let edge = EDGE.min(size);
+    let mut has_data = false;
+    for offset in [0, size - edge] {
+        has_data |= !is_zero(&device.read(offset, edge as usize)?);
+    }
+    if Superblock::parse(&device.read(0, BLOCK)?).is_ok_and(|found| found.was_mounted) {
+        return Ok(Some("a file system that was in use".into()));
+    }
+    // It knows all signatures, but says nothing after a read error. So it can only object.
+    let mut wipefs = Command::new("wipefs");
+    wipefs.args(["--no-act", "--noheadings", "--output=TYPE"]).arg(device.path()?);
+    let signatures = run_with(&mut wipefs, Limit::Idle(limit))?;
+    let is_blank = record == Record::Blank;
+    let signature = signatures.split_whitespace().find(|name| is_blank || *name != fs.name());
+    let signature = signature.map(|name| format!("the signature of {name}"));
+    Ok(signature.or_else(|| (is_blank && has_data).then(|| "data".into())))
+}

@@ -1,0 +1,76 @@
+//! Finds what keeps a disk in use, also in other containers.
+
+use std::collections::HashSet;
+use std::fs::{self, DirEntry};
+use std::path::Path;
+use std::time::Duration;
+
+use csi_identity::Mounts;
+use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, makedev, statx};
+use tonic::Status;
+
+use crate::device::{Device, wait_until};
+
+/// More would not fit into an event.
+const MOST: usize = 3;
+
+/// Fails, with the holders, unless the kernel lets go of a device soon.
+pub(crate) fn wait_until_free(device: &Device, limit: Duration) -> Result<(), Status> {
+    if wait_until(limit, || Ok(!device.is_busy()?))? {
+        return Ok(());
+    }
+    let devices = entries(&device.sysfs().join("holders"));
+    let devices = devices.map(|holder| format!("device {}", holder.file_name().display()));
+    let is_on_device =
+        |file: Statx| makedev(file.stx_dev_major, file.stx_dev_minor) == device.number;
+    let mut namespaces = HashSet::new();
+    let holders = devices.chain(processes(|process| {
+        let is_new = fs::read_link(process.join("ns/mnt")).is_ok_and(|it| namespaces.insert(it));
+        let mount = is_new.then(|| mount(process, device.number)).flatten();
+        mount.or_else(|| open_file(process, is_on_device))
+    }));
+    Err(Status::unavailable(format!("{device} is still in use by {}", list(holders))))
+}
+
+/// Names the processes that have files open through a mount.
+pub(crate) fn with_open_files(mount_id: u64) -> String {
+    list(processes(|process| open_file(process, |file| file.stx_mnt_id == mount_id)))
+}
+
+fn list(holders: impl Iterator<Item = String>) -> String {
+    let holders: Vec<_> = holders.take(MOST).collect();
+    if holders.is_empty() {
+        return "a process that the driver cannot see; it needs hostPID for that".into();
+    }
+    holders.join("; ")
+}
+
+/// Describes the other processes for which `holds` finds something.
+fn processes(mut holds: impl FnMut(&Path) -> Option<String>) -> impl Iterator<Item = String> {
+    entries(Path::new("/proc")).filter_map(move |entry| {
+        let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
+        let what = (pid != std::process::id()).then(|| holds(&entry.path()))??;
+        let name = fs::read(entry.path().join("comm")).ok()?;
+        Some(format!("process {pid} ({}), which has {what}", name.trim_ascii().escape_ascii()))
+    })
+}
+
+fn mount(process: &Path, device: u64) -> Option<String> {
+    let mounts = Mounts::parse(&fs::read(process.join("mountinfo")).ok()?);
+    let mount = mounts.iter().find(|mount| mount.device == device)?;
+    Some(format!("it mounted at {}", mount.point.display()))
+}
+
+fn open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String> {
+    let files = entries(&process.join("fd")).map(|entry| entry.path());
+    let link = files.chain(["cwd", "exe"].map(|name| process.join(name))).find(|link| {
+        // The file may be on a server that does not answer.
+        statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(&is_wanted)
+    })?;
+    Some(format!("{} open", fs::read_link(link).ok()?.display()))
+}
+
+/// Processes end while they are read.
+fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
+}

@@ -1,0 +1,62 @@
+//! The Node service of a CSI driver, from a device to a pod's mount.
+//!
+//! A driver says where its volumes are by implementing [`Storage`]. [`NodeService`] stages,
+//! publishes, expands and unmounts them, and reports their usage:
+//!
+//! ```
+//! use csi_identity::NodeCapability::{GetVolumeStats, StageUnstageVolume};
+//! use csi_identity::Plugin;
+//! use csi_node::{Disk, NodeService, Source, Storage};
+//! use tonic::Status;
+//!
+//! struct Cloud;
+//!
+//! #[tonic::async_trait]
+//! impl Storage for Cloud {
+//!     async fn find(&self, id: &str) -> Result<Option<Source>, Status> {
+//!         Ok(Some(Disk::at(format!("/dev/disk/by-id/wwn-0x{id}")).serial(id).into()))
+//!     }
+//! }
+//!
+//! let plugin = Plugin::new("disk.acme.io", "1.2.3")?
+//!     .node_with([StageUnstageVolume, GetVolumeStats], NodeService::new(Cloud));
+//! # Ok::<(), csi_identity::InvalidValue>(())
+//! ```
+//!
+//! The service keeps no state. Each step reads what is mounted from the kernel, so it can be
+//! repeated, also after a kill or a reboot.
+//!
+//! A disk is formatted only if the driver's [`Record`] says that it never had data, and the disk
+//! does not contradict that. By default, nothing is formatted.
+//!
+//! The driver's image needs `mount` and util-linux, and e2fsprogs for ext4 or xfsprogs for XFS.
+
+mod device;
+mod error;
+mod expand;
+mod file_system;
+mod format;
+mod health;
+mod holders;
+mod mount_options;
+mod mounts;
+mod publish;
+mod serial;
+mod service;
+mod source;
+mod stage;
+mod stats;
+mod storage;
+mod superblock;
+mod tool;
+mod unstage;
+mod volume;
+
+pub use error::At;
+pub use mount_options::check_mount_options;
+pub use service::NodeService;
+pub use source::{Disk, Source};
+pub use storage::{Record, Storage};
+pub use superblock::sector_size;
+pub use tool::run;
+pub use volume::Volume;

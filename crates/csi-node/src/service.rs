@@ -1,0 +1,138 @@
+//! The Node service: one step for each call.
+
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::node_server::Node;
+use csi_identity::proto::csi::v1::*;
+use tonic::{Request, Response, Status};
+
+use crate::expand::expand;
+use crate::publish::{publish, unpublish};
+use crate::stage::stage;
+use crate::stats::stats;
+use crate::storage::Storage;
+use crate::tool::TIME_LIMIT;
+use crate::unstage::unstage;
+use crate::volume::Volume;
+
+/// Serves the Node service for a [`Storage`].
+///
+/// Give it to [`Plugin::node_with`](csi_identity::Plugin::node_with), with the capability
+/// `StageUnstageVolume`, and any of `GetVolumeStats`, `ExpandVolume` and `SingleNodeMultiWriter`.
+/// A driver with a Node service of its own can call single steps instead.
+///
+/// Steps block their thread, and only one at a time may change a volume. `node_with` takes care of
+/// both, and answers for a step that is stuck in the kernel.
+pub struct NodeService {
+    storage: Box<dyn Storage>,
+    limit: Duration,
+}
+
+impl NodeService {
+    /// A service for the volumes of this storage.
+    pub fn new(storage: impl Storage) -> Self {
+        Self { storage: Box::new(storage), limit: TIME_LIMIT }
+    }
+
+    /// Sets how long a mount or tool may hang before its call fails. One minute by default.
+    #[must_use]
+    pub fn time_limit(mut self, limit: Duration) -> Self {
+        self.limit = limit;
+        self
+    }
+
+    /// Attaches a volume, and checks, mounts and grows its file system.
+    pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
+        stage(&*self.storage, &Volume::parse(request)?, self.limit).await
+    }
+
+    /// Gives a volume to a pod. Stages it again if its mount is gone or broken.
+    pub async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
+        let volume = Volume::parse(NodeStageVolumeRequest {
+            volume_id: request.volume_id,
+            publish_context: request.publish_context,
+            staging_target_path: request.staging_target_path,
+            volume_capability: request.volume_capability,
+            secrets: request.secrets,
+            volume_context: request.volume_context,
+        })?;
+        let target = request.target_path.as_ref();
+        publish(&*self.storage, &volume, target, request.readonly, self.limit).await
+    }
+
+    /// Grows a volume and its file system, and returns the new size in bytes.
+    pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<u64, Status> {
+        let range = request.capacity_range.unwrap_or_default();
+        expand(&*self.storage, &request.volume_id, range, self.limit).await
+    }
+
+    /// Returns the bytes and inodes of what is mounted at the volume's path.
+    pub async fn stats(
+        &self,
+        request: NodeGetVolumeStatsRequest,
+    ) -> Result<Vec<VolumeUsage>, Status> {
+        stats(&request.volume_id, request.volume_path.as_ref(), self.limit)
+    }
+
+    /// Takes a volume away from a pod, and removes the mount point if it is empty.
+    pub async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {
+        unpublish(request.target_path.as_ref(), self.limit)
+    }
+
+    /// Unmounts and releases a volume. Fails while anything on the node has its disk mounted.
+    pub async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), Status> {
+        let path = request.staging_target_path.as_ref();
+        unstage(&*self.storage, &request.volume_id, path, self.limit).await
+    }
+}
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    async fn node_stage_volume(
+        &self,
+        request: Request<NodeStageVolumeRequest>,
+    ) -> Result<Response<NodeStageVolumeResponse>, Status> {
+        self.stage(request.into_inner()).await?;
+        Ok(Response::new(NodeStageVolumeResponse {}))
+    }
+
+    async fn node_publish_volume(
+        &self,
+        request: Request<NodePublishVolumeRequest>,
+    ) -> Result<Response<NodePublishVolumeResponse>, Status> {
+        self.publish(request.into_inner()).await?;
+        Ok(Response::new(NodePublishVolumeResponse {}))
+    }
+
+    async fn node_expand_volume(
+        &self,
+        request: Request<NodeExpandVolumeRequest>,
+    ) -> Result<Response<NodeExpandVolumeResponse>, Status> {
+        let size = self.expand(request.into_inner()).await?;
+        Ok(Response::new(NodeExpandVolumeResponse { capacity_bytes: size.cast_signed() }))
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<NodeGetVolumeStatsRequest>,
+    ) -> Result<Response<NodeGetVolumeStatsResponse>, Status> {
+        let usage = self.stats(request.into_inner()).await?;
+        Ok(Response::new(NodeGetVolumeStatsResponse { usage }))
+    }
+
+    async fn node_unpublish_volume(
+        &self,
+        request: Request<NodeUnpublishVolumeRequest>,
+    ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
+        self.unpublish(request.into_inner()).await?;
+        Ok(Response::new(NodeUnpublishVolumeResponse {}))
+    }
+
+    async fn node_unstage_volume(
+        &self,
+        request: Request<NodeUnstageVolumeRequest>,
+    ) -> Result<Response<NodeUnstageVolumeResponse>, Status> {
+        self.unstage(request.into_inner()).await?;
+        Ok(Response::new(NodeUnstageVolumeResponse {}))
+    }
+}

@@ -1,0 +1,43 @@
+//! NodeGetVolumeStats: how full a volume is.
+
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::VolumeUsage;
+use csi_identity::proto::csi::v1::volume_usage::Unit;
+use rustix::fs::statvfs;
+use tonic::Status;
+
+use crate::error::At;
+use crate::health::ask;
+use crate::mounts::{mount_at, mounts};
+
+pub(crate) fn stats(id: &str, path: &Path, limit: Duration) -> Result<Vec<VolumeUsage>, Status> {
+    match mount_at(&mounts()?, path)? {
+        Some(mount) => ask(&mount, limit, measure)?.at(path),
+        None => Err(Status::not_found(format!("{id} is not mounted at {}", path.display()))),
+    }
+}
+
+fn measure(path: &Path) -> io::Result<Vec<VolumeUsage>> {
+    if fs::metadata(path)?.file_type().is_block_device() {
+        // Only the pod knows what it uses of a raw device.
+        let total = File::open(path)?.seek(SeekFrom::End(0))?.cast_signed();
+        return Ok(vec![VolumeUsage { unit: Unit::Bytes.into(), total, ..VolumeUsage::default() }]);
+    }
+    let fs = statvfs(path)?;
+    Ok(vec![
+        usage(Unit::Bytes, fs.f_frsize, [fs.f_blocks, fs.f_bfree, fs.f_bavail]),
+        usage(Unit::Inodes, 1, [fs.f_files, fs.f_ffree, fs.f_favail]),
+    ])
+}
+
+/// Servers without a limit report the largest number that they have.
+fn usage(unit: Unit, size: u64, counts: [u64; 3]) -> VolumeUsage {
+    let [total, free, available] =
+        counts.map(|count| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX));
+    VolumeUsage { unit: unit.into(), total, used: (total - free).max(0), available }
+}

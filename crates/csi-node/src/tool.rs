@@ -1,0 +1,177 @@
+//! Runs the system's tools, and kills those that hang.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
+use tonic::{Code, Status};
+
+use crate::error::At;
+
+/// Half of what the kubelet waits for a call.
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
+
+/// How often a running tool is looked at.
+const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
+
+/// Runs a command without input, and returns what it printed, trimmed.
+///
+/// A failure has the command's message, but not its arguments. A command that does nothing for a
+/// minute is killed with its children, and the error is DEADLINE_EXCEEDED. One that retries
+/// without end needs a limit of its own.
+pub fn run(command: &mut Command) -> Result<String, Status> {
+    run_with(command, Limit::Idle(TIME_LIMIT))
+}
+
+/// When a tool is killed.
+#[derive(Clone, Copy)]
+pub(crate) enum Limit {
+    /// After it has done nothing for so long. The check of a large disk can take hours, and would
+    /// never end if it had to start again.
+    Idle(Duration),
+    /// So long after its start, for tools that retry without end.
+    Total(Duration),
+}
+
+pub(crate) fn run_with(command: &mut Command, limit: Limit) -> Result<String, Status> {
+    let output = output(command, limit)?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    }
+    Err(failure(command, &output))
+}
+
+/// Runs a command whose exit code has a meaning.
+pub(crate) fn output(command: &mut Command, limit: Limit) -> Result<Output, Status> {
+    capture(command, limit).at(command.get_program())?.ok_or_else(|| {
+        let (Limit::Idle(time) | Limit::Total(time)) = limit;
+        let program = command.get_program().display();
+        Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
+    })
+}
+
+/// What a command says about its failure.
+pub(crate) fn failure(command: &Command, output: &Output) -> Status {
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+    let code = if message.contains("No space left on device") {
+        Code::ResourceExhausted
+    } else {
+        Code::Internal
+    };
+    let program = command.get_program().display();
+    Status::new(code, format!("{program}: {}: {message}", output.status))
+}
+
+fn capture(command: &mut Command, limit: Limit) -> io::Result<Option<Output>> {
+    // A pipe would have to be read meanwhile, and stays open if a mount helper leaves a daemon.
+    let file = || memfd_create("output", MemfdFlags::CLOEXEC).map(File::from);
+    let (stdout, stderr) = (file()?, file()?);
+    command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    let Some(status) = wait(command.spawn()?, limit)? else { return Ok(None) };
+    let read = |mut file: File| {
+        let mut bytes = Vec::new();
+        file.rewind().and_then(|()| file.read_to_end(&mut bytes)).map(|_| bytes)
+    };
+    Ok(Some(Output { status, stdout: read(stdout)?, stderr: read(stderr)? }))
+}
+
+/// None if it had to be killed.
+fn wait(mut child: Child, limit: Limit) -> io::Result<Option<ExitStatus>> {
+    let pid = Pid::from_child(&child);
+    let end = pidfd_open(pid, PidfdFlags::empty());
+    let (mut since, mut seen) = (Instant::now(), 0);
+    loop {
+        match &end {
+            Ok(end) => _ = poll(&mut [PollFd::new(end, PollFlags::IN)], Some(&INTERVAL)),
+            // Before Linux 5.3
+            Err(_) => thread::sleep(Duration::from_millis(10)),
+        }
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        let family = family(pid);
+        let activity = family.iter().copied().map(context_switches).sum();
+        match limit {
+            Limit::Idle(_) if activity != seen => (since, seen) = (Instant::now(), activity),
+            Limit::Idle(time) | Limit::Total(time) if since.elapsed() < time => {}
+            _ => return kill(child, &family).map(|()| None),
+        }
+    }
+}
+
+/// Waits also for a tool that is stuck in the kernel. Its volume stays locked meanwhile, so that
+/// tools do not pile up, and no mount appears after an unstage.
+fn kill(mut child: Child, family: &[Pid]) -> io::Result<()> {
+    for &pid in family {
+        let _ = kill_process(pid, Signal::KILL);
+    }
+    child.wait()?;
+    // As process 1 of a container, we inherit the others.
+    for &pid in &family[1..] {
+        let _ = waitpid(Some(pid), WaitOptions::empty());
+    }
+    Ok(())
+}
+
+/// A process and its descendants. In a process group of their own, they would outlive a driver whose
+/// group is killed.
+fn family(pid: Pid) -> Vec<Pid> {
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
+    let children = children.unwrap_or_default();
+    let children = children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?));
+    [pid].into_iter().chain(children.flat_map(family)).collect()
+}
+
+/// Rises whenever a process computes, or its I/O completes.
+fn context_switches(pid: Pid) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let status: String = threads
+        .filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok())
+        .collect();
+    let count = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
+    status.lines().filter_map(count).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn sh(script: &str, limit: Limit) -> Result<String, Status> {
+        run_with(Command::new("sh").args(["-c", script]), limit)
+    }
+
+    #[test]
+    fn a_tool_that_hangs_is_killed_with_its_children() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let script = format!("sleep 60 & echo $! >{}; wait", file.path().display());
+        let error = sh(&script, Limit::Idle(SECOND)).unwrap_err();
+        assert_eq!(error.message(), "sh hung for 1s and was killed");
+        let child = format!("/proc/{}/exe", fs::read_to_string(file).unwrap().trim());
+        let start = Instant::now();
+        while fs::exists(&child).unwrap_or(false) {
+            assert!(start.elapsed() < 10 * SECOND, "the child still runs");
+            thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn a_tool_that_works_may_take_longer() {
+        let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
+        assert_eq!(sh(script, Limit::Idle(SECOND)).unwrap(), "done");
+        assert_eq!(sh(script, Limit::Total(SECOND)).unwrap_err().code(), Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn a_failure_has_the_message_but_no_arguments() {
+        let error = sh("seq 100000; echo no >&2; exit 3", Limit::Idle(TIME_LIMIT)).unwrap_err();
+        assert_eq!((error.code(), error.message()), (Code::Internal, "sh: exit status: 3: no"));
+    }
+}

@@ -1,0 +1,196 @@
+//! Bad moments between the stage and the unstage of a disk.
+
+use std::io::ErrorKind;
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn each_step_can_be_repeated() {
+    let mut node = Node::filled("ext4").await;
+    for (mount, mounts) in [(None, 1), (node.mount.clone(), 2)] {
+        node.mount = mount;
+        node.start_pod("pod").await;
+        node.start_pod("pod").await;
+        assert_eq!(node.mounts().len(), mounts);
+        assert!(node.size("pod").await.unwrap() > 250 << 20);
+        assert_fails(node.unstage().await, Code::FailedPrecondition, &node.text("pod"));
+        for _ in 0..2 {
+            node.end_pod("pod").await;
+            assert!(node.mounts().is_empty() && !node.path("pod").exists());
+        }
+        assert_fails(node.size("pod").await, Code::NotFound, "is not mounted");
+    }
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_pod_gets_its_volume_whatever_is_on_the_staging_path() {
+    let node = Node::filled("ext4").await;
+    let other = "mount -t tmpfs tmpfs staging";
+    for fault in ["umount staging", other, &format!("umount staging; {other}")] {
+        node.stage().await.unwrap();
+        node.sh(fault);
+        node.publish("pod", false).await.unwrap();
+        node.assert_data("pod");
+        assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
+        node.end_pod("pod").await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_failed_file_system_is_mounted_again_when_its_pods_are_gone() {
+    let error = "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
+    let shutdown = "xfs_io -x -c shutdown staging";
+    for (fs_type, options, fault) in
+        [("xfs", "", shutdown), ("ext4", "", shutdown), ("ext4", "errors=remount-ro", error)]
+    {
+        let mut node = Node::filled(fs_type).await;
+        node.set_options(options);
+        node.start_pod("old").await;
+        node.sh(fault);
+        assert_fails(node.publish("new", false).await, Code::Unavailable, &node.text("old"));
+        assert_fails(node.stage().await, Code::Unavailable, "the file system has");
+        assert_eq!(node.mounts(), ["staging", "old"].map(Path::new));
+        node.unpublish("old").await.unwrap();
+        node.publish("new", false).await.unwrap();
+        fs::write(node.path("new/more"), "text").unwrap();
+        node.end_pod("new").await;
+        node.assert_intact().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_file_cannot_change_the_type_of_its_volume() {
+    let node = Node::filled("xfs").await;
+    // The second header of LUKS. Each block names 4 MiB as its place, and one of them gets there.
+    let mut block = [0; 4096];
+    block[..8].copy_from_slice(b"SKUL\xba\xbe\0\x02");
+    block[256..264].copy_from_slice(&(4u64 << 20).to_be_bytes());
+    node.start_pod("pod").await;
+    fs::write(node.path("pod/disk-image"), block.repeat(2048)).unwrap();
+    node.end_pod("pod").await;
+    assert!(node.sh("wipefs --no-act image").contains("crypto_LUKS"));
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_copy_of_a_mounted_disk_mounts_next_to_it() {
+    for fs_type in FILE_SYSTEMS {
+        let original = Node::filled(fs_type).await;
+        original.start_pod("pod").await;
+        original.sh("echo text >pod/in-the-journal; sync pod/in-the-journal");
+        // The class of the copy may name another type.
+        let mut copy = Node::blank("ext4");
+        copy.storage.records.lock().push(Record::Used);
+        copy.sh(&format!("cp {} image", original.text("image")));
+        copy.plug("--read-only image");
+        assert_fails(copy.stage().await, Code::FailedPrecondition, "can only be mounted read-only");
+        copy.mode = Mode::SingleNodeReaderOnly;
+        copy.assert_intact().await;
+        copy.plug("image");
+        let before = copy.sh("cksum image");
+        copy.mode = Mode::MultiNodeReaderOnly;
+        copy.assert_intact().await;
+        assert_eq!(copy.sh("cksum image"), before);
+        copy.mode = Mode::SingleNodeWriter;
+        copy.assert_intact().await;
+        original.assert_data("pod");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn read_only_is_obeyed() {
+    let mut node = Node::filled("ext4").await;
+    let write =
+        |node: &Node, pod| fs::write(node.path(pod).join("new"), "").map_err(|it| it.kind());
+    node.set_options("nosuid");
+    node.start_pod("writer").await;
+    node.publish("reader", true).await.unwrap();
+    assert_eq!(write(&node, "reader"), Err(ErrorKind::ReadOnlyFilesystem));
+    assert_eq!(write(&node, "writer"), Ok(()));
+    assert!(Mounts::read().unwrap().at(&node.path("reader")).unwrap().has_option("nosuid"));
+    assert_fails(node.publish("reader", false).await, Code::AlreadyExists, "read-only");
+    node.unpublish("reader").await.unwrap();
+    node.end_pod("writer").await;
+    for (mode, options) in [(Mode::MultiNodeReaderOnly, "rw"), (Mode::SingleNodeWriter, "nodev,ro")]
+    {
+        node.mode = mode;
+        node.set_options(options);
+        node.start_pod("reader").await;
+        assert_eq!(write(&node, "reader"), Err(ErrorKind::ReadOnlyFilesystem));
+        node.end_pod("reader").await;
+    }
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn files_under_a_mount_point_are_kept() {
+    let mut node = Node::filled("ext4").await;
+    for (mount, pod, file) in [(None, "device", "device"), (node.mount.clone(), "pod", "pod/lost")]
+    {
+        node.mount = mount;
+        node.sh(&format!("mkdir -p pod; echo precious >{file}"));
+        node.start_pod(pod).await;
+        assert_fails(node.unpublish(pod).await, Code::Internal, "not empty");
+        assert_eq!(node.sh(&format!("cat {file}")), "precious");
+    }
+    node.assert_intact().await;
+}
+
+/// With XFS, because resizing a mounted ext4 takes CAP_SYS_RESOURCE, which root may lack.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
+    let node = Node::filled("xfs").await;
+    node.stage().await.unwrap();
+    node.publish("reader", true).await.unwrap();
+    let request = NodeExpandVolumeRequest {
+        volume_path: node.text("reader"),
+        capacity_range: Some(CapacityRange { required_bytes: 500 << 20, limit_bytes: 0 }),
+        ..Default::default()
+    };
+    assert_fails(node.service().expand(request.clone()).await, Code::Unavailable, "has not grown");
+    node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
+    assert_eq!(node.service().expand(request).await.unwrap(), 500 << 20);
+    assert!(node.size("reader").await.unwrap() > 400 << 20);
+    node.end_pod("reader").await;
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_whose_link_is_gone_is_unstaged() {
+    let node = Node::filled("ext4").await;
+    node.start_pod("pod").await;
+    node.sh("mv disk gone");
+    node.end_pod("pod").await;
+    assert!(node.mounts().is_empty());
+    node.sh("mv gone disk");
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_that_cannot_be_found_is_unmounted_but_not_released() {
+    let node = Node::filled("ext4").await;
+    node.stage().await.unwrap();
+    node.sh("mv disk gone; ln -s disk disk");
+    assert_fails(node.unstage().await, Code::Internal, "symbolic links");
+    assert!(node.mounts().is_empty() && *node.storage.releases.lock() == 1);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_local_disk_may_have_any_access_mode() {
+    let mut node = Node::filled("ext4").await;
+    node.storage.source = |dir| Disk::at(dir.join("disk")).local().into();
+    node.mode = Mode::MultiNodeMultiWriter;
+    node.assert_intact().await;
+}

@@ -1,0 +1,134 @@
+//! A disk is formatted only if both its record and its content say that it is blank.
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_blank_disk_is_formatted_once() {
+    for fs_type in FILE_SYSTEMS {
+        let node = Node::filled(fs_type).await;
+        node.assert_intact().await;
+        assert_eq!(node.sh("blkid -p -o value -s TYPE disk"), fs_type);
+        assert_eq!(*node.storage.records.lock(), [Record::Blank, Record::Formatting, Record::Used]);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn without_a_record_nothing_is_formatted() {
+    struct Plain(PathBuf);
+    #[tonic::async_trait]
+    impl Storage for Plain {
+        async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
+            Ok(Some(Disk::at(&self.0).into()))
+        }
+    }
+
+    let node = Node::blank("ext4");
+    let request = NodeStageVolumeRequest {
+        staging_target_path: node.text("staging"),
+        volume_capability: node.capability(),
+        ..Default::default()
+    };
+    let staged = NodeService::new(Plain(node.path("disk"))).stage(request).await;
+    assert_fails(staged, Code::FailedPrecondition, "got zeros; not formatting");
+    node.storage.records.lock().clear();
+    assert_fails(node.stage().await, Code::Unavailable, "cannot read whether volume ever had data");
+    assert_eq!(node.sh("stat --format=%b image"), "0");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn nothing_is_mounted_before_the_record_is_stored() {
+    for fs_type in FILE_SYSTEMS {
+        let mut node = Node::blank(fs_type);
+        for (refused, is_untouched) in [(Record::Formatting, true), (Record::Used, false)] {
+            node.storage.refused = Some(refused);
+            assert_fails(node.stage().await, Code::Unavailable, "the cloud is down");
+            assert!(node.mounts().is_empty());
+            assert_eq!(node.sh("stat --format=%b image") == "0", is_untouched);
+        }
+        node.storage.refused = None;
+        node.fill().await;
+        node.assert_intact().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_stale_record_does_not_cost_the_data() {
+    for fs_type in FILE_SYSTEMS {
+        let node = Node::filled(fs_type).await;
+        for stale in [Record::Blank, Record::Formatting] {
+            node.storage.records.lock().push(stale);
+            assert_fails(
+                node.stage().await,
+                Code::FailedPrecondition,
+                "file system that was in use",
+            );
+        }
+        node.storage.records.lock().push(Record::Used);
+        node.assert_intact().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn what_a_pod_wrote_to_a_raw_disk_is_kept() {
+    let table =
+        [&[0, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8][..], &[0; 50], b"\x55\xaa"].concat();
+    for (offset, bytes, found, signature) in [
+        (446, &table[..], "got a partition table", Some("dos")),
+        (0, b"LUKS\xba\xbe\0\x01", "got LUKS", Some("crypto_LUKS")),
+        (500_000, b"x", "got zeros", None),
+        ((300 << 20) - 1, b"x", "got zeros", None),
+    ] {
+        let mut node = Node::blank("ext4");
+        let mount = node.mount.take();
+        node.start_pod("pod").await;
+        let disk = File::options().write(true).open(node.path("disk")).unwrap();
+        disk.write_all_at(bytes, offset).and_then(|()| disk.sync_all()).unwrap();
+        node.end_pod("pod").await;
+        let before = node.sh("cksum image");
+
+        node.mount = mount;
+        assert_fails(node.stage().await, Code::FailedPrecondition, found);
+        node.storage.records.lock().push(Record::Blank);
+        assert_fails(node.stage().await, Code::FailedPrecondition, signature.unwrap_or("has data"));
+        if let Some(signature) = signature {
+            node.storage.records.lock().push(Record::Formatting);
+            assert_fails(node.stage().await, Code::FailedPrecondition, signature);
+        }
+        assert_eq!(node.sh("cksum image"), before);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_use_that_cannot_work_leaves_the_disk_blank() {
+    for (fs_type, mode, code, text) in [
+        ("btrfs", Mode::SingleNodeWriter, Code::InvalidArgument, "expected ext4 or xfs"),
+        ("ext4", Mode::MultiNodeReaderOnly, Code::FailedPrecondition, "blank and read-only"),
+        ("ext4", Mode::MultiNodeMultiWriter, Code::FailedPrecondition, "several nodes"),
+    ] {
+        let mut node = Node::blank(fs_type);
+        node.mode = mode;
+        assert_fails(node.stage().await, code, text);
+        assert_eq!(*node.storage.records.lock(), [Record::Blank]);
+        assert_eq!(*node.storage.releases.lock(), 1);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn another_disk_is_not_formatted() {
+    let mut node = Node::blank("ext4");
+    node.sh("truncate --size=300M other");
+    node.plug("other");
+    assert_fails(node.stage().await, Code::FailedPrecondition, r#""image", got ["other"]"#);
+    node.storage.source = |dir| Disk::at(dir.join("disk")).into();
+    assert_fails(node.stage().await, Code::FailedPrecondition, "names no serial number");
+    node.sh("ln -sf image disk");
+    assert_fails(node.stage().await, Code::FailedPrecondition, "is not a block device");
+    assert_eq!(node.sh("stat --format=%b image other"), "0\n0");
+}

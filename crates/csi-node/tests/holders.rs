@@ -1,0 +1,113 @@
+//! A disk is released only when nothing on the node can write to it.
+
+use super::*;
+
+/// A process with a copy of all mounts, as a container that mounts the host's root has it.
+struct Container(Child);
+
+impl Container {
+    fn start(node: &Node, script: &str) -> Self {
+        let script = format!("{script}; touch {}; exec sleep 60", node.text("started"));
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--mount", "--propagation=private", "sh", "-ec", &script]);
+        let container = Self(unshare.current_dir(&node.folder).spawn().unwrap());
+        wait_for("the container starts", || fs::remove_file(node.path("started")).is_ok());
+        container
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_unrelated_container_loses_its_copy_of_the_mount() {
+    let node = Node::filled("xfs").await;
+    node.start_pod("pod").await;
+    let container = Container::start(&node, "true");
+    let file = format!("/proc/{}/root{}", container.0.id(), node.text("staging/file"));
+    assert!(Path::new(&file).exists());
+    node.end_pod("pod").await;
+    assert!(!Path::new(&file).exists());
+
+    // Its copy would also keep a file system that has failed.
+    node.stage().await.unwrap();
+    let _container = Container::start(&node, "xfs_io -x -c shutdown staging");
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_process_that_keeps_the_disk_is_named() {
+    for (fs_type, script, what) in [
+        ("ext4", "mkdir kept; mount --bind staging kept", "it mounted at"),
+        ("xfs", "exec 3<staging/file", "/file open"),
+    ] {
+        let node = Node::filled(fs_type).await;
+        node.stage().await.unwrap();
+        let container = Container::start(&node, script);
+        let releases = *node.storage.releases.lock();
+        let holder = format!("process {} (sleep), which has {what}", container.0.id());
+        // The second call finds nothing mounted.
+        for _ in 0..2 {
+            assert_fails(node.unstage().await, Code::Unavailable, &holder);
+        }
+        assert_eq!(*node.storage.releases.lock(), releases);
+        // This node can go on using it.
+        node.start_pod("pod").await;
+        fs::write(node.path("pod/new"), "text").unwrap();
+        drop(container);
+        node.end_pod("pod").await;
+        node.assert_intact().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_in_use_is_not_released_when_its_link_is_gone() {
+    let mut node = Node::filled("ext4").await;
+    node.stage().await.unwrap();
+    let container = Container::start(&node, "exec 3<staging/file");
+    node.sh("mv disk gone");
+    for _ in 0..2 {
+        assert_fails(node.unstage().await, Code::Unavailable, "/file open");
+    }
+    assert_eq!(*node.storage.releases.lock(), 1);
+    drop(container);
+    node.sh("mv gone disk");
+    node.assert_intact().await;
+
+    node.mount = None;
+    node.start_pod("pod").await;
+    node.sh("ln -sf image disk");
+    assert_fails(node.stage().await, Code::Unavailable, "not a block device");
+    assert_fails(node.publish("new", false).await, Code::Unavailable, "not a block device");
+    assert_eq!(*node.storage.releases.lock(), 2);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_busy_mount_is_not_detached_lazily() {
+    let node = Node::filled("ext4").await;
+    node.start_pod("pod").await;
+    let shell = Command::new("sleep").arg("60").current_dir(node.path("pod")).spawn();
+    let shell = Container(shell.unwrap());
+    let holder = format!("process {} (", shell.0.id());
+    assert_fails(node.unpublish("pod").await, Code::Unavailable, &holder);
+    drop(shell);
+    node.end_pod("pod").await;
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_frozen_file_system_is_unstaged() {
+    let node = Node::filled("ext4").await;
+    node.start_pod("pod").await;
+    node.sh("fsfreeze --freeze pod");
+    node.end_pod("pod").await;
+    node.assert_intact().await;
+}

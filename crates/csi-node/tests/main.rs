@@ -1,0 +1,239 @@
+//! The Node service on real devices and mounts. `interop/faults.py` has the faults that need `strace`.
+
+#![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
+
+mod disks;
+mod formatting;
+mod holders;
+mod sources;
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use csi_identity::Mounts;
+use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
+use csi_identity::proto::csi::v1::volume_capability::{
+    AccessMode, AccessType, BlockVolume, MountVolume,
+};
+use csi_identity::proto::csi::v1::*;
+use csi_node::{Disk, NodeService, Record, Source, Storage, Volume};
+use parking_lot::Mutex;
+use rustix::mount::{UnmountFlags, unmount};
+use tempfile::TempDir;
+use tonic::{Code, Status};
+
+const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
+
+/// A node with one volume. Each call gets a new service, as after a restart of the driver.
+struct Node {
+    folder: TempDir,
+    storage: TestStorage,
+    /// None for a raw block volume.
+    mount: Option<MountVolume>,
+    mode: Mode,
+    limit: Duration,
+    devices: Vec<String>,
+}
+
+#[derive(Clone)]
+struct TestStorage {
+    dir: PathBuf,
+    source: fn(&Path) -> Source,
+    /// The last one is the current one. Without any, it cannot be read.
+    records: Arc<Mutex<Vec<Record>>>,
+    /// Setting the record to this fails.
+    refused: Option<Record>,
+    releases: Arc<Mutex<usize>>,
+}
+
+#[tonic::async_trait]
+impl Storage for TestStorage {
+    async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
+        Ok(Some((self.source)(&self.dir)))
+    }
+
+    async fn release(&self, _: &str) -> Result<(), Status> {
+        *self.releases.lock() += 1;
+        Ok(())
+    }
+
+    async fn record(&self, _: &Volume) -> Result<Record, Status> {
+        self.records.lock().last().copied().ok_or_else(|| Status::internal("the cloud is down"))
+    }
+
+    async fn set_record(&self, _: &Volume, record: Record) -> Result<(), Status> {
+        if self.refused == Some(record) {
+            return Err(Status::internal("the cloud is down"));
+        }
+        self.records.lock().push(record);
+        Ok(())
+    }
+}
+
+impl Node {
+    fn new(source: fn(&Path) -> Source) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let (dir, records) = (folder.path().to_owned(), Arc::new(vec![Record::Blank].into()));
+        let storage = TestStorage { dir, source, records, refused: None, releases: Arc::default() };
+        let (mount, limit) = (Some(MountVolume::default()), Duration::from_secs(30));
+        Self { folder, storage, mount, mode: Mode::SingleNodeWriter, limit, devices: Vec::new() }
+    }
+
+    /// The link `disk` leads to a device, whose content is in `image`.
+    fn blank(fs_type: &str) -> Self {
+        let mut node = Self::new(|dir| Disk::at(dir.join("disk")).serial("image").into());
+        node.mount = Some(MountVolume { fs_type: fs_type.into(), ..MountVolume::default() });
+        node.sh("truncate --size=300M image");
+        node.plug("image");
+        node
+    }
+
+    /// A disk with data, not staged.
+    async fn filled(fs_type: &str) -> Self {
+        let node = Self::blank(fs_type);
+        node.fill().await;
+        node
+    }
+
+    async fn fill(&self) {
+        self.start_pod("first").await;
+        fs::write(self.path("first/file"), data()).unwrap();
+        self.end_pod("first").await;
+    }
+
+    /// Ends each test: a new pod has the data, and after it nothing is mounted.
+    async fn assert_intact(&self) {
+        self.start_pod("last").await;
+        self.assert_data("last");
+        self.end_pod("last").await;
+        assert_eq!(self.mounts(), Vec::<PathBuf>::new());
+    }
+
+    fn assert_data(&self, pod: &str) {
+        assert!(fs::read(self.path(pod).join("file")).unwrap() == data(), "the data has changed");
+    }
+
+    /// Points `disk` to a new loop device.
+    fn plug(&mut self, arguments: &str) {
+        let device = self.sh(&format!("rm -f disk; losetup --find --show {arguments}"));
+        symlink(&device, self.path("disk")).unwrap();
+        self.devices.push(device);
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn text(&self, name: &str) -> String {
+        self.path(name).display().to_string()
+    }
+
+    fn sh(&self, script: &str) -> String {
+        csi_node::run(Command::new("sh").args(["-ec", script]).current_dir(&self.folder)).unwrap()
+    }
+
+    fn mounts(&self) -> Vec<PathBuf> {
+        let mounts = Mounts::read().unwrap();
+        let points = mounts.iter().filter_map(|mount| mount.point.strip_prefix(&self.folder).ok());
+        points.map(Path::to_owned).collect()
+    }
+
+    fn set_options(&mut self, options: &str) {
+        self.mount.as_mut().unwrap().mount_flags = vec![options.into()];
+    }
+
+    fn service(&self) -> NodeService {
+        NodeService::new(self.storage.clone()).time_limit(self.limit)
+    }
+
+    fn capability(&self) -> Option<VolumeCapability> {
+        let access =
+            self.mount.clone().map_or(AccessType::Block(BlockVolume {}), AccessType::Mount);
+        let access_mode = Some(AccessMode { mode: self.mode.into() });
+        Some(VolumeCapability { access_type: Some(access), access_mode })
+    }
+
+    async fn start_pod(&self, pod: &str) {
+        self.stage().await.unwrap();
+        self.publish(pod, false).await.unwrap();
+    }
+
+    async fn end_pod(&self, pod: &str) {
+        self.unpublish(pod).await.unwrap();
+        self.unstage().await.unwrap();
+    }
+
+    async fn stage(&self) -> Result<(), Status> {
+        let request = NodeStageVolumeRequest {
+            volume_id: "volume".into(),
+            staging_target_path: self.text("staging"),
+            volume_capability: self.capability(),
+            ..Default::default()
+        };
+        self.service().stage(request).await
+    }
+
+    async fn publish(&self, pod: &str, readonly: bool) -> Result<(), Status> {
+        let request = NodePublishVolumeRequest {
+            volume_id: "volume".into(),
+            staging_target_path: self.text("staging"),
+            target_path: self.text(pod),
+            volume_capability: self.capability(),
+            readonly,
+            ..Default::default()
+        };
+        self.service().publish(request).await
+    }
+
+    async fn unpublish(&self, pod: &str) -> Result<(), Status> {
+        let (volume_id, target_path) = ("volume".into(), self.text(pod));
+        self.service().unpublish(NodeUnpublishVolumeRequest { volume_id, target_path }).await
+    }
+
+    async fn unstage(&self) -> Result<(), Status> {
+        let (volume_id, staging_target_path) = ("volume".into(), self.text("staging"));
+        self.service().unstage(NodeUnstageVolumeRequest { volume_id, staging_target_path }).await
+    }
+
+    async fn size(&self, pod: &str) -> Result<i64, Status> {
+        let request =
+            NodeGetVolumeStatsRequest { volume_path: self.text(pod), ..Default::default() };
+        Ok(self.service().stats(request).await?[0].total)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        for point in self.mounts().iter().rev() {
+            let _ = unmount(self.folder.path().join(point), UnmountFlags::DETACH);
+        }
+        for device in &self.devices {
+            let _ = Command::new("losetup").args(["--detach", device]).status();
+        }
+    }
+}
+
+fn data() -> Vec<u8> {
+    let mut data = vec![0; 1 << 20];
+    fastrand::Rng::with_seed(1).fill(&mut data);
+    data
+}
+
+#[track_caller]
+fn assert_fails<T>(result: Result<T, Status>, code: Code, text: &str) {
+    let error = result.map(drop).unwrap_err();
+    assert!(error.code() == code && error.message().contains(text), "{error}");
+}
+
+fn wait_for(what: &str, is_done: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < Duration::from_secs(30), "timed out: {what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}

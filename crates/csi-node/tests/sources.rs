@@ -1,0 +1,87 @@
+//! Volumes that are directories, or have a server that can hang and die.
+
+use super::*;
+
+/// A volume whose FUSE server is started by this script.
+fn share(script: &str) -> Node {
+    let mut node = Node::new(|dir| Source::mount("fuse", format!("sh#{}/server", dir.display())));
+    fs::create_dir(node.path("export")).unwrap();
+    fs::write(node.path("server"), format!("cd {}; {script}", node.text(""))).unwrap();
+    node.limit = Duration::from_secs(3);
+    node
+}
+
+async fn filled_share() -> Node {
+    let node =
+        share("bindfs -f export $1 & echo $! >pid; until mountpoint $1; do sleep 0.01; done");
+    node.fill().await;
+    node
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_directory_is_bound_with_its_options() {
+    let mut node = Node::new(|dir| Source::directory(dir.join("volume")).options(["nodev"]));
+    assert_fails(node.stage().await, Code::Internal, "volume: No such file");
+    node.sh("mkdir volume other staging; mount --bind other staging");
+    node.fill().await;
+    node.assert_data("volume");
+    node.set_options("commit=5");
+    assert_fails(node.stage().await, Code::InvalidArgument, r#""commit" for a directory"#);
+
+    node.set_options("noexec");
+    node.mode = Mode::SingleNodeSingleWriter;
+    node.start_pod("pod").await;
+    node.start_pod("pod").await;
+    let mount = Mounts::read().unwrap().at(&node.path("pod")).cloned().unwrap();
+    assert!(mount.has_option("noexec") && mount.has_option("nodev"), "{mount:?}");
+    assert_fails(node.publish("second", false).await, Code::FailedPrecondition, "in use");
+    node.end_pod("pod").await;
+    node.assert_intact().await;
+    node.mount = None;
+    assert_fails(node.stage().await, Code::FailedPrecondition, "only a disk");
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn a_mount_that_does_not_answer_costs_one_thread() {
+    let node = filled_share().await;
+    node.start_pod("pod").await;
+    node.sh("kill -STOP $(cat pid)");
+    for _ in 0..200 {
+        assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not answered for 3s");
+    }
+    // Other tests have some too.
+    assert!(fs::read_dir("/proc/self/task").unwrap().count() < 100);
+    assert_fails(node.publish("new", false).await, Code::DeadlineExceeded, "has not answered");
+    Node::filled("ext4").await.assert_intact().await;
+    node.end_pod("pod").await;
+    assert!(node.mounts().is_empty());
+    node.sh("kill -KILL $(cat pid)");
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn a_dead_mount_is_replaced() {
+    let node = filled_share().await;
+    node.start_pod("old").await;
+    node.sh("kill -KILL $(cat pid)");
+    wait_for("the server ends", || rustix::fs::statvfs(node.path("old")).is_err());
+    node.publish("new", false).await.unwrap();
+    node.assert_data("new");
+    node.unpublish("old").await.unwrap();
+    node.end_pod("new").await;
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn a_mount_helper_is_not_trusted() {
+    for (script, code, text) in [
+        ("while true; do sleep 0.1; done", Code::DeadlineExceeded, "mount hung for 3s"),
+        ("true", Code::Unavailable, "nothing is mounted"),
+    ] {
+        assert_fails(share(script).stage().await, code, text);
+    }
+}
