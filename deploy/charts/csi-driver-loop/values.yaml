@@ -54,9 +54,12 @@ preventPodSchedulingIfMissing: true
 # ValidatingAdmissionPolicy, its rights hold for all volumes, claims, snapshots and nodes. SECURITY.md has the details.
 admissionPolicy: true
 
+# Let the driver see the processes of its node, so that it can name one that keeps a volume from being unmounted.
+hostPID: true
+
 # Run Kubernetes' own sidecars beside the driver, for comparison, or if a privileged container must not have access to
 # the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity,
-# gateOnReadiness and preventPodSchedulingIfMissing have no effect.
+# gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
 sidecars: false
 
 # The last three are for the sidecars.

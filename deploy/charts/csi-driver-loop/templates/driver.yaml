@@ -24,6 +24,9 @@ spec:
     spec:
       serviceAccountName: {{ .Release.Name }}
       priorityClassName: system-node-critical
+      {{- if and .Values.hostPID (include "identity.supported" .) }}
+      hostPID: true
+      {{- end }}
       nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
       {{- $tolerations := .Values.tolerations }}
       {{- with .Values.startupTaint }}
