@@ -6,10 +6,10 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import islice
+from itertools import cycle, islice, permutations
 from multiprocessing import Process
 from pathlib import Path
-from statistics import median
+from statistics import mean, stdev
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -17,29 +17,39 @@ import cluster
 import load
 from cluster import api
 from network import ATTACHMENTS
-from objects import CLAIMS, VOLUMES
+from objects import CLAIMS, EVENTS, VOLUMES
 from processes import BUILT, Failure, accepts, wait_for
 
 DRIVER, NODE, WORKERS = "scripted.example.org", "throughput", 100
 DIR = cluster.WORK / "throughput"
+# Creating 1,000 takes a second, and one garbage collection in the API server is a large part of that.
+RACE_SIZE, RACES = 1_000, 30
+ORIGINAL, OURS, WRITER = "external-provisioner", "csi-identity", "a Python script that only writes the same PersistentVolumes"
 # For each number of objects, whether ours are the next
-TURNS = {1_000: [False, True, True, False, False, True], 10_000: [False, True]}
+TURNS = {1_000: [False, True, True, False, False, True], 10_000: [False, True, True, False]}
 STEPS = ["created", "attached", "detached", "deleted"]
 PAGE = """\
 ## Thousands of objects at once
 
-csi-identity as `csi-provisioner` and `csi-attacher` next to the originals. Each cell has the original first:
+Volumes for 1,000 waiting claims, as means of {races} alternating runs with their standard error:
 
-| volumes | seconds | requests | of these, events | CPU seconds | peak memory, MB |
+| | seconds | requests | CPU seconds | CPU seconds of API server and etcd | peak memory, MB |
 | --- | --- | --- | --- | --- | --- |
+{race}
+The API server and etcd take most of the {cores} cores that all share, so they are the limit. The script has 16 connections, as
+csi-identity has, but reads no claims and calls no driver.
+
+The other steps and sizes, with external-provisioner and external-attacher first in each cell and csi-identity second:
+
+| volumes | seconds | requests | CPU seconds | peak memory, MB |
+| --- | --- | --- | --- | --- |
 {rows}
-The API server is the limit: a Python script that only writes the same 1,000 PersistentVolumes, over 16 connections, takes
-{seconds:.2f} s and {cpu:.2f} CPU seconds.
+These are means of 3 alternating runs for 1,000, and of 2 for 10,000. Deleting needs both programs, and has their sum. Our
+attacher sends more requests, because it reads the attachment and the volume afresh where the original keeps all in memory.
 
 The objects wait before the programs start. The time is from the first call to the driver until the API server has the last
 result. Both have {workers} workers and no limit on requests, and both drop events that they cannot write in time. The driver
-answers at once. It shares {cores} cores with them, the API server and etcd; the rest of Kubernetes is stopped. Deleting needs both
-programs, and has their sum. Medians of {rounds} alternating runs for 1,000, and one run for 10,000. Memory is `VmHWM`.
+answers at once, and the rest of Kubernetes is stopped. Memory is `VmHWM`.
 
 `interop/cluster/run throughput --write` repeats this and writes this section.
 """
@@ -48,9 +58,9 @@ programs, and has their sum. Medians of {rounds} alternating runs for 1,000, and
 class Result(NamedTuple):
     seconds: float
     requests: float
-    events: float
     cpu: float
     memory: float
+    server_cpu: float
 
 
 def compare() -> str:
@@ -68,30 +78,67 @@ def compare() -> str:
     flags = ["--network", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
     driver = cluster.run(BUILT / "scripted-driver", *flags, log="throughput-driver")
     wait_for("the driver", lambda: accepts(DIR / "csi.sock"))
-    rows, writes = "", []
-    for count, turns in TURNS.items():
-        results: dict[tuple[str, bool], list[Result]] = defaultdict(list)
-        for ours in turns:
-            steps, volume = life(count, ours)
-            for step, result in zip(STEPS, steps):
-                results[step, ours].append(result)
-            if ours and count == min(TURNS):
-                writes.append(only_write(volume, count))
-        for step in STEPS:
-            medians = [map(median, zip(*results[step, ours])) for ours in (False, True)]
-            cells = [f"{theirs:,.{digits}f} / {ours:,.{digits}f}" for digits, theirs, ours in zip((2, 0, 0, 2, 0), *medians)]
-            rows += f"| {count:,} {step} | {' | '.join(cells)} |\n"
+    first = race()
+    rows = "".join(compare_lives(count, turns) for count, turns in TURNS.items())
     driver.terminate()
-    seconds, cpu = map(median, zip(*writes))
-    return PAGE.format(rows=rows, seconds=seconds, cpu=cpu, workers=WORKERS, cores=os.cpu_count(), rounds=len(TURNS[1_000]) // 2)
+    return PAGE.format(race=first, rows=rows, races=RACES, workers=WORKERS, cores=os.cpu_count())
 
 
-def life(count: int, ours: bool) -> tuple[list[Result], dict[str, Any]]:
-    """Takes volumes through all steps. Between them, this does what Kubernetes would. Also returns one of them."""
+def race() -> str:
+    """Each of the three creates the volumes of the same claims, again and again."""
+    add_claims(RACE_SIZE)
+    results: dict[str, list[Result]] = {ORIGINAL: [], OURS: [], WRITER: []}
+    example: dict[str, Any] = {}
+    for order in islice(cycle(permutations(results)), RACES):
+        for name in order:
+            # The API server is still busy with the deletions.
+            time.sleep(2)
+            results[name].append(only_write(example, RACE_SIZE) if name == WRITER else provision(name == OURS, RACE_SIZE))
+            volumes = api(VOLUMES)["items"]
+            example = volumes[0] if name == OURS else example
+            load.send([("DELETE", VOLUMES, {}), ("DELETE", EVENTS, {})])
+            load.send([("PATCH", f"{VOLUMES}/{it['metadata']['name']}", {"metadata": {"finalizers": None}}) for it in volumes])
+            for volume in (DIR / "volumes").iterdir():
+                volume.unlink()
+    load.send([("DELETE", CLAIMS, {})])
+    rows = ""
+    for name, runs in results.items():
+        it, error = average(runs), stdev(run.seconds for run in runs) / RACES**0.5
+        cells = f"{it.seconds:.2f} ± {error:.2f} | {it.requests:,.0f} | {it.cpu:.2f} | {it.server_cpu:.2f}"
+        rows += f"| {name} | {cells} | {round(it.memory) or ''} |\n"
+    return rows
+
+
+def compare_lives(count: int, turns: list[bool]) -> str:
+    results: dict[tuple[str, bool], list[Result]] = defaultdict(list)
+    for ours in turns:
+        for step, result in zip(STEPS, life(count, ours)):
+            results[step, ours].append(result)
+    rows = ""
+    for step in STEPS[1:] if count == RACE_SIZE else STEPS:
+        means = [average(results[step, ours]) for ours in (False, True)]
+        cells = [f"{theirs:,.{digits}f} / {ours:,.{digits}f}" for digits, theirs, ours in zip((1, 0, 1, 0), *means)]
+        rows += f"| {count:,} {step} | {' | '.join(cells)} |\n"
+    return rows
+
+
+def average(results: list[Result]) -> Result:
+    return Result(*map(mean, zip(*results)))
+
+
+def add_claims(count: int) -> None:
     load.send([("POST", CLAIMS, load.claim(f"data-{number}", NODE, DRIVER)) for number in range(count)])
-    created = measure(ours, ["provisioner"], VOLUMES, b'{"type":"ADDED"', count)
+
+
+def provision(ours: bool, count: int) -> Result:
+    return measure(ours, ["provisioner"], VOLUMES, b'{"type":"ADDED"', count)
+
+
+def life(count: int, ours: bool) -> list[Result]:
+    """Takes volumes through all steps. Between them, this does what Kubernetes would."""
+    add_claims(count)
+    created = provision(ours, count)
     names = [volume.name for volume in (DIR / "volumes").iterdir()]
-    example = api(f"{VOLUMES}/{names[0]}")
     spec = {"attacher": DRIVER, "nodeName": NODE}
     bodies = [{"metadata": {"name": name}, "spec": spec | {"source": {"persistentVolumeName": name}}} for name in names]
     load.send([("POST", ATTACHMENTS, body) for body in bodies])
@@ -102,42 +149,39 @@ def life(count: int, ours: bool) -> tuple[list[Result], dict[str, Any]]:
     deleted = measure(ours, ["provisioner", "attacher"], VOLUMES, b'{"type":"DELETED"', count)
     if len(names) != count or any((DIR / "volumes").iterdir()):
         raise Failure("the driver has other volumes than the cluster")
-    return [created, attached, detached, deleted], example
+    return [created, attached, detached, deleted]
 
 
-def only_write(volume: dict[str, Any], count: int) -> tuple[float, float]:
-    """The seconds and CPU seconds in which this script creates copies of a PersistentVolume, under the same watch."""
+def only_write(volume: dict[str, Any], count: int) -> Result:
+    """Creates copies of a PersistentVolume, under the same watch."""
     metadata = {key: volume["metadata"][key] for key in ("annotations", "finalizers")}
     names = [f"pvc-{uuid4()}" for _ in range(count)]
     requests = [("POST", VOLUMES, {"metadata": metadata | {"name": name}, "spec": volume["spec"]}) for name in names]
     writer = Process(target=load.send, args=[requests])
     version = api(f"{VOLUMES}?limit=1")["metadata"]["resourceVersion"]
-    before = sum(os.times()[2:4])
+    before, server = sum(os.times()[2:4]), server_cpu()
     writer.start()
     times = [time.monotonic() for _ in islice(changes(VOLUMES, version), count)]
     writer.join()
-    cpu = sum(os.times()[2:4]) - before
-    load.send([("DELETE", VOLUMES, {})])
-    load.send([("PATCH", f"{VOLUMES}/{name}", {"metadata": {"finalizers": None}}) for name in names])
-    return times[-1] - times[0], cpu
+    return Result(times[-1] - times[0], count, sum(os.times()[2:4]) - before, 0, server_cpu() - server)
 
 
 def measure(ours: bool, roles: list[str], objects: str, sign: bytes, count: int) -> Result:
     """Runs sidecars until a watch has shown a sign on `count` objects."""
     (DIR / "calls").unlink(missing_ok=True)
     version = api(f"{objects}?limit=1")["metadata"]["resourceVersion"]
-    requests, events = load.count(), load.count(resources="events")
+    requests = load.count()
     processes = [start(ours, role) for role in roles]
     wait_for("the first call", (DIR / "calls").exists, 120)
-    began, done = time.monotonic(), set[str]()
+    began, server, done = time.monotonic(), server_cpu(), set[str]()
     for line in changes(objects, version):
         if sign in line:
             done.add(field(line, "uid"))
         if len(done) == count:
             break
-    seconds = time.monotonic() - began
+    seconds, server = time.monotonic() - began, server_cpu() - server
     cpu, memory = map(sum, zip(*map(stop, processes)))
-    return Result(seconds, load.count() - requests, load.count(resources="events") - events, cpu, memory)
+    return Result(seconds, load.count() - requests, cpu, memory, server)
 
 
 def changes(objects: str, version: str) -> Iterator[bytes]:
@@ -167,9 +211,17 @@ def start(ours: bool, role: str) -> "subprocess.Popen[str]":
 
 def stop(process: "subprocess.Popen[str]") -> tuple[float, float]:
     """Returns its CPU seconds and its peak memory in MB."""
-    folder = Path(f"/proc/{process.pid}")
-    ticks = sum(map(int, (folder / "stat").read_text().rpartition(")")[2].split()[11:13]))
-    kibibytes = int((folder / "status").read_text().split("VmHWM:")[1].split()[0])
+    cpu = cpu_seconds(process.pid)
+    kibibytes = int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0])
     process.kill()
     process.wait()
-    return ticks / os.sysconf("SC_CLK_TCK"), kibibytes * 1024 / 1e6
+    return cpu, kibibytes * 1024 / 1e6
+
+
+def server_cpu() -> float:
+    return sum(cpu_seconds(cluster.parts[part].pid) for part in ("apiserver", "etcd"))
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
