@@ -116,7 +116,7 @@ PARTS = {
 }
 parts = {}
 # What the image of our own driver has in it
-DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze", "blkid"]
+DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
 DRIVER += ["mkfs.ext4", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
 
 
@@ -277,7 +277,8 @@ def loop_devices() -> list[str]:
     """Loop devices of our volumes. The machine may have others."""
     ours = set()
     # The kubelet attaches a second device to the device of a raw block volume.
-    for path in (*WORK.glob("csi-driver-loop/**/*.img"), *WORK.glob("nodes/*/disk/*/*.img"), *WORK.glob("dev/loop*")):
+    patterns = ["csi-driver-loop/**/*.img", "nodes/*/disk/*/*.img", "scripted/volumes/*", "dev/loop*"]
+    for path in (path for pattern in patterns for path in WORK.glob(pattern)):
         with suppress(FileNotFoundError):
             file = path.stat()
             ours.add((f"{os.major(file.st_dev)}:{os.minor(file.st_dev)}", str(file.st_ino)))

@@ -1,5 +1,6 @@
 """Three nodes: copies find their source, and volumes survive updates, drains and the loss of a node."""
 
+import json
 import time
 from collections.abc import Callable
 from itertools import count
@@ -8,6 +9,7 @@ from typing import Any
 import cluster
 import volumes
 from cluster import KUBELET, NODE, api, kubectl
+from killer import Killer
 from machines import Machine
 from network import NetworkDriver, attachments
 from objects import CLAIMS, capacities, get, revisions
@@ -43,6 +45,7 @@ def steps() -> dict[str, Callable[[], str]]:
         "copies that cannot be made or used": refuse_copies,
         "a rolling update under load": update,
         "attached volumes on three nodes": storage.start,
+        "disks move while their driver is killed": move_disks,
         "a node is drained": drain,
         "a node dies": die,
         "the attached volumes are deleted": storage.delete_volumes,
@@ -119,13 +122,41 @@ def update() -> str:
     return f"3 pods write without a gap while {made} volumes come and go"
 
 
+def move_disks() -> str:
+    names, killers = [f"disk-{number}" for number in range(6)], [Killer(machine.name) for machine in MACHINES]
+    for killer in killers:
+        killer.allowed = 4
+        killer.start()
+    for name in names:
+        create(name, SECOND.name, "scripted", size="300Mi", is_required=True)
+    wait_on(SECOND.name, *names)
+    records = {name: record(name) for name in names}
+    for machine in (THIRD, SECOND, THIRD):
+        for name in names:
+            write(name)
+        for killer in killers:
+            killer.allowed = 3
+        patch = json.dumps({"spec": {"template": {"spec": {"nodeSelector": {HOSTNAME: machine.name}}}}})
+        kubectl(f"patch statefulset {' '.join(names)} --patch '{patch}'")
+        wait_on(machine.name, *names)
+        for name in names:
+            expect_attached(name)
+            check(name, checksums[name])
+            expect(record(name) == records[name] and records[name].count("Used") == 1, f"{name} was formatted again")
+    kills = sum(killer.stop() for killer in killers)
+    expect(kills >= 10, f"the driver was killed only {kills} times")
+    delete(*names)
+    interrupted = sum(states.count("Formatting") - 1 for states in records.values())
+    return f"6 blank disks move 3 times with their data; {kills} kills have interrupted mkfs {interrupted} times"
+
+
 def drain() -> str:
     before = numbers(THIRD.name)
     kubectl(f"drain {THIRD.name} --ignore-daemonsets --timeout=60s")
     wait_until_moved(THIRD)
     kubectl(f"uncordon {THIRD.name}")
     expect_continued(THIRD, before)
-    return "the attached volume follows its pod, the local one waits with its data"
+    return "the disk follows its pod with its data, the local one waits with its data"
 
 
 def die() -> str:
@@ -141,7 +172,7 @@ def die() -> str:
     expect_continued(SECOND, before)
     wait_on(SECOND.name, "original")
     check("original", checksums["original"])
-    return "the attached volume follows its pod, the local ones come back with their data"
+    return "the disk follows its pod with its data, the local ones come back with their data"
 
 
 def replace() -> str:
@@ -179,13 +210,13 @@ def leave() -> str:
 
 
 class NetworkStorage:
-    """The scripted driver on all nodes, and its controllers on the first. Its volumes hold no data."""
+    """The scripted driver on all nodes, and its controllers on the first. Its volumes are blank disks."""
 
     driver: NetworkDriver
 
     def start(self) -> str:
         self.driver = NetworkDriver(ours=True)
-        self.driver.run_driver("--network")
+        self.driver.run_driver("--network", "--disks")
         for machine in MACHINES:
             start_scripted_driver(machine)
         # Without --strict-topology, a volume is for all nodes that have the driver when it is created.
@@ -197,6 +228,7 @@ class NetworkStorage:
             create(f"attached-{machine.name}", machine.name, "scripted")
         for machine in MACHINES:
             wait_on(machine.name, f"attached-{machine.name}")
+            write(f"attached-{machine.name}")
             expect_attached(f"attached-{machine.name}")
         return "each is attached to the node of its pod"
 
@@ -212,15 +244,23 @@ class NetworkStorage:
 
 def start_scripted_driver(machine: Machine) -> None:
     (machine.folder / "kubelet" / SOCKET.parent.relative_to(KUBELET)).mkdir(parents=True, exist_ok=True)
-    options = [f"--dir={DIR}", f"--endpoint=unix://{SOCKET}", f"--node-id={machine.name}", "--network"]
+    options = [f"--dir={DIR}", f"--endpoint=unix://{SOCKET}", f"--node-id={machine.name}", "--network", "--disks"]
     options += ["--register", f"--plugin-registration-path={KUBELET}/plugins_registry"]
-    machine.run(BUILT / "scripted-driver", *options, log="scripted")
+    restarted = ["sh", "-c", 'while true; do setsid "$@"; sleep 0.05; done', "sh"]
+    machine.run(*restarted, BUILT / "scripted-driver", *options, log="scripted")
 
 
 def wait_until_moved(machine: Machine) -> None:
     name = f"attached-{machine.name}"
     until(f"{name} runs on another node", lambda: node_of(name) not in (None, machine.name), 180)
     expect_attached(name)
+    check(name, checksums[name])
+    expect(record(name) == ["Blank", "Formatting", "Used"], f"{name} was not formatted once: {record(name)}")
+
+
+def record(name: str) -> list[str]:
+    """All that the driver has recorded about whether a disk has data."""
+    return (DIR / "records" / get(name)["spec"]["volumeName"]).read_text().split()
 
 
 def expect_attached(name: str) -> None:

@@ -1,6 +1,6 @@
-"""From the first release of csi-driver-loop to this version and back, while pods use their volumes."""
+"""From each release of csi-driver-loop to this version and back, while pods use their volumes."""
 
-import os
+import shutil
 import subprocess
 
 import cluster
@@ -10,30 +10,35 @@ from objects import capacities
 from processes import BUILT, INTEROP, TARGET, wait_for
 from volumes import CHART, COUNT, OPTIONS, create, execute, expect, wait_until_ready
 
-FIRST_RELEASE = "c74a3ae"
-SOURCE = BUILT / "first-release"
+RELEASES = ["c74a3ae", "4d1b82d"]
 
 
 def build() -> None:
-    """Builds the first release as its own users do."""
-    SOURCE.mkdir(exist_ok=True)
-    archive = subprocess.run(["git", "archive", FIRST_RELEASE], cwd=INTEROP.parent, stdout=subprocess.PIPE, check=True)
-    subprocess.run(["tar", "--extract"], cwd=SOURCE, input=archive.stdout, check=True)
-    environment = os.environ | {"CARGO_TARGET_DIR": str(TARGET / "first-release")}
-    command = ["cargo", "build", "--quiet", "--locked", "--release", "--package=csi-driver-loop"]
-    subprocess.run(command, cwd=SOURCE, env=environment, check=True)
+    """Builds each release as its own users do."""
+    target = TARGET / "releases"
+    for release in RELEASES:
+        source = BUILT / release
+        if (source / "csi-driver-loop").exists():
+            continue
+        source.mkdir(exist_ok=True)
+        archive = subprocess.run(["git", "archive", release], cwd=INTEROP.parent, stdout=subprocess.PIPE, check=True)
+        # With the old file times, cargo would take the build of one release for that of another.
+        subprocess.run(["tar", "--extract", "--touch"], cwd=source, input=archive.stdout, check=True)
+        command = ["cargo", "build", "--quiet", "--locked", "--release", "--package=csi-driver-loop"]
+        subprocess.run([*command, f"--target-dir={target}"], cwd=source, check=True)
+        shutil.copy(target / "release/csi-driver-loop", source)
 
 
-def change_versions() -> str:
+def change_versions(release: str) -> str:
     """Leaves this version installed."""
-    released = SOURCE / "deploy/charts/csi-driver-loop"
+    released = BUILT / release / "deploy/charts/csi-driver-loop"
     manifest = cluster.helm("template", "loop", released, "--api-versions=snapshot.storage.k8s.io/v1")
     cluster.import_images(manifest)
     driver = next(line.split()[-1] for line in manifest.splitlines() if "image:" in line and "csi-driver-loop" in line)
-    cluster.import_image(driver, cluster.DRIVER, built=TARGET / "first-release/release")
+    cluster.import_image(driver, [*cluster.DRIVER, "blkid"], built=BUILT / release)
 
     volumes.uninstall()
-    cluster.helm("install", "loop", released, "--namespace=kube-system", "--wait", "--timeout=60s")
+    cluster.helm("install", "loop", released, "--namespace=kube-system", *OPTIONS)
     create("growing", "loop-xfs", "300Mi", COUNT)
     create("original", "loop", "50Mi")
     wait_until_ready("growing", "original")
