@@ -27,7 +27,7 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// None if there is no such path, or no disk behind it.
+    /// Returns `None` if the path or its disk is missing.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, Status> {
         let device = match open(path, OFlags::CLOEXEC, Mode::empty()) {
             Err(Errno::NOENT | Errno::NXIO | Errno::NODEV | Errno::NOMEDIUM) => return Ok(None),

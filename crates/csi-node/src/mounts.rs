@@ -102,7 +102,7 @@ pub(crate) fn unmount_all(path: &Path, limit: Duration) -> Result<(), Status> {
     Ok(())
 }
 
-/// The path under which the kernel lists a mount at this place. None if there is no such place.
+/// Returns the path as the mount table shows it, or `None` if its parent is missing.
 fn resolve(path: &Path) -> Result<Option<PathBuf>, Status> {
     // The mount itself may not answer.
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {

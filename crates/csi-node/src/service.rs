@@ -19,7 +19,7 @@ use crate::volume::Volume;
 ///
 /// Give it to [`Plugin::node_with`](csi_identity::Plugin::node_with), with the capability
 /// `StageUnstageVolume`, and any of `GetVolumeStats`, `ExpandVolume` and `SingleNodeMultiWriter`.
-/// A driver with a Node service of its own can call single steps instead.
+/// A driver that implements `Node` itself can call individual steps instead.
 ///
 /// Steps block their thread, and only one at a time may change a volume. `node_with` takes care of
 /// both, and answers for a step that is stuck in the kernel.

@@ -27,7 +27,7 @@ pub trait Storage: Send + Sync + 'static {
         source.ok_or_else(|| Status::unavailable(format!("{} is not on this node", volume.id)))
     }
 
-    /// Undoes [`attach`](Self::attach). A disk is no longer mounted then, in any container.
+    /// Undoes [`attach`](Self::attach). Called after the disk is unmounted in all containers.
     async fn release(&self, _volume_id: &str) -> Result<(), Status> {
         Ok(())
     }

@@ -22,8 +22,8 @@ const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 /// Runs a command without input, and returns what it printed, trimmed.
 ///
 /// A failure has the command's message, but not its arguments. A command that does nothing for a
-/// minute is killed with its children, and the error is DEADLINE_EXCEEDED. One that retries
-/// without end needs a limit of its own.
+/// minute is killed with its children, and the error is DEADLINE_EXCEEDED. Retrying counts as
+/// activity, so give such a command a timeout.
 pub fn run(command: &mut Command) -> Result<String, Status> {
     run_with(command, Limit::Idle(TIME_LIMIT))
 }
