@@ -1,6 +1,7 @@
 //! Attaches volumes to nodes and detaches them: the job of external-attacher.
 
 mod comparison;
+mod node_ids;
 mod release;
 
 use std::collections::{BTreeMap, HashSet};
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::{ControllerPublishVolumeRequest, ControllerUnpublishVolumeRequest};
 use k8s_openapi::api::core::v1::PersistentVolume;
-use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
@@ -18,6 +19,7 @@ use kube::{Api, ResourceExt};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::node_ids::NodeIds;
 use crate::api::error::Error;
 use crate::api::events::shorten;
 use crate::api::key::Id;
@@ -33,7 +35,11 @@ use crate::volumes::{access, secrets};
 const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
-    let attachments = Arc::new(Attachments { context: context.clone(), lost: Mutex::default() });
+    let attachments = Arc::new(Attachments {
+        context: context.clone(),
+        lost: Mutex::default(),
+        node_ids: NodeIds::default(),
+    });
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
     comparison::start(watches, Arc::clone(&attachments), queue.clone());
     release::start(context, watches);
@@ -77,6 +83,7 @@ struct Attachments {
     context: Context,
     /// Attachments that are there for Kubernetes, but were not for the driver at the last comparison.
     lost: Mutex<HashSet<Id>>,
+    node_ids: NodeIds,
 }
 
 impl Worker for Attachments {
@@ -133,7 +140,7 @@ impl Attachments {
             return Err(format!("PersistentVolume {name} is being deleted").into());
         }
         let (spec, csi) = access::csi_volume(&volume)?;
-        let node_id = self.node_id(node).await?;
+        let node_id = self.node_ids.get(&self.context, node).await?;
         let node_id =
             node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
         let request = ControllerPublishVolumeRequest {
@@ -188,8 +195,11 @@ impl Attachments {
         if driver.can(ControllerCapability::PublishUnpublishVolume) {
             let volume = self.volume(attachment).await?;
             let (_, csi) = access::csi_volume(&volume)?;
-            let node_id =
-                self.node_id(node).await?.or(attachment.annotations().get(NODE_ID).cloned());
+            let node_id = self
+                .node_ids
+                .get(&self.context, node)
+                .await?
+                .or(attachment.annotations().get(NODE_ID).cloned());
             let node_id =
                 node_id.ok_or_else(|| format!("node {node} is gone, and its ID is not known"))?;
             let request = ControllerUnpublishVolumeRequest {
@@ -230,13 +240,6 @@ impl Attachments {
         volume.ok_or_else(|| {
             format!("PersistentVolume {name} does not exist; create it again").into()
         })
-    }
-
-    /// What the driver calls a node.
-    async fn node_id(&self, node: &str) -> Result<Option<String>, Error> {
-        let Context { client, driver, .. } = &self.context;
-        let node = Api::<CSINode>::all(client.clone()).get_opt(node).await?;
-        Ok(node.and_then(|node| Some(driver.entry_in(&node)?.node_id.clone())))
     }
 
     async fn save(&self, id: &Id, status: Value) -> Result<(), Error> {

@@ -158,6 +158,30 @@ pub(crate) fn attachment(cluster: &Cluster) -> Value {
 }
 
 #[tokio::test]
+async fn a_node_is_not_read_for_each_attachment() {
+    let mut cluster = start_with_attachment().await;
+    cluster.set("--worker-threads=1");
+    let spec = attachment(&cluster)["spec"].take();
+    let add = |name: &str| {
+        cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}))
+    };
+    (0..20).for_each(|number| drop(add(&number.to_string())));
+    cluster.run_controllers();
+    let all = || cluster.api.all("volumeattachments");
+    eventually("all are attached", || all().iter().all(|it| it["status"]["attached"] == true))
+        .await;
+    assert!((1..15).contains(&cluster.api.count("GET csinodes")));
+
+    let drivers = json!([{"name": NAME, "nodeID": "new"}]);
+    cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
+    eventually("a new ID is used", || {
+        add(&all().len().to_string());
+        all().iter().any(|it| it["status"]["attachmentMetadata"]["node"] == "new")
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn volumes_are_attached_and_detached() {
     let cluster = start_with_attachment().await;
     cluster.driver.fail([Status::internal("no free slot")]);

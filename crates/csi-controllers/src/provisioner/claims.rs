@@ -66,8 +66,12 @@ pub(super) fn start(
     // A claim may wait for its StorageClass, or for a better one.
     let driver = Arc::clone(&context.driver);
     watches.classes.push(Box::new(move |event| {
-if matches!(event, Event::Apply(class) | Event::InitApply(class) if driver.owns_class(class)) { queue.wake_all(); }
-}));
+        if let Event::Apply(class) | Event::InitApply(class) = event
+            && driver.owns_class(class)
+        {
+            queue.wake_all();
+        }
+    }));
 }
 
 struct Claims {
