@@ -23,8 +23,8 @@
 //! # Ok::<(), csi_identity::InvalidValue>(())
 //! ```
 //!
-//! The service keeps no state. Each step reads what is mounted from the kernel, so it can be
-//! repeated, also after a kill or a reboot.
+//! Each step reads what is mounted from the kernel, so it can be repeated, also after a kill or a
+//! reboot.
 //!
 //! A disk is formatted only if the driver's [`Record`] says that it never had data, and the disk
 //! does not contradict that. By default, nothing is formatted.
@@ -38,6 +38,7 @@ mod file_system;
 mod format;
 mod health;
 mod holders;
+mod lost_disk;
 mod mount_options;
 mod mounts;
 mod publish;

@@ -19,7 +19,7 @@ use crate::superblock::Superblock;
 use crate::tool::Limit;
 use crate::unstage::{take_down, unstage};
 use crate::volume::Volume;
-use crate::{format, health};
+use crate::{format, health, lost_disk};
 
 /// What is at a staging path.
 #[derive(PartialEq)]
@@ -92,6 +92,8 @@ async fn set_up(
         tracing::warn!(volume = id, reason, "unusable mount removed from the staging path");
     }
     if staged != Staged::Working {
+        // It may be the same disk under an earlier name.
+        lost_disk::wait(path, disk, limit)?;
         if let Some(device) = disk {
             format::prepare(storage, volume, device, has_serial, limit).await?;
         }

@@ -5,12 +5,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use csi_identity::Mount;
 use tonic::{Code, Status};
 
 use crate::device::Device;
-use crate::file_system::FileSystem;
 use crate::holders::wait_until_free;
+use crate::lost_disk;
 use crate::mounts::{check_unused, is_on_disk, mount_at, mounts, unmount_all};
 use crate::source::Kind;
 use crate::storage::Storage;
@@ -39,32 +38,21 @@ pub(crate) async fn unstage(
 pub(crate) fn take_down(path: &Path, disk: Option<&Device>, limit: Duration) -> Result<(), Status> {
     let mounts = mounts()?;
     let staged = mount_at(&mounts, path)?.filter(|it| is_on_disk(it) && it.root.parent().is_none());
-    let unknown = staged.as_ref().filter(|it| disk.is_none_or(|disk| disk.number != it.device));
-    let unknown = unknown.and_then(|mount| Some((mount, device_of(mount)?)));
     check_unused(&mounts, &[path], |mount| {
         staged.as_ref().is_some_and(|staged| mount.device == staged.device)
             || disk.is_some_and(|disk| mount.device == disk.number || disk.is_bound_by(mount))
     })?;
-    if staged.is_some() {
+    if let Some(mount) = &staged {
+        if disk.is_none_or(|disk| disk.number != mount.device) {
+            lost_disk::remember(path, mount, limit)?;
+        }
         // A frozen file system outlives its last mount. This fails if it is not frozen.
         let _ = run_with(Command::new("fsfreeze").arg("--unfreeze").arg(path), Limit::Idle(limit));
     }
     unmount_all(path, limit)?;
     remove_copies(path);
-    if let Some((mount, device)) = unknown
-        && let Err(error) = wait_until_free(&device, Duration::ZERO)
-    {
-        // The driver does not find this disk, so only the mount table can tell the next call about it.
-        let options = Vec::from_iter(mount.has_fs_option("ro").then(|| "ro".into()));
-        let _ = FileSystem::parse(&mount.fs_type)
-            .and_then(|fs| fs.mount(&device, path, &options, limit));
-        return Err(error);
-    }
+    lost_disk::wait(path, None, limit)?;
     disk.map_or(Ok(()), |disk| wait_until_free(disk, limit))
-}
-
-fn device_of(mount: &Mount) -> Option<Device> {
-    Device::open(&mount.source).ok()?.filter(|device| device.number == mount.device)
 }
 
 /// Takes a mount away from containers that copied the host's mounts when they started.

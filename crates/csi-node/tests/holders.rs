@@ -74,11 +74,15 @@ async fn a_disk_in_use_is_not_released_when_its_link_is_gone() {
     node.sh("mv disk gone");
     for _ in 0..2 {
         assert_fails(node.unstage().await, Code::Unavailable, "/file open");
+        // So the second call sees what it would after a kill.
+        assert!(node.mounts().is_empty());
     }
+    node.plug("image");
+    assert_fails(node.stage().await, Code::Unavailable, "/file open");
     assert_eq!(*node.storage.releases.lock(), 1);
     drop(container);
-    node.sh("mv gone disk");
     node.assert_intact().await;
+    assert!(!node.path("staging.csi-node-disk").is_symlink());
 
     node.mount = None;
     node.start_pod("pod").await;
@@ -86,6 +90,16 @@ async fn a_disk_in_use_is_not_released_when_its_link_is_gone() {
     assert_fails(node.stage().await, Code::Unavailable, "not a block device");
     assert_fails(node.publish("new", false).await, Code::Unavailable, "not a block device");
     assert_eq!(*node.storage.releases.lock(), 2);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_lost_disk_is_not_confused_with_a_later_one_of_its_name() {
+    let (node, other) = (Node::filled("ext4").await, Node::blank("ext4"));
+    other.stage().await.unwrap();
+    node.sh(&format!("ln -s {}/earlier-boot-1 staging.csi-node-disk", other.devices[0]));
+    node.assert_intact().await;
+    assert!(!node.path("staging.csi-node-disk").is_symlink());
 }
 
 #[tokio::test]
