@@ -101,6 +101,7 @@ async fn set_up(
             return Ok(source);
         }
         mount_source(&source, volume, &options, limit)?;
+        warn_of_other_type(volume)?;
     } else if volume.is_block {
         return Err(Status::already_exists(format!("{id} is staged as a file system")));
     } else if lacks_write_access(path, &options)? {
@@ -147,6 +148,23 @@ fn lacks_write_access(path: &Path, options: &[String]) -> Result<bool, Status> {
     Ok(!has(options, "ro") && mount_at(&mounts()?, path)?.is_some_and(|it| it.has_option("ro")))
 }
 
+/// Not an error: a backup tool may have filled a disk block by block, and provisioners give their
+/// default type to directories too.
+fn warn_of_other_type(volume: &Volume) -> Result<(), Status> {
+    let wanted = volume.fs_type.to_lowercase();
+    if let Some(mount) = mount_at(&mounts()?, &volume.staging_path)?
+        && !mount.fs_type.starts_with(&wanted)
+    {
+        tracing::warn!(
+            volume = volume.id,
+            wanted,
+            found = mount.fs_type,
+            "mounted another fs_type"
+        );
+    }
+    Ok(())
+}
+
 fn mount_source(
     source: &Kind,
     volume: &Volume,
@@ -186,11 +204,7 @@ fn mount_disk(
     options: &[String],
     limit: Duration,
 ) -> Result<(), Status> {
-    let (fs, wanted) = (Superblock::read(device)?.fs, &volume.fs_type);
-    // A backup tool may have filled the volume block by block.
-    if !wanted.is_empty() && !wanted.eq_ignore_ascii_case(fs.name()) {
-        tracing::warn!(volume = volume.id, wanted, found = fs.name(), "mounting another fs_type");
-    }
+    let fs = Superblock::read(device)?.fs;
     if !has(options, "ro") && !device.is_write_protected() {
         fs.repair(device, limit)?;
     }
