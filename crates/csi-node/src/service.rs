@@ -71,7 +71,7 @@ impl NodeService {
         &self,
         request: NodeGetVolumeStatsRequest,
     ) -> Result<Vec<VolumeUsage>, Status> {
-        stats(&request.volume_id, request.volume_path.as_ref(), self.limit)
+        stats(&*self.storage, &request.volume_id, request.volume_path.as_ref(), self.limit).await
     }
 
     /// Takes a volume away from a pod, and removes the mount point if it is empty.

@@ -14,12 +14,19 @@ use tonic::Status;
 use crate::error::At;
 use crate::health::ask;
 use crate::mounts::{mount_at, mounts};
+use crate::storage::Storage;
 
-pub(crate) fn stats(id: &str, path: &Path, limit: Duration) -> Result<Vec<VolumeUsage>, Status> {
-    match mount_at(&mounts()?, path)? {
-        Some(mount) => ask(&mount, limit, measure)?.at(path),
-        None => Err(Status::not_found(format!("{id} is not mounted at {}", path.display()))),
-    }
+pub(crate) async fn stats(
+    storage: &dyn Storage,
+    id: &str,
+    path: &Path,
+    limit: Duration,
+) -> Result<Vec<VolumeUsage>, Status> {
+    let missing = || Status::not_found(format!("{id} is not mounted at {}", path.display()));
+    let mount = mount_at(&mounts()?, path)?.ok_or_else(missing)?;
+    let usage = ask(&mount, limit, measure)?.at(path)?;
+    // Last, because the driver may look at storage that hangs, and has no time limit.
+    storage.find(id).await?.map(|_| usage).ok_or_else(missing)
 }
 
 fn measure(path: &Path) -> io::Result<Vec<VolumeUsage>> {

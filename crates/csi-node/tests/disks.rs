@@ -152,6 +152,7 @@ async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
     node.stage().await.unwrap();
     node.publish("reader", true).await.unwrap();
     let request = NodeExpandVolumeRequest {
+        volume_id: "volume".into(),
         volume_path: node.text("reader"),
         capacity_range: Some(CapacityRange { required_bytes: 500 << 20, limit_bytes: 0 }),
         ..Default::default()

@@ -53,8 +53,8 @@ struct TestStorage {
 
 #[tonic::async_trait]
 impl Storage for TestStorage {
-    async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
-        Ok(Some((self.source)(&self.dir)))
+    async fn find(&self, id: &str) -> Result<Option<Source>, Status> {
+        Ok((id == "volume").then(|| (self.source)(&self.dir)))
     }
 
     async fn release(&self, _: &str) -> Result<(), Status> {
@@ -201,8 +201,8 @@ impl Node {
     }
 
     async fn size(&self, pod: &str) -> Result<i64, Status> {
-        let request =
-            NodeGetVolumeStatsRequest { volume_path: self.text(pod), ..Default::default() };
+        let (volume_id, volume_path) = ("volume".into(), self.text(pod));
+        let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
         Ok(self.service().stats(request).await?[0].total)
     }
 }

@@ -43,6 +43,15 @@ async fn a_directory_is_bound_with_its_options() {
 }
 
 #[tokio::test]
+async fn an_unknown_volume_has_no_stats() {
+    let node = Node::new(|_| Source::directory("/proc"));
+    node.size("/proc").await.unwrap();
+    let (volume_id, volume_path) = ("unknown".into(), "/proc".into());
+    let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
+    assert_fails(node.service().stats(request).await, Code::NotFound, "unknown is not mounted");
+}
+
+#[tokio::test]
 #[ignore = "needs root and bindfs"]
 async fn a_mount_that_does_not_answer_costs_one_thread() {
     let node = filled_share().await;
