@@ -5,7 +5,6 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Once;
 
-use futures_util::{StreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -21,8 +20,6 @@ const MAX_NAME: usize = 253;
 const MAX_NOTE: usize = 1024;
 /// Further events are dropped, as by the sidecars. Half of the room is kept for warnings.
 const MAX_WAITING: usize = 2000;
-/// Events must not take the connections that the work needs.
-const WRITERS: usize = 2;
 
 #[derive(Clone, Copy, Debug, Hash)]
 enum Kind {
@@ -49,8 +46,10 @@ impl Events {
         let (sender, mut notes) = mpsc::channel(MAX_WAITING);
         tokio::spawn(async move {
             let writer = Writer { client, driver, instance, refused: Once::new() };
-            let notes = stream::poll_fn(|context| notes.poll_recv(context));
-            notes.for_each_concurrent(WRITERS, |note| writer.write(note)).await;
+            // One at a time, as the sidecars do, so that events do not slow down the work.
+            while let Some(note) = notes.recv().await {
+                writer.write(note).await;
+            }
         });
         Self(sender)
     }
