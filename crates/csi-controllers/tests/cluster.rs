@@ -7,6 +7,7 @@ use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use crate::api_server::Fault;
 use crate::driver::{NAME, TOPOLOGY_KEY};
 use crate::{Cluster, crash_everywhere, eventually};
 
@@ -349,6 +350,19 @@ async fn the_scheduler_knows_the_space_in_each_place() {
     cluster.create_claim("more", &[]);
     eventually("still less", || count("98Gi") > 0).await;
     assert_eq!([count("98Gi"), count("100Gi")], [1, 2]);
+}
+
+#[tokio::test]
+async fn claims_that_wait_at_the_start_cost_no_reads() {
+    let mut cluster = start(Controller::Provisioner).await;
+    cluster.options.cluster = Some(ClusterOptions::default());
+    let request = "GET persistentvolumes";
+    // The list of volumes is late.
+    cluster.api.fail(Fault { request, status: 500, times: 1, is_late: false });
+    (0..10).for_each(|number| cluster.create_claim(&number.to_string(), &[]));
+    cluster.run_controllers();
+    eventually("all have volumes", || cluster.api.all("persistentvolumes").len() == 10).await;
+    assert!(cluster.api.count(request) < 10);
 }
 
 #[tokio::test]

@@ -5,15 +5,18 @@ use std::fmt::Debug;
 use std::future::pending;
 use std::mem::take;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use kube::runtime::watcher::Event;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use crate::api::index::Index;
 use crate::api::watch::{Listener, Start, watch};
@@ -22,6 +25,9 @@ use crate::volumes::access::csi_volume;
 use crate::volumes::attached::AttachedVolumes;
 use crate::volumes::driver::Driver;
 use crate::volumes::ownership::Owner;
+
+/// The longest time that claims wait for other lists, which may be long or forbidden.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// Who wants to know of which changes, and what else the controllers do all the time.
 pub(crate) struct Watches {
@@ -97,6 +103,7 @@ impl Watches {
 
     /// Runs what was asked for. Panics if one of the listeners does.
     pub(crate) async fn run(mut self) -> Infallible {
+        let lists = join(listed(&mut self.classes), listed(&mut self.volumes));
         let (claims, volumes) = (take(&mut self.claims), Arc::new(take(&mut self.volumes)));
         let (classes, attachments) = (take(&mut self.classes), take(&mut self.attachments));
         self.watch(None, Start::List, classes.into(), |_| true);
@@ -104,6 +111,11 @@ impl Watches {
         let driver = Arc::clone(&self.driver);
         if driver.node().is_none() {
             self.watch(None, Start::List, volumes, |_| true);
+            // A claim that comes before these lists costs three more requests.
+            tokio::select! {
+                _ = timeout(HEAD_START, lists) => {}
+                Some(never) = self.tasks.next() => return never,
+            }
             self.watch(None, Start::List, claims.into(), |_| true);
         } else {
             self.watch(None, Start::Stream, claims.into(), |_| true);
@@ -137,4 +149,17 @@ impl Watches {
         };
         self.spawn(watch(Api::all(self.client.clone()), labels, start, Box::new(tell)));
     }
+}
+
+/// Waits until these listeners, if there are any, have had their first list.
+fn listed<K>(listeners: &mut Listeners<K>) -> impl Future<Output = ()> + use<K> {
+    let (sender, mut done) = mpsc::channel(1);
+    if !listeners.is_empty() {
+        listeners.push(Box::new(move |event| {
+            if matches!(event, Event::InitDone) {
+                _ = sender.try_send(());
+            }
+        }));
+    }
+    async move { _ = done.recv().await }
 }
