@@ -26,7 +26,7 @@ DIR = cluster.WORK / "throughput"
 RACE_SIZE, RACES = 1_000, 30
 ORIGINAL, OURS, WRITER = "external-provisioner", "csi-identity", "a Python script that only writes the same PersistentVolumes"
 # For each number of objects, whether ours are the next
-TURNS = {1_000: [False, True, True, False, False, True], 10_000: [False, True, True, False]}
+TURNS = {1_000: [False, True, True, False, False, True], 10_000: [False, True]}
 STEPS = ["created", "attached", "detached", "deleted"]
 PAGE = """\
 ## Thousands of objects at once
@@ -44,7 +44,7 @@ The other steps and sizes, with external-provisioner and external-attacher first
 | volumes | seconds | requests | CPU seconds | peak memory, MB |
 | --- | --- | --- | --- | --- |
 {rows}
-These are means of 3 alternating runs for 1,000, and of 2 for 10,000. Deleting needs both programs, and has their sum. Our
+These are means of 3 alternating runs for 1,000, and one run for 10,000. Deleting needs both programs, and has their sum. Our
 attacher sends more requests, because it reads the attachment and the volume afresh where the original keeps all in memory.
 
 The objects wait before the programs start. The time is from the first call to the driver until the API server has the last
@@ -75,7 +75,7 @@ def compare() -> str:
     (DIR / "kubeconfig").write_text(kubeconfig.replace("insecure-skip-tls-verify: true", f"certificate-authority: {cluster.WORK}/apiserver.crt"))
     for name in ("csi-provisioner", "csi-attacher"):
         (DIR / name).symlink_to(BUILT / "csi-identity")
-    flags = ["--network", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
+    flags = ["--network", "--bare", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
     driver = cluster.run(BUILT / "scripted-driver", *flags, log="throughput-driver")
     wait_for("the driver", lambda: accepts(DIR / "csi.sock"))
     first = race()

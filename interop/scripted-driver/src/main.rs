@@ -48,6 +48,9 @@ struct Args {
     /// Make those volumes blank disks, which are formatted and mounted, and not expanded or copied
     #[arg(long, requires = "network")]
     disks: bool,
+    /// Answer Controller calls at once, without the library's checks, threads and log
+    #[arg(long)]
+    bare: bool,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -63,7 +66,7 @@ async fn main() -> anyhow::Result<()> {
     fs::create_dir_all(args.dir.join("attached"))?;
     let node = args.plugin.node_id.clone().unwrap_or_default();
     let disks = args.disks.then(|| Disks { dir: args.dir.clone(), node: node.clone() });
-    let driver = Driver { dir: args.dir, disks: disks.clone() };
+
     let more = [
         ControllerCapability::PublishUnpublishVolume,
         ControllerCapability::ExpandVolume,
@@ -77,10 +80,15 @@ async fn main() -> anyhow::Result<()> {
         args.network && (!args.disks || *it == ControllerCapability::PublishUnpublishVolume)
     };
     let more = more.into_iter().filter(has);
-    let capabilities = [ControllerCapability::CreateDeleteVolume].into_iter().chain(more);
-    let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
-        .controller_with(capabilities, driver.clone())
-        .topology(TOPOLOGY_KEY, &node)?;
+    let capabilities = [ControllerCapability::CreateDeleteVolume].into_iter().chain(more).collect();
+    let driver = Driver { dir: args.dir, disks: disks.clone(), capabilities };
+    let plugin =
+        Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?.topology(TOPOLOGY_KEY, &node)?;
+    let plugin = if args.bare {
+        plugin.controller(driver.clone())
+    } else {
+        plugin.controller_with(driver.capabilities.clone(), driver.clone())
+    };
     let mounts = [NodeCapability::StageUnstageVolume, NodeCapability::GetVolumeStats];
     let plugin = match disks {
         Some(disks) => plugin.node_with(mounts, NodeService::new(disks)),
@@ -102,6 +110,7 @@ async fn main() -> anyhow::Result<()> {
 struct Driver {
     dir: PathBuf,
     disks: Option<Disks>,
+    capabilities: Vec<ControllerCapability>,
 }
 
 impl Driver {
@@ -122,6 +131,16 @@ impl Driver {
 
 #[tonic::async_trait]
 impl Controller for Driver {
+    async fn controller_get_capabilities(
+        &self,
+        _: Request<ControllerGetCapabilitiesRequest>,
+    ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
+        use controller_service_capability::{Rpc, Type};
+        let types = self.capabilities.iter().map(|&it| Some(Type::Rpc(Rpc { r#type: it.into() })));
+        let capabilities = types.map(|r#type| ControllerServiceCapability { r#type }).collect();
+        Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities }))
+    }
+
     async fn create_volume(
         &self,
         request: Request<CreateVolumeRequest>,
