@@ -39,6 +39,8 @@ Volumes for 1,000 waiting claims, as means of {races} alternating runs with thei
 The API server and etcd take most of the {cores} cores that all share, so they are the limit. The script has 16 connections, as
 csi-identity has, but reads no claims and calls no driver.
 
+{sizes}
+
 The other steps and sizes, with external-provisioner and external-attacher first in each cell and csi-identity second:
 
 | volumes | seconds | requests | CPU seconds | peak memory, MB |
@@ -78,10 +80,10 @@ def compare() -> str:
     flags = ["--network", "--bare", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
     driver = cluster.run(BUILT / "scripted-driver", *flags, log="throughput-driver")
     wait_for("the driver", lambda: accepts(DIR / "csi.sock"))
-    first = race()
+    first, sizes = race(), growth()
     rows = "".join(compare_lives(count, turns) for count, turns in TURNS.items())
     driver.terminate()
-    return PAGE.format(race=first, rows=rows, races=RACES, workers=WORKERS, cores=os.cpu_count())
+    return PAGE.format(race=first, sizes=sizes, rows=rows, races=RACES, workers=WORKERS, cores=os.cpu_count())
 
 
 def race() -> str:
@@ -91,15 +93,9 @@ def race() -> str:
     example: dict[str, Any] = {}
     for order in islice(cycle(permutations(results)), RACES):
         for name in order:
-            # The API server is still busy with the deletions.
-            time.sleep(2)
             results[name].append(only_write(example, RACE_SIZE) if name == WRITER else provision(name == OURS, RACE_SIZE))
-            volumes = api(VOLUMES)["items"]
-            example = volumes[0] if name == OURS else example
-            load.send([("DELETE", VOLUMES, {}), ("DELETE", EVENTS, {})])
-            load.send([("PATCH", f"{VOLUMES}/{it['metadata']['name']}", {"metadata": {"finalizers": None}}) for it in volumes])
-            for volume in (DIR / "volumes").iterdir():
-                volume.unlink()
+            volume = remove_volumes()
+            example = volume if name == OURS else example
     load.send([("DELETE", CLAIMS, {})])
     rows = ""
     for name, runs in results.items():
@@ -107,6 +103,31 @@ def race() -> str:
         cells = f"{it.seconds:.2f} ± {error:.2f} | {it.requests:,.0f} | {it.cpu:.2f} | {it.server_cpu:.2f}"
         rows += f"| {name} | {cells} | {round(it.memory) or ''} |\n"
     return rows
+
+
+def growth() -> str:
+    """The sizes alternate, because the speed of a machine drifts."""
+    seconds: dict[int, list[float]] = {1_000: [], 10_000: []}
+    for count in [1_000, 1_000, 10_000, 1_000] * 4:
+        add_claims(count)
+        seconds[count].append(provision(True, count).seconds)
+        load.send([("DELETE", CLAIMS, {})])
+        remove_volumes()
+    few, many = map(mean, seconds.values())
+    runs = " and ".join(str(len(it)) for it in seconds.values())
+    return f"When the sizes alternate, csi-identity takes {few:.2f} s for 1,000 claims and {many:.1f} s for 10,000 (means of {runs} runs)."
+
+
+def remove_volumes() -> dict[str, Any]:
+    """Returns one of the PersistentVolumes."""
+    volumes = api(VOLUMES)["items"]
+    load.send([("DELETE", VOLUMES, {}), ("DELETE", EVENTS, {})])
+    load.send([("PATCH", f"{VOLUMES}/{it['metadata']['name']}", {"metadata": {"finalizers": None}}) for it in volumes])
+    for volume in (DIR / "volumes").iterdir():
+        volume.unlink()
+    # The API server is still busy with the deletions.
+    time.sleep(2)
+    return volumes[0]
 
 
 def compare_lives(count: int, turns: list[bool]) -> str:
