@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from typing import Any
 
@@ -122,13 +123,20 @@ def update() -> str:
     return f"3 pods write without a gap while {made} volumes come and go"
 
 
+def is_formatting() -> bool:
+    return any(file.read_text().endswith("Formatting\n") for file in DIR.glob("records/*"))
+
+
 def move_disks() -> str:
     names, killers = [f"disk-{number}" for number in range(6)], [Killer(machine.name) for machine in MACHINES]
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(Killer(SECOND.name).kill_when, is_formatting)
+        for name in names:
+            create(name, SECOND.name, "scripted", size="300Mi", is_required=True)
+        first.result()
     for killer in killers:
-        killer.allowed = 4
+        killer.allowed = 3
         killer.start()
-    for name in names:
-        create(name, SECOND.name, "scripted", size="300Mi", is_required=True)
     wait_on(SECOND.name, *names)
     records = {name: record(name) for name in names}
     for machine in (THIRD, SECOND, THIRD):
@@ -143,11 +151,11 @@ def move_disks() -> str:
             expect_attached(name)
             check(name, checksums[name])
             expect(record(name) == records[name] and records[name].count("Used") == 1, f"{name} was formatted again")
-    kills = sum(killer.stop() for killer in killers)
+    kills = 1 + sum(killer.stop() for killer in killers)
     expect(kills >= 10, f"the driver was killed only {kills} times")
     delete(*names)
     interrupted = sum(states.count("Formatting") - 1 for states in records.values())
-    return f"6 blank disks move 3 times with their data; {kills} kills have interrupted mkfs {interrupted} times"
+    return f"6 blank disks move 3 times with their data; {kills} kills, {interrupted} of them during formatting"
 
 
 def drain() -> str:
