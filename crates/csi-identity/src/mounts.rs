@@ -20,6 +20,8 @@ pub struct Mounts(Vec<Mount>);
 pub struct Mount {
     /// Number of this mount. The kernel uses it again later.
     pub id: u64,
+    /// Number of the mount that this one lies on. It may be missing from the table.
+    pub parent: u64,
     /// Number of the device that has the file system.
     pub device: u64,
     /// What is mounted, as a path on that file system.
@@ -52,16 +54,33 @@ impl Mounts {
         self.0.iter()
     }
 
-    /// What is mounted exactly here. Of several mounts, only the last can be seen.
+    /// What is mounted exactly here. A mount that another one covers, here or further up, does not
+    /// count.
     ///
     /// The kernel lists paths without links: see [`Path::canonicalize`].
     pub fn at(&self, path: &Path) -> Option<&Mount> {
-        self.iter().rfind(|mount| mount.point == path)
+        self.above(path).filter(|mount| mount.point == path)
     }
 
     /// The mount that has this path, here or further up.
     pub fn above(&self, path: &Path) -> Option<&Mount> {
-        path.ancestors().find_map(|path| self.at(path))
+        let mut candidates: Vec<_> = self.iter().filter(|it| path.starts_with(&it.point)).collect();
+        let mut top: Option<&Mount> = None;
+        // As the kernel walks a path: always into the first mount on the way, the newest if it has a choice.
+        loop {
+            let is_next = |mount: &Mount| match top {
+                Some(top) if mount.parent == top.id => true,
+                _ => {
+                    top.is_none_or(|top| mount.point.starts_with(&top.point))
+                        && !self.iter().any(|it| it.id == mount.parent && it.id != mount.id)
+                }
+            };
+            let next = candidates.iter().enumerate().rev().filter(|(_, mount)| is_next(mount));
+            match next.min_by_key(|(_, mount)| mount.point.as_os_str().len()) {
+                Some((index, _)) => top = Some(candidates.remove(index)),
+                None => return top,
+            }
+        }
     }
 }
 
@@ -76,11 +95,17 @@ impl Mount {
         self.fs_options.split(',').any(|it| it == option)
     }
 
+    /// Whether the file system has any value for an option, such as `context`.
+    pub fn has_fs_value(&self, name: &str) -> bool {
+        self.fs_options.split(',').any(|it| it.split_once('=').is_some_and(|it| it.0 == name))
+    }
+
     /// Reads a line such as `36 35 98:0 /sub /mnt rw,noatime shared:1 - ext3 /dev/root rw`.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.split(|byte| *byte == b' ');
         let mut text = || str::from_utf8(fields.next()?).ok();
-        let (id, _parent, device) = (text()?.parse().ok()?, text()?, text()?.split_once(':')?);
+        let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
+        let device = text()?.split_once(':')?;
         let device = makedev(device.0.parse().ok()?, device.1.parse().ok()?);
         let (root, point, options) = (fields.next()?, fields.next()?, fields.next()?);
         // The number of these fields varies.
@@ -90,7 +115,18 @@ impl Mount {
         let [root, point, source] = [root, point, fields.next().unwrap_or_default()].map(unescape);
         let [options, fs_options] = [options, fields.next().unwrap_or_default()]
             .map(|it| String::from_utf8_lossy(it).into());
-        Some(Self { id, device, root, point, fs_type, is_shared, source, options, fs_options })
+        Some(Self {
+            id,
+            parent,
+            device,
+            root,
+            point,
+            fs_type,
+            is_shared,
+            source,
+            options,
+            fs_options,
+        })
     }
 }
 
@@ -119,6 +155,7 @@ mod tests {
         let line = br"36 35 98:0 /mnt\0401 /a\134b\011c rw,noatime shared:1 - ext3 /dev/root rw";
         let expected = Mount {
             id: 36,
+            parent: 35,
             device: makedev(98, 0),
             root: "/mnt 1".into(),
             point: "/a\\b\tc".into(),
@@ -155,6 +192,31 @@ odd line
             let path = Path::new(path);
             assert_eq!(fs_type(mounts.at(path)).as_deref(), at, "{path:?}");
             assert_eq!(fs_type(mounts.above(path)).as_deref(), above, "{path:?}");
+        }
+    }
+
+    #[test]
+    fn a_covered_mount_is_not_seen() {
+        let mounts = Mounts::parse(
+            b"1 1 8:1 / / rw - ext4 a rw
+2 1 8:2 / /disk rw - xfs b rw
+5 2 8:2 /kubelet /disk/kubelet rw - xfs b rw
+3 2 7:0 / /disk/kubelet/old rw - ext4 c rw
+6 5 7:1 / /disk/kubelet/both rw - ext4 d rw
+4 2 7:1 / /disk/kubelet/both rw - ext4 d rw
+8 7 0:8 / /stack rw - tmpfs e rw
+7 1 0:7 / /stack rw - tmpfs f rw
+9 7 0:9 / /stack/below rw - tmpfs g rw",
+        );
+        for (path, at, above) in [
+            ("/disk/kubelet/old", None, 5),
+            ("/disk/kubelet/both", Some(6), 6),
+            ("/disk/volumes", None, 2),
+            ("/stack", Some(8), 8),
+            ("/stack/below", None, 8),
+        ] {
+            assert_eq!(mounts.at(path.as_ref()).map(|it| it.id), at, "{path}");
+            assert_eq!(mounts.above(path.as_ref()).unwrap().id, above, "{path}");
         }
     }
 
