@@ -163,7 +163,8 @@ impl Plugin {
     }
 
     /// Serves a Node service with these capabilities, and takes care of its calls as
-    /// [`controller_with`](Self::controller_with) does.
+    /// [`controller_with`](Self::controller_with) does. NodePublishVolume and NodeUnpublishVolume wait
+    /// up to 20 s for their turn, because the pods of one volume start and end together.
     pub fn node_with(
         self,
         capabilities: impl IntoIterator<Item = NodeCapability>,

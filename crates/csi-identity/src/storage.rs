@@ -22,6 +22,10 @@ use crate::code_name;
 /// How long a caller waits. Kubernetes waits no longer, and repeats the call.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
+/// How long the call for a pod waits for its volume. The kubelet makes those of all pods at once, and
+/// would double its backoff after each ABORTED.
+const POD_WAIT: Duration = Duration::from_secs(20);
+
 /// A driver's Controller or Node service, with everything around its methods.
 pub(crate) struct Managed<S, C> {
     service: Arc<S>,
@@ -42,7 +46,8 @@ impl<S, C> Managed<S, C> {
 }
 
 /// Implements a service for [`Managed`]. Each method has the capability that it needs, the fields
-/// that must be set, and the fields with the volumes and snapshots that it changes or copies.
+/// that must be set, the fields with the volumes and snapshots that it changes or copies, and how
+/// long it waits for them.
 macro_rules! manage {
     (
         $service:ident, $capability:ident, $capabilities:ident($message:ident, $module:ident),
@@ -52,6 +57,7 @@ macro_rules! manage {
             $(requires $($required:ident),+;)?
             $(changes $changed:ident;)?
             $(copies $copied:ident;)?
+            $(waits $wait:ident;)?
             $(default $default:expr;)?
         })*
     ) => {
@@ -82,8 +88,12 @@ macro_rules! manage {
                     &[$($((stringify!($required), &request.get_ref().$required)),+)?];
                 let changed: &[&dyn Field] = &[$(&request.get_ref().$changed)?];
                 let copied: &[&dyn Field] = &[$(&request.get_ref().$copied)?];
-                let lock = check(fields).and_then(|()| self.locks.lock(changed, copied));
-                let lock = lock.inspect_err(|status| log(name, "", Duration::ZERO, Some(status)))?;
+                let (start, wait) = (Instant::now(), Duration::ZERO $(.max($wait))?);
+                let lock = match check(fields) {
+                    Ok(()) => self.locks.lock(changed, copied, wait).await,
+                    Err(error) => Err(error),
+                };
+                let lock = lock.inspect_err(|status| log(name, "", start.elapsed(), Some(status)))?;
                 let service = Arc::clone(&self.service);
                 let result = run(name, lock, async move || service.$method(request).await).await;
                 $(if result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented) {
@@ -198,10 +208,12 @@ manage! {
     node_publish_volume(NodePublishVolumeRequest) -> NodePublishVolumeResponse {
         requires volume_id, target_path, volume_capability;
         changes volume_id;
+        waits POD_WAIT;
     }
     node_unpublish_volume(NodeUnpublishVolumeRequest) -> NodeUnpublishVolumeResponse {
         requires volume_id, target_path;
         changes volume_id;
+        waits POD_WAIT;
     }
     node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse {
         needs ExpandVolume;
@@ -305,32 +317,47 @@ struct Lock {
 
 impl Locks {
     /// Keeps other calls from changing these volumes, and from copying those that are changed here.
-    fn lock(&self, changed: &[&dyn Field], copied: &[&dyn Field]) -> Result<Lock, Status> {
+    ///
+    /// Calls that wait get a volume in the order in which they came.
+    async fn lock(
+        &self,
+        changed: &[&dyn Field],
+        copied: &[&dyn Field],
+        wait: Duration,
+    ) -> Result<Lock, Status> {
+        let mut lock = Lock::default();
+        for (fields, is_changed) in [(changed, true), (copied, false)] {
+            for field in fields {
+                let Some(volume) = field.volume() else { continue };
+                // A snapshot may have the name of its volume.
+                if lock.volumes.iter().any(|locked| locked == volume) {
+                    continue;
+                }
+                let in_use = || {
+                    Status::aborted(format!(
+                        "another operation on {volume} is running; repeat the call later"
+                    ))
+                };
+                let guard = self.of(volume);
+                if !is_changed {
+                    lock.copied.push(guard.try_read_owned().map_err(|_| in_use())?);
+                } else if wait.is_zero() {
+                    lock.changed.push(guard.try_write_owned().map_err(|_| in_use())?);
+                } else {
+                    let guard = timeout(wait, guard.write_owned()).await;
+                    lock.changed.push(guard.map_err(|_| in_use())?);
+                }
+                lock.volumes.push(volume.to_owned());
+            }
+        }
+        Ok(lock)
+    }
+
+    fn of(&self, volume: &str) -> Arc<RwLock<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // What calls locked that have ended.
         locks.retain(|_, volume| Arc::strong_count(volume) > 1);
-        let mut lock = Lock::default();
-        let changed = changed.iter().map(|field| (field.volume(), true));
-        for (volume, is_changed) in changed.chain(copied.iter().map(|it| (it.volume(), false))) {
-            let Some(volume) = volume else { continue };
-            // A snapshot may have the name of its volume.
-            if lock.volumes.iter().any(|locked| locked == volume) {
-                continue;
-            }
-            let in_use = |_| {
-                Status::aborted(format!(
-                    "another operation on {volume} is running; repeat the call later"
-                ))
-            };
-            let guard = Arc::clone(locks.entry(volume.to_owned()).or_default());
-            if is_changed {
-                lock.changed.push(guard.try_write_owned().map_err(in_use)?);
-            } else {
-                lock.copied.push(guard.try_read_owned().map_err(in_use)?);
-            }
-            lock.volumes.push(volume.to_owned());
-        }
-        Ok(lock)
+        Arc::clone(locks.entry(volume.to_owned()).or_default())
     }
 }
 
@@ -392,26 +419,38 @@ mod tests {
     async fn a_method_that_hangs_keeps_its_lock_but_not_its_caller() {
         let locks = Locks::default();
         let volume = "volume-1".to_owned();
+        let lock = async || locks.lock(&[&volume], &[], Duration::ZERO).await;
         let (release, hangs) = mpsc::channel::<()>();
         let (ended, end) = oneshot::channel::<()>();
         // Time is made up, so the limit is reached at once.
-        let result =
-            run("NodeStageVolume", locks.lock(&[&volume], &[]).unwrap(), async move || {
-                let _ended = ended;
-                let _ = hangs.recv();
-                Ok(Response::new(()))
-            });
+        let result = run("NodeStageVolume", lock().await.unwrap(), async move || {
+            let _ended = ended;
+            let _ = hangs.recv();
+            Ok(Response::new(()))
+        });
         let error = result.await.unwrap_err();
         assert_eq!(
             (error.code(), error.message()),
             (Code::DeadlineExceeded, "NodeStageVolume is still running after 2m")
         );
-        assert_eq!(locks.lock(&[&volume], &[]).err().unwrap().code(), Code::Aborted);
+        assert_eq!(lock().await.err().unwrap().code(), Code::Aborted);
 
         drop(release);
         let _ = end.await;
-        while locks.lock(&[&volume], &[]).is_err() {
+        while lock().await.is_err() {
             thread::yield_now();
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_call_for_a_pod_waits_for_a_short_one() {
+        let (locks, volume) = (Locks::default(), "volume-1".to_owned());
+        let hold = async |seconds| {
+            let _lock = locks.lock(&[&volume], &[], POD_WAIT).await.map_err(|it| it.code())?;
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        };
+        let answers = tokio::join!(biased; hold(5), hold(5), hold(60), hold(1));
+        assert_eq!(answers, (Ok(()), Ok(()), Ok(()), Err(Code::Aborted)));
     }
 }
