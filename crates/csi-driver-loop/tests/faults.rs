@@ -36,14 +36,9 @@ async fn a_file_system_that_was_shut_down_is_unmounted() {
 async fn a_call_that_fails_leaves_nothing_mounted() {
     let mut node = Node::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
-    let target = node.path("target");
-    node.stage(&volume, mounted("")).await.unwrap();
     node.replace_tool("mount", "echo no >&2; exit 1");
-    let error = node.publish(&volume, mounted(""), &target, true).await.unwrap_err();
-    assert_eq!(error.code(), Code::Internal, "{error}");
-    assert!(!Path::new(&target).exists());
-    assert_eq!(node.mounts(), [node.staging_path(&volume)]);
-    node.unstage(&volume).await.unwrap();
+    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::Internal);
+    assert!(node.mounts().is_empty() && node.devices().is_empty());
 
     // Detaching fails after the file system was mounted.
     fs::remove_file(node.path("bin/mount")).unwrap();

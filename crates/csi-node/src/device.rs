@@ -57,6 +57,11 @@ impl Device {
         Ok(&self.path)
     }
 
+    pub(crate) fn try_clone(&self) -> Result<Self, Status> {
+        let file = self.file.try_clone().at(&self.path)?;
+        Ok(Self { file, path: self.path.clone(), number: self.number })
+    }
+
     pub(crate) fn size(&self) -> Result<u64, Status> {
         seek(&self.file, SeekFrom::End(0)).at(&self.path)
     }

@@ -1,24 +1,34 @@
 //! NodeExpandVolume: waits until a disk is larger, and grows its file system.
 
 use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 use std::time::Duration;
 
-use csi_identity::proto::csi::v1::CapacityRange;
+use csi_identity::proto::csi::v1::NodeExpandVolumeRequest;
+use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use tonic::Status;
 
 use crate::device::{Device, wait_until};
-use crate::file_system::FileSystem;
-use crate::mounts::mounts;
+use crate::health::ask;
+use crate::point::{Point, mounts};
 use crate::source::{Kind, Source};
 use crate::storage::Storage;
+use crate::superblock::Superblock;
 
 pub(crate) async fn expand(
     storage: &dyn Storage,
-    id: &str,
-    range: CapacityRange,
+    request: NodeExpandVolumeRequest,
     limit: Duration,
 ) -> Result<u64, Status> {
-    let size = storage.expand(id, range).await?;
+    let (id, path) = (&request.volume_id, Path::new(&request.volume_path));
+    let is_block = match request.volume_capability.and_then(|it| it.access_type) {
+        // The kubelet follows links in this path, so it may be missing in our container.
+        Some(AccessType::Block(_)) => true,
+        // The capability is optional.
+        _ => shows_device(id, path, limit)?,
+    };
+    let size = storage.expand(id, request.capacity_range.unwrap_or_default()).await?;
     let Some(Source { kind: Kind::Disk(disk), .. }) = storage.find(id).await? else {
         return Ok(size);
     };
@@ -31,20 +41,45 @@ pub(crate) async fn expand(
     if !wait_until(limit, || Ok(device.size()? >= size))? {
         let reason =
             format!("{device} has not grown: expected {size} bytes, got {}", device.size()?);
+        if device.sysfs().join("partition").exists() {
+            let advice = "it is a partition, which the driver has to grow itself";
+            return Err(stop_trying(&format!("{reason}; {advice}")));
+        }
         return Err(Status::unavailable(reason));
     }
-    // After any other code, the kubelet would not mount the volume again until it has grown.
-    grow(&device, limit).map_err(|error| Status::failed_precondition(error.message()))?;
+    // What is on a raw block volume belongs to its user, also if that has mounted it.
+    if !is_block {
+        grow_if_mounted(&device, limit).map_err(|error| stop_trying(error.message()))?;
+    }
     device.size()
 }
 
-/// Grows the file system of a disk. One that is not mounted grows when it is staged.
-pub(crate) fn grow(device: &Device, limit: Duration) -> Result<(), Status> {
+/// Grows the file system of a disk, which is mounted for writing at this path.
+pub(crate) fn grow(device: &Device, path: &Path, limit: Duration) -> Result<(), Status> {
+    let found = Superblock::read(device)?;
+    if found.size >= device.size()? { Ok(()) } else { found.fs.grow(device, path, limit) }
+}
+
+fn shows_device(id: &str, path: &Path, limit: Duration) -> Result<bool, Status> {
+    let is_device = |path: &Path| Some(fs::metadata(path).ok()?.file_type().is_block_device());
+    match Point::at(path)? {
+        Some(point) => Ok(ask(&point, limit, is_device)? == Some(true)),
+        None => is_device(path)
+            .ok_or_else(|| Status::not_found(format!("{id} is not at {}", path.display()))),
+    }
+}
+
+/// A file system that is not mounted grows when it is staged.
+fn grow_if_mounted(device: &Device, limit: Duration) -> Result<(), Status> {
     let mounts = mounts()?;
     let own = mounts.iter().filter(|it| it.device == device.number && it.root.parent().is_none());
+    let visible = own.filter(|mount| mounts.at(&mount.point) == Some(mount));
     // The mount of the pod in the request may be read-only.
-    match own.min_by_key(|mount| mount.has_option("ro")) {
-        Some(mount) => FileSystem::parse(&mount.fs_type)?.grow(device, &mount.point, limit),
-        None => Ok(()),
-    }
+    let mount = visible.min_by_key(|mount| mount.has_option("ro"));
+    mount.map_or(Ok(()), |mount| grow(device, &mount.point, limit))
+}
+
+/// After any other code, the kubelet would start no pod with the volume until it has grown.
+fn stop_trying(reason: &str) -> Status {
+    Status::failed_precondition(format!("{reason}; the kubelet tries again for the next pod"))
 }

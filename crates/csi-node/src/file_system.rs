@@ -4,11 +4,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::device::Device;
+use crate::mount_options::{Item, Options};
 use crate::mounts::mount;
-use crate::tool::{Limit, failure, output, run_with};
+use crate::tool::{Limit, failure, output, run_with, run_with_table};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
@@ -43,7 +44,11 @@ impl FileSystem {
             Self::Xfs => &["-q", "-f", "-K"],
         };
         let mut mkfs = Command::new(format!("mkfs.{}", self.name()));
-        run_with(mkfs.args(options).arg(device.path()?), Limit::Idle(limit))?;
+        mkfs.args(options).arg(device.path()?);
+        match self {
+            Self::Ext4 => run_with(&mut mkfs, Limit::Idle(limit))?,
+            Self::Xfs => run_with_table(&mut mkfs, "", Limit::Idle(limit))?,
+        };
         device.sync()
     }
 
@@ -72,42 +77,70 @@ impl FileSystem {
         Ok(())
     }
 
+    /// Mounts a device or an image file.
     pub(crate) fn mount(
         self,
-        device: &Device,
+        from: &Path,
         target: &Path,
-        options: &[String],
+        options: &Options,
         limit: Duration,
     ) -> Result<(), Status> {
-        let mut options = options.to_vec();
         // A clone has the UUID of its source.
-        options.extend((self == Self::Xfs).then(|| "nouuid".into()));
-        let from = device.path()?.as_os_str();
-        let mount = |options: &[_]| mount(self.name(), from, target, options, Limit::Idle(limit));
-        match mount(&options) {
+        let own =
+            if self == Self::Xfs { Options::default().with("nouuid") } else { Options::default() };
+        let options = own.followed_by(options);
+        match mount(self.name(), from.as_os_str(), target, &options, &[], Limit::Idle(limit)) {
             Err(error) if error.message().contains("Structure needs cleaning") => {
                 Err(damaged(error.message()))
-            }
-            // The copy of a mounted volume has a journal, which cannot be replayed here.
-            Err(error) if error.code() == Code::Internal && device.is_write_protected() => {
-                options.push("norecovery".into());
-                mount(&options)?;
-                tracing::warn!(%device, "write-protected disk mounted without its last changes");
-                Ok(())
             }
             mounted => mounted,
         }
     }
 
+    pub(crate) fn skips_journal(self, option: &Item) -> bool {
+        matches!((self, option.name()), (_, "norecovery") | (Self::Ext4, "noload"))
+    }
+
+    /// The options for a mount that does not write to the disk at all. The kernel then refuses some
+    /// that are only about writing.
+    pub(crate) fn without_journal(self, options: &Options) -> Options {
+        let rest = options.without(|option| match (self, option.name()) {
+            (Self::Ext4, name) => {
+                matches!(name, "commit" | "data" | "data_err") || name.contains("journal_")
+            }
+            (Self::Xfs, name) => name.ends_with("quota") || name.ends_with("qnoenforce"),
+        });
+        Options::default().with("norecovery").followed_by(&rest)
+    }
+
     /// Lets the mounted file system use the whole device.
     pub(crate) fn grow(self, device: &Device, point: &Path, limit: Duration) -> Result<(), Status> {
-        let limit = Limit::Idle(limit);
+        let (limit, device) = (Limit::Idle(limit), device.path()?);
         match self {
-            Self::Ext4 => run_with(Command::new("resize2fs").arg(device.path()?), limit),
-            Self::Xfs => run_with(Command::new("xfs_growfs").arg("-d").arg(point), limit),
+            Self::Ext4 => run_with(Command::new("resize2fs").arg(device), limit),
+            Self::Xfs => {
+                let table = format!("{} {} xfs rw 0 0\n", escape(device), escape(point));
+                run_with_table(Command::new("xfs_growfs").arg("-d").arg(point), &table, limit)
+            }
         }
         .map(drop)
     }
+}
+
+/// Whether the log of an XFS is known to have nothing to replay. Its superblock does not say.
+pub(crate) fn has_clean_log(device: &Device, limit: Duration) -> Result<bool, Status> {
+    let mut print = Command::new("xfs_logprint");
+    let log = run_with_table(print.arg("-t").arg(device.path()?), "", Limit::Idle(limit));
+    Ok(log.is_ok_and(|log| log.contains("state: <CLEAN>")))
+}
+
+/// A path as the mount table has it.
+fn escape(path: &Path) -> String {
+    let escape = |c: char| match c {
+        ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    path.to_string_lossy().chars().map(escape).collect()
 }
 
 fn damaged(reason: &str) -> Status {

@@ -6,13 +6,13 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use csi_identity::Mount;
 use parking_lot::{Condvar, Mutex};
-use rustix::fs::{getxattr, stat, statvfs};
+use rustix::fs::{getxattr, removexattr};
 use rustix::io::Errno;
 use tonic::Status;
 
 use crate::error::At;
+use crate::point::{Point, View};
 
 /// What a file system answers that was shut down or has lost its server.
 const DEAD: [Errno; 6] =
@@ -22,46 +22,65 @@ const DEAD: [Errno; 6] =
 static ASKED: Mutex<BTreeMap<u64, Instant>> = Mutex::new(BTreeMap::new());
 static ANSWERED: Condvar = Condvar::new();
 
-/// Why no pod should get a mount. One that does not answer may recover, and is an error instead.
-pub(crate) fn fault(mount: &Mount, limit: Duration) -> Result<Option<String>, Status> {
-    // Which of the two an ext4 shows depends on the kernel.
-    if mount.has_fs_option("emergency_ro") || (mount.has_fs_option("ro") && mount.has_option("rw"))
-    {
-        return Ok(Some("the file system has turned read-only".into()));
-    }
-    let answer = ask(mount, limit, |path| {
-        // A cache answers the first two for an ext4 that is shut down.
-        statvfs(path)?;
-        stat(path)?;
-        getxattr(path, "user.csi-node", &mut [0u8; 0]).map(drop)
-    })?;
-    Ok(match answer {
-        Err(error) if DEAD.contains(&error) => {
-            Some(format!("the file system has stopped working: {error}"))
+/// The kernel's number for ext4.
+const EXT4: u32 = 0xef53;
+
+/// No file has this attribute.
+const ATTRIBUTE: &str = "user.csi-node";
+
+pub(crate) const TURNED_READ_ONLY: &str = "the file system has turned read-only";
+
+/// What a mount shows, or why no pod should get it. One that does not answer may recover, and is an
+/// error instead.
+pub(crate) fn look(point: &Point, limit: Duration) -> Result<Result<View, String>, Status> {
+    let answer = ask(point, limit, |path| {
+        let view = View::at(path)?;
+        // For an ext4 that is shut down, a cache has answered so far.
+        match getxattr(path, ATTRIBUTE, &mut [0u8; 0]) {
+            Err(error) if DEAD.contains(&error) => Err(error),
+            _ => Ok(view),
         }
-        _ => None,
-    })
+    })?;
+    match answer {
+        Err(error) if DEAD.contains(&error) => {
+            Ok(Err(format!("the file system has stopped working: {error}")))
+        }
+        view => view.map(Ok).at(&point.path),
+    }
+}
+
+/// Whether an ext4 refuses writes although its flags allow them. Many kernels show that nowhere, and
+/// none does before it has noticed that its journal was aborted.
+///
+/// This changes nothing, but waits like a write while the file system is frozen.
+pub(crate) fn refuses_writes(point: &Point, view: &View, limit: Duration) -> Result<bool, Status> {
+    if view.magic != EXT4 || view.is_read_only() {
+        return Ok(false);
+    }
+    let answer = ask(point, limit, |path| removexattr(path, ATTRIBUTE))?;
+    Ok(matches!(answer, Err(Errno::ROFS | Errno::IO)))
 }
 
 /// Makes system calls on a mount point, with a time limit. A mount that hangs costs one thread,
 /// however often it is asked.
 pub(crate) fn ask<T: Send + 'static>(
-    mount: &Mount,
+    point: &Point,
     limit: Duration,
-    question: fn(&Path) -> T,
+    question: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Result<T, Status> {
     let hangs = || {
-        let path = mount.point.display();
+        let path = point.path.display();
         Status::deadline_exceeded(format!("the mount at {path} has not answered for {limit:?}"))
     };
-    let turn = Turn::take(mount.id, limit).ok_or_else(hangs)?;
-    let (path, (sender, answer)) = (mount.point.clone(), mpsc::sync_channel(1));
+    let turn = Turn::take(point.id, limit).ok_or_else(hangs)?;
+    let (path, (sender, answer)) = (point.path.clone(), mpsc::sync_channel(1));
     let thread = thread::Builder::new().name("ask-mount".into()).spawn(move || {
-        let _turn = turn;
+        let answer = question(&path);
+        drop(turn);
         // The caller may have given up.
-        let _ = sender.send(question(&path));
+        let _ = sender.send(answer);
     });
-    thread.at(&mount.point)?;
+    thread.at(&point.path)?;
     answer.recv_timeout(limit).map_err(|_| hangs())
 }
 

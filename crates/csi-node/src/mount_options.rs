@@ -1,110 +1,225 @@
-//! Which mount options exist, so that a typing error in a StorageClass is named.
+//! The mount options of a volume. Their values may be secrets, so only names are ever shown.
 
-use rustix::mount::{FsOpenFlags, fsconfig_set_flag, fsconfig_set_string, fsopen};
+use rustix::mount::MountFlags;
 use tonic::Status;
 
-use crate::file_system::FileSystem;
+use crate::flags::{Flags, is_flag};
 
-/// For every file system.
-const COMMON: &str = "async atime defaults dev diratime dirsync exec lazytime loud mand noatime \
-    nodev nodiratime noexec nofail nolazytime nomand norelatime nostrictatime nosuid nosymfollow \
-    relatime ro rw silent strictatime suid symfollow sync _netdev auto noauto user nouser users \
-    group owner iversion noiversion comment context defcontext fscontext rootcontext";
+/// An option with one of these in its name has a secret.
+const SECRET_NAMES: [&str; 5] = ["pass", "secret", "token", "key", "cred"];
 
-const EXT4: &str = "abort acl auto_da_alloc barrier block_validity bsddf bsdgroups commit data \
-    data_err dax debug delalloc dioread_lock dioread_nolock discard errors grpid grpjquota \
-    grpquota i_version init_itable inlinecrypt inode_readahead_blks journal_async_commit \
-    journal_checksum journal_ioprio jqfmt max_batch_time max_dir_size_kb mb_optimize_scan \
-    min_batch_time minixdf no_mbcache noacl noauto_da_alloc nobarrier noblock_validity nodelalloc \
-    nodiscard nogrpid noinit_itable nojournal_checksum noload nombcache noquota norecovery \
-    nouser_xattr prjquota quota resgid resuid sb stripe sysvgroups user_xattr usrjquota usrquota \
-    warn_on_error nowarn_on_error";
+/// A shorter value, as in `vers=4`, is also a part of other words and numbers.
+const SHORTEST_VALUE: usize = 4;
 
-const XFS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce gquota grpid \
-    grpquota ikeep inode32 inode64 largeio logbsize logbufs logdev noalign noattr2 nodiscard \
-    nogrpid noikeep nolargeio noquota norecovery nouuid pqnoenforce pquota prjquota qnoenforce \
-    quota rtdev sunit swalloc swidth sysvgroups uqnoenforce uquota usrquota wsync";
+/// Mount options in their order. Of two that contradict each other, the later one counts.
+#[derive(Clone, Default)]
+pub(crate) struct Options(Vec<Item>);
 
-/// What one mount of a file system can have without the others.
-const BIND: &str = "ro nodev noexec nosuid nosymfollow noatime nodiratime";
-
-/// Fails with INVALID_ARGUMENT for a mount option that `ext4` or `xfs` does not have.
-///
-/// Staging does this by itself. Call it in CreateVolume to report a typing error before a
-/// PersistentVolume has copied it.
-pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Status> {
-    check(FileSystem::parse(fs_type)?, options)
+/// One option, such as `noatime` or `commit=30`.
+#[derive(Clone)]
+pub(crate) struct Item {
+    text: String,
+    /// Whether it may be what follows a comma in a password.
+    is_secret: bool,
 }
 
-pub(crate) fn has(options: &[String], wanted: &str) -> bool {
-    options.iter().flat_map(|options| split(options)).any(|option| option == wanted)
+impl Options {
+    /// Each entry may have several options, with commas between them.
+    pub(crate) fn parse(entries: &[String]) -> Result<Self, Status> {
+        let (mut items, mut entries) = (Vec::<Item>::new(), entries.iter());
+        while let Some(entry) = entries.next() {
+            let mut entry = entry.clone();
+            // YAML splits `[context="a:b:c1,c2"]` at its comma.
+            while is_open(&entry)
+                && split(&entry).last().is_some_and(|it| it.contains("context=\""))
+                && let Some(rest) = entries.next()
+            {
+                entry = format!("{entry},{rest}");
+            }
+            let mut follows_secret = false;
+            for text in split(&entry) {
+                let is_secret = follows_secret && !is_flag(text);
+                let mut item = Item { text: text.into(), is_secret };
+                follows_secret |= item.has_secret_name();
+                if !is_secret {
+                    item.text = if follows_secret { text.trim_start() } else { text.trim() }.into();
+                }
+                items.push(item);
+            }
+            // `mount` would ignore all that follows, also our own `ro`.
+            if let Some(last) = items.last().filter(|_| is_open(&entry)) {
+                let reason =
+                    format!("mount option {} has a quote that is not closed", last.label());
+                return Err(Status::invalid_argument(reason));
+            }
+        }
+        Ok(Self(items))
+    }
+
+    /// Empty options are left out here, but not for `mount`: SMB writes a comma as `,,`.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Item> {
+        self.0.iter().filter(|item| !item.text.is_empty())
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.iter().any(|item| item.name() == name)
+    }
+
+    pub(crate) fn flags(&self) -> Flags {
+        self.iter().fold(Flags::default(), |flags, item| flags.with(&item.text))
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.flags().asks_for(MountFlags::RDONLY)
+    }
+
+    pub(crate) fn with(mut self, option: &str) -> Self {
+        self.0.push(Item { text: option.into(), is_secret: false });
+        self
+    }
+
+    pub(crate) fn followed_by(mut self, others: &Self) -> Self {
+        self.0.extend_from_slice(&others.0);
+        self
+    }
+
+    pub(crate) fn without(&self, is_dropped: impl Fn(&Item) -> bool) -> Self {
+        Self(self.0.iter().filter(|item| !is_dropped(item)).cloned().collect())
+    }
+
+    /// The argument of `mount -o`.
+    pub(crate) fn joined(&self) -> String {
+        let flags = self.flags();
+        let texts = self.0.iter().map(|item| &*item.text);
+        texts.filter(|text| !flags.overrides(text)).collect::<Vec<_>>().join(",")
+    }
+
+    /// Takes the values of these options, and other secrets, out of what a tool has printed.
+    pub(crate) fn mask<'a>(
+        &'a self,
+        message: &str,
+        secrets: impl Iterator<Item = &'a str>,
+    ) -> String {
+        let secrets = secrets.flat_map(|secret| secret.split(',').chain([secret]));
+        let mut hidden: Vec<_> = secrets.filter(|it| it.len() >= SHORTEST_VALUE).collect();
+        let mut short = Vec::new();
+        for item in self.iter() {
+            let value = if item.is_secret { Some(&*item.text) } else { item.value() };
+            let Some(value) = value.map(|value| value.trim_matches('"')) else { continue };
+            if item.is_secret || item.has_secret_name() || value.len() >= SHORTEST_VALUE {
+                hidden.push(value);
+            } else {
+                short.push(item);
+            }
+        }
+        // One secret may be a part of another.
+        hidden.sort_by_key(|secret| usize::MAX - secret.len());
+        let mut message = message.to_owned();
+        for secret in hidden.into_iter().filter(|secret| !secret.trim().is_empty()) {
+            // The message is on one line.
+            let secret = secret.split_whitespace().collect::<Vec<_>>().join(" ");
+            message = message.replace(&secret, "***");
+        }
+        let mask = |text: String, it: &Item| text.replace(&it.text, &format!("{}=***", it.name()));
+        short.into_iter().fold(message, mask)
+    }
 }
 
-/// The options that apply to a bind mount, unless their opposite comes later.
-pub(crate) fn bind_flags(options: &[String]) -> Vec<&'static str> {
-    let is_set = |flag: &&str| {
-        let all = options.iter().flat_map(|options| split(options));
-        let related =
-            all.filter(|option| option == flag || Some(*option) == flag.strip_prefix("no"));
-        related.last() == Some(flag)
-    };
-    BIND.split(' ').filter(is_set).collect()
-}
+impl Item {
+    pub(crate) fn name(&self) -> &str {
+        self.text.split_once('=').map_or(&self.text, |(name, _)| name)
+    }
 
-/// Fails for an option that the kernel would ignore for a bind mount.
-pub(crate) fn check_bind(options: &[String]) -> Result<(), Status> {
-    let is_known = |option| BIND.split(' ').chain(["", "rw", "defaults"]).any(|it| it == option);
-    let mut options = options.iter().flat_map(|options| split(options));
-    let Some(option) = options.find(|option| !is_known(*option)) else { return Ok(()) };
-    let name = option.split('=').next().unwrap_or_default();
-    let reason = format!("unknown mount option {name:?} for a directory; expected {BIND}");
-    Err(Status::invalid_argument(reason))
-}
+    pub(crate) fn value(&self) -> Option<&str> {
+        self.text.split_once('=').map(|(_, value)| value)
+    }
 
-/// Fails for an option that neither these lists nor the kernel know.
-pub(crate) fn check(fs: FileSystem, flags: &[String]) -> Result<(), Status> {
-    let own = match fs {
-        FileSystem::Ext4 => EXT4,
-        FileSystem::Xfs => XFS,
-    };
-    for option in flags.iter().flat_map(|flags| split(flags)) {
-        let (name, value) = option.split_once('=').map_or((option, None), |(a, b)| (a, Some(b)));
-        let mut known = COMMON.split(' ').chain(own.split(' '));
-        // Options for other programs start with x- or X-.
-        let is_foreign = name.starts_with("x-") || name.starts_with("X-") || name.is_empty();
-        if !is_foreign && !known.any(|known| known == name) && !kernel_knows(fs, name, value) {
-            let reason = format!("unknown mount option {name:?} for {}", fs.name());
-            return Err(Status::invalid_argument(format!("{reason}; expected {own} {COMMON}")));
+    pub(crate) fn is_flag(&self) -> bool {
+        is_flag(&self.text)
+    }
+
+    /// What an error calls it. A typing error such as `password:abc` has the value in the name.
+    pub(crate) fn label(&self) -> String {
+        if self.is_secret {
+            return "after a password".into();
+        }
+        let name = self.name();
+        match name.find(|c: char| !c.is_alphanumeric() && !"_-.".contains(c)) {
+            Some(end) => format!("\"{}...\"", &name[..end]),
+            None => format!("\"{name}\""),
         }
     }
-    Ok(())
+
+    fn has_secret_name(&self) -> bool {
+        let name = self.name().to_lowercase();
+        self.value().is_some() && SECRET_NAMES.iter().any(|part| name.contains(part))
+    }
+}
+
+fn is_open(options: &str) -> bool {
+    options.matches('"').count() % 2 == 1
 }
 
 /// Splits at commas, except in quotes: `context="a:b:c0,c1",noatime`.
-fn split(flags: &str) -> impl Iterator<Item = &str> {
+fn split(options: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
-    flags.split(move |c| {
+    options.split(move |c| {
         is_quoted ^= c == '"';
         c == ',' && !is_quoted
     })
 }
 
-/// Whether a newer kernel has this option. Without the rights to ask, the answer is no.
-fn kernel_knows(fs: FileSystem, name: &str, value: Option<&str>) -> bool {
-    let Ok(context) = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC) else { return false };
-    match value {
-        Some(value) => fsconfig_set_string(&context, name, value),
-        None => fsconfig_set_flag(&context, name),
-    }
-    .is_ok()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::iter;
+
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    fn parse(entries: &[&str]) -> Result<Options, Status> {
+        Options::parse(&entries.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn options_are_taken_as_people_type_them() {
+        for (entries, joined, is_read_only) in [
+            (&["noatime, nodev ", " ro"][..], "noatime,nodev,ro", true),
+            (&["ro", "rw"], "ro,rw", false),
+            (&["errors=remount-ro"], "errors=remount-ro", false),
+            (&["noatime,strictatime"], "strictatime", false),
+            (&["strictatime", "relatime"], "relatime", false),
+            (&["context=\"a:b:c1", "c2\"", "ro"], "context=\"a:b:c1,c2\",ro", true),
+            (&["password=a,, b ,ro"], "password=a,, b ,ro", true),
+        ] {
+            let options = parse(entries).unwrap();
+            assert_eq!((&*options.joined(), options.is_read_only()), (joined, is_read_only));
+        }
+    }
+
+    #[test]
+    fn an_open_quote_is_refused_without_its_value() {
+        for (entries, label) in [
+            (&["context=\"a:b", "ro"][..], "\"context\""),
+            (&["password=a\"b", "key=c\"d"], "\"password\""),
+            (&["password:a\"b"], "\"password...\""),
+            (&["password=a,b\"c"], "after a password"),
+        ] {
+            let expected = format!("mount option {label} has a quote that is not closed");
+            assert_eq!(parse(entries).err().unwrap().message(), expected);
+        }
+    }
+
+    #[test]
+    fn values_are_masked() {
+        let options = parse(&["vers=4,pass=x1,y z", "sas=\"long-one\",hardd"]).unwrap();
+        let message = "status 4: vers=4 hardd; 'x1', 'y z', long-one, piece";
+        assert_eq!(
+            options.mask(message, ["other,piece"].into_iter()),
+            "status 4: vers=*** hardd; '***', '***', ***, ***"
+        );
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
@@ -116,28 +231,26 @@ mod tests {
             let joined = options.join(",");
             prop_assert_eq!(split(&joined).collect::<Vec<_>>(), options);
         }
-    }
 
-    #[test]
-    fn the_last_of_two_opposite_flags_counts() {
-        let options = ["noexec,suid,errors=remount-ro", "exec", "nosuid"].map(String::from);
-        assert_eq!(bind_flags(&options), ["nosuid"]);
-    }
-
-    #[test]
-    fn only_unknown_options_are_refused() {
-        let check = |fs, flags: &str| check(fs, &[flags.to_owned()]);
-        for flags in ["", "noatime", "noatime,data=journal", "x-systemd.automount", "discard,"] {
-            check(FileSystem::Ext4, flags).unwrap();
+        #[test]
+        fn no_option_swallows_the_next(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
+            if let Ok(options) = Options::parse(&entries) {
+                let joined = options.with("ro").joined();
+                prop_assert_eq!(split(&joined).last(), Some("ro"));
+            }
         }
-        let context = r#"context="system_u:object_r:container_file_t:s0:c1,c2",noatime"#;
-        check(FileSystem::Xfs, context).unwrap();
-        for (fs, flags, expected) in [
-            (FileSystem::Ext4, "noatimee", "unknown mount option \"noatimee\" for ext4; expected"),
-            (FileSystem::Xfs, "noatime,data=journal", "unknown mount option \"data\" for xfs"),
-        ] {
-            let error = check(fs, flags).unwrap_err();
-            assert!(error.message().starts_with(expected), "{error}");
+
+        #[test]
+        fn no_part_of_a_password_is_shown(password in r#"[A-Z]{1,3}([,="/ ]{1,2}[A-Z]{1,3}){0,3}"#) {
+            let shown = match Options::parse(&[format!("password={password}")]) {
+                Ok(options) => {
+                    let labels: String = options.iter().map(Item::label).collect();
+                    let printed = options.joined().split_whitespace().collect::<Vec<_>>().join(" ");
+                    options.mask(&printed, iter::empty()) + &labels
+                }
+                Err(error) => error.message().to_owned(),
+            };
+            prop_assert!(!shown.contains(char::is_uppercase), "{shown}");
         }
     }
 }

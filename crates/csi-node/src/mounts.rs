@@ -1,33 +1,24 @@
-//! Finds, makes and removes mounts. It asks the mount table, because a mount itself may not answer.
+//! Makes and removes mounts, and names those that are in the way.
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use csi_identity::{Mount, Mounts};
-use rustix::fs::major;
+use rustix::fs::{Access, access, major};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use tonic::Status;
 
 use crate::device::wait_until;
 use crate::error::At;
+use crate::mount_options::Options;
+use crate::point::{Point, mounts};
 use crate::tool::{Limit, run_with};
 use crate::{health, holders};
-
-/// All mounts that this process sees.
-pub(crate) fn mounts() -> Result<Mounts, Status> {
-    Mounts::read().at("/proc/self/mountinfo")
-}
-
-/// What is mounted exactly here.
-pub(crate) fn mount_at(mounts: &Mounts, path: &Path) -> Result<Option<Mount>, Status> {
-    Ok(resolve(path)?.and_then(|path| mounts.at(&path).cloned()))
-}
 
 /// Whether a mount has a block device, unlike those of NFS and FUSE.
 pub(crate) fn is_on_disk(mount: &Mount) -> bool {
@@ -50,68 +41,70 @@ pub(crate) fn check_unused(
     }
 }
 
+/// Fails if something is mounted inside a mount. That is not ours to remove.
+pub(crate) fn check_empty(mount: &Mount, mounts: &Mounts) -> Result<(), Status> {
+    let Some(inner) = mounts.iter().find(|it| it.parent == mount.id) else { return Ok(()) };
+    let (fs_type, point) = (&inner.fs_type, inner.point.display());
+    let reason = format!("the volume has another mount inside; unmount the {fs_type} at {point}");
+    Err(Status::unavailable(reason))
+}
+
 /// Mounts with the tool, which knows mount helpers and options such as `_netdev`.
 pub(crate) fn mount(
     fs_type: &str,
     from: &OsStr,
     target: &Path,
-    options: &[String],
+    options: &Options,
+    secrets: &[&str],
     limit: Limit,
 ) -> Result<(), Status> {
     let mut mount = Command::new("mount");
-    if !options.is_empty() {
-        mount.args(["-o", &options.join(",")]);
+    // It would note some options in /run, which a container may not be able to write. Helpers get the
+    // flag too, and a simple script does not expect it.
+    if matches!(fs_type, "ext4" | "xfs") || access("/run", Access::WRITE_OK).is_err() {
+        mount.arg("-n");
     }
-    run_with(mount.args(["-t", fs_type, "--"]).arg(from).arg(target), limit).map(drop)
-}
-
-/// Adds flags such as `ro` to a bind mount, and keeps those that it has.
-pub(crate) fn restrict(path: &Path, flags: &[&str], limit: Duration) -> Result<(), Status> {
-    let has_all = |mount: Mount| flags.iter().all(|flag| mount.has_option(flag));
-    if flags.is_empty() || mount_at(&mounts()?, path)?.is_some_and(has_all) {
-        return Ok(());
+    let joined = options.joined();
+    if !joined.is_empty() {
+        mount.args(["-o", &joined]);
     }
-    let options = format!("remount,bind,{}", flags.join(","));
-    run_with(Command::new("mount").args(["-o", &options]).arg(path), Limit::Total(limit)).map(drop)
+    let mounted = run_with(mount.args(["-t", fs_type, "--"]).arg(from).arg(target), limit);
+    // Mount helpers repeat what they do not understand.
+    mounted.map(drop).map_err(|error| {
+        Status::new(error.code(), options.mask(error.message(), secrets.iter().copied()))
+    })
 }
 
 /// Unmounts everything that is mounted here.
 pub(crate) fn unmount_all(path: &Path, limit: Duration) -> Result<(), Status> {
-    while let Some(mount) = mount_at(&mounts()?, path)? {
-        let mut unmounted = Ok(());
-        // A look at a mount, such as for its stats, keeps it busy for a moment.
-        wait_until(limit, || {
-            unmounted = unmount(path, UnmountFlags::NOFOLLOW);
-            Ok(unmounted != Err(Errno::BUSY))
-        })?;
-        match unmounted {
-            // Calls that wait for a dead server never end. For a disk, this would only hide its use.
-            Err(Errno::BUSY)
-                if !is_on_disk(&mount) && !matches!(health::fault(&mount, limit), Ok(None)) =>
-            {
-                unmount(path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).at(path)?;
-                tracing::warn!(path = %path.display(), "dead mount detached lazily");
-            }
-            Err(Errno::BUSY) => {
-                let (path, holders) = (path.display(), holders::with_open_files(mount.id));
-                return Err(Status::unavailable(format!("{path} is still in use by {holders}")));
-            }
+    while let Some(point) = Point::at(path)? {
+        match unmount(path, UnmountFlags::NOFOLLOW) {
+            Err(Errno::BUSY) => unmount_busy(&point, limit)?,
             unmounted => unmounted.at(path)?,
         }
     }
     Ok(())
 }
 
-/// Returns the path as the mount table shows it, or `None` if its parent is missing.
-fn resolve(path: &Path) -> Result<Option<PathBuf>, Status> {
-    // The mount itself may not answer.
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-        return Ok(Some(path.to_owned()));
-    };
-    match folder.canonicalize() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        folder => Ok(Some(folder.at(path)?.join(name))),
+fn unmount_busy(point: &Point, limit: Duration) -> Result<(), Status> {
+    let (path, mount) = (&*point.path, point.describe()?);
+    check_empty(&mount, &mounts()?)?;
+    // Calls that wait for a dead server never end. For a disk, this would only hide its use.
+    if !is_on_disk(&mount) && !matches!(health::look(point, limit), Ok(Ok(_))) {
+        unmount(path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).at(path)?;
+        tracing::warn!(path = %path.display(), "dead mount detached lazily");
+        return Ok(());
     }
+    // A look at a mount, such as for its stats, keeps it busy for a moment.
+    let is_unmounted = || match unmount(path, UnmountFlags::NOFOLLOW) {
+        Err(Errno::BUSY) => Ok(false),
+        unmounted => unmounted.map(|()| true).at(path),
+    };
+    if wait_until(limit, is_unmounted)? {
+        return Ok(());
+    }
+    let (path, holders) = (path.display(), holders::with_open_files(mount.id));
+    Err(Status::unavailable(format!("{path} is still in use by {holders}")))
 }
 
 /// Whether two paths lead to one place, as when a directory is mounted at a second path too.

@@ -1,127 +1,154 @@
 //! NodePublishVolume and NodeUnpublishVolume: the bind mount of each pod.
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
 use csi_identity::Mount;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
-use rustix::mount::mount_bind;
-use tonic::Status;
+use tonic::{Code, Status};
 
+use crate::bind::{self, bind, remove_spare};
+use crate::caller::Caller;
 use crate::error::{At, undone, unfinished};
-use crate::mount_options::bind_flags;
-use crate::mounts::{check_unused, mount_at, mounts, restrict, unmount_all};
+use crate::mounts::{check_unused, unmount_all};
+use crate::point::{Point, View, mounts};
 use crate::source::Kind;
-use crate::stage::{Staged, stage_again};
+use crate::stage::{Ready, all_options, stage_again};
+use crate::staged::Staged;
 use crate::storage::Storage;
 use crate::volume::Volume;
+use crate::{flags, health};
+
+/// Where and how a pod wants a volume.
+pub(crate) struct Target<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) is_read_only: bool,
+    pub(crate) caller: Caller,
+}
 
 pub(crate) async fn publish(
     storage: &dyn Storage,
     volume: &Volume,
-    target: &Path,
-    is_read_only: bool,
+    target: &Target<'_>,
     limit: Duration,
 ) -> Result<(), Status> {
-    let was_mounted = mount_at(&mounts()?, target)?.is_some();
-    let mut flags = bind_flags(&volume.options);
-    // For raw block volumes, the container runtime has to refuse writes.
-    flags.extend(is_read_only.then_some("ro"));
-    let source = ensure_staged(storage, volume, limit).await;
-    match source.and_then(|source| bind(&source, volume, target, &flags, limit)) {
+    let was_mounted = Point::at(target.path)?.is_some();
+    let ready = ensure_staged(storage, volume, target.is_read_only, limit).await;
+    match ready.and_then(|ready| mount(ready, volume, target, limit)) {
         // A pod may be using it.
         Err(error) if was_mounted => Err(unfinished(error)),
-        Err(error) => Err(undone(error, unpublish(target, limit))),
+        Err(error) => Err(undone(error, unpublish(target.path, limit))),
         Ok(()) => Ok(()),
     }
 }
 
-/// What lies under a mount point may be data, so only an empty one is removed.
 pub(crate) fn unpublish(target: &Path, limit: Duration) -> Result<(), Status> {
-    unmount_all(target, limit)?;
-    let removed = match fs::symlink_metadata(target) {
-        Ok(file) if file.is_dir() => fs::remove_dir(target),
-        // A device was mounted on an empty file.
-        Ok(file) if file.len() > 0 => Err(ErrorKind::DirectoryNotEmpty.into()),
-        Ok(_) => fs::remove_file(target),
-        Err(error) => Err(error),
-    };
-    match removed {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(target),
-        _ => Ok(()),
-    }
+    remove_spare(target, limit)?;
+    bind::remove(target, limit)
 }
 
 /// The kubelet does not stage a volume again whose file system has failed, nor after some reboots.
 async fn ensure_staged(
     storage: &dyn Storage,
     volume: &Volume,
+    is_reader: bool,
     limit: Duration,
-) -> Result<Kind, Status> {
-    let path = &volume.staging_path;
-    if let Some(found) = storage.find(&volume.id).await?
+) -> Result<Ready, Status> {
+    let (id, path) = (&volume.id, &volume.staging_path);
+    let mut is_working = false;
+    if let Some(found) = storage.find(id).await?
+        && let options = all_options(volume, &found)?
         && let Ok(source) = found.kind.open(Duration::ZERO)
     {
-        match (&source, volume.is_block, Staged::read(&source, path, limit)?) {
-            (Kind::Directory(_), false, Staged::Working) => {
-                // The flags of a bind mount end with the container that has set them.
-                restrict(path, &bind_flags(&[&*found.options, &volume.options].concat()), limit)?;
-                return Ok(source);
+        match Staged::read(&source, path, options.is_read_only(), limit)? {
+            Staged::Working(view) if !volume.is_block => {
+                if !view.is_read_only() || options.is_read_only() || is_reader {
+                    return Ok(Ready { source, options, view: Some(view) });
+                }
+                // That is right if `attach` asks for it.
+                is_working = true;
             }
-            (_, false, Staged::Working) | (Kind::Disk(_), true, Staged::Nothing) => {
-                return Ok(source);
+            Staged::Nothing if volume.is_block && matches!(source, Kind::Disk(_)) => {
+                return Ok(Ready { source, options, view: None });
             }
             _ => {}
         }
     }
     // A caller that has not even made the directory would never unstage the volume.
-    if mount_at(&mounts()?, path)?.is_none() && !path.exists() {
-        return Err(Status::failed_precondition(format!("{} is not staged", volume.id)));
+    if Point::at(path)?.is_none() && !path.exists() {
+        return Err(Status::failed_precondition(format!("{id} is not staged")));
     }
-    tracing::warn!(volume = volume.id, "no longer staged; staging it again");
-    stage_again(storage, volume, limit).await
+    if !is_working {
+        tracing::warn!(volume = id, "no longer staged; staging it again");
+    }
+    stage_again(storage, volume, limit).await.map_err(|error| match error.code() {
+        // Here, that code would be about the target.
+        Code::AlreadyExists => Status::failed_precondition(error.message()),
+        _ => error,
+    })
 }
 
-fn bind(
-    source: &Kind,
-    volume: &Volume,
-    target: &Path,
-    flags: &[&str],
-    limit: Duration,
-) -> Result<(), Status> {
-    let (mounts, staging_path) = (mounts()?, &*volume.staging_path);
-    let staged = mount_at(&mounts, staging_path)?;
-    let from = match source {
-        Kind::Disk(device) if volume.is_block => device.path()?,
-        _ if staged.is_some() => staging_path,
-        _ => return Err(Status::unavailable(format!("{} was just unmounted", volume.id))),
-    };
-    let is_of_volume = |mount: &Mount| match source {
-        Kind::Disk(device) if volume.is_block => device.is_bound_by(mount),
-        _ => staged.as_ref().is_some_and(|it| it.device == mount.device && it.root == mount.root),
-    };
-    if let Some(published) = mount_at(&mounts, target)?.filter(is_of_volume) {
-        let is_writable = !flags.contains(&"ro") && staged.is_some_and(|it| it.has_option("rw"));
-        if is_writable && published.has_option("ro") {
-            return Err(Status::already_exists(format!("{} is published read-only", volume.id)));
+fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Result<(), Status> {
+    let (id, path) = (&volume.id, target.path);
+    let options = if target.is_read_only { ready.options.with("ro") } else { ready.options };
+    let (from, view) = match (&ready.source, ready.view) {
+        (_, Some(view)) => (&*volume.staging_path, view),
+        (Kind::Disk(device), None) if options.is_read_only() || !device.is_write_protected() => {
+            let file = device.path()?;
+            (file, View::at(file).at(file)?)
         }
-        return restrict(target, flags, limit);
-    }
+        _ => {
+            let reason = format!("{id} is write-protected; set readOnly for the pod's volume");
+            return Err(Status::failed_precondition(reason));
+        }
+    };
+    // The kernel ignores `ro` for device files, so the container runtime has to refuse writes.
+    let wanted = View { flags: options.flags().apply(view.flags), ..view };
 
-    // It may be left from a volume that had the same name.
-    unmount_all(target, limit)?;
+    remove_spare(path, limit)?;
+    let old =
+        Point::at(path)?.and_then(|point| Some((health::look(&point, limit).ok()?.ok()?, point)));
+    match old.filter(|(old, _)| old.is_same_file(&view)) {
+        Some((old, point)) if old == wanted => return target.caller.check(&point, wanted, limit),
+        Some((old, _)) if old.is_read_only() && !wanted.is_read_only() => {
+            return Err(Status::already_exists(format!("{id} is published read-only")));
+        }
+        // Earlier versions have set flags only in their own container, and the pod has to keep
+        // running. So this is replaced, like what is left of a volume that had the same name.
+        _ => unmount_all(path, limit)?,
+    }
     if volume.mode == Mode::SingleNodeSingleWriter {
-        // A directory or device file can be a mount point itself.
-        let origin = if let Kind::Directory(dir) = source { dir } else { from };
-        check_unused(&mounts, &[staging_path, origin, target], is_of_volume)?;
+        check_only_pod(&ready.source, volume, path)?;
     }
-    if volume.is_block {
-        File::options().create(true).append(true).open(target).at(target)?;
-    } else {
-        fs::create_dir_all(target).at(target)?;
+    bind(from, &view, path, wanted.flags, limit)?;
+
+    let wrong =
+        |what: &str| Status::unavailable(format!("{} does not show {id}: {what}", path.display()));
+    let point = Point::at(path)?.ok_or_else(|| wrong("nothing is mounted there"))?;
+    let found = health::look(&point, limit)?.map_err(|reason| wrong(&reason))?;
+    if !found.is_same_file(&view) {
+        return Err(wrong("it was just unmounted from its staging path"));
     }
-    mount_bind(from, target).at(target)?;
-    restrict(target, flags, limit)
+    if found != wanted {
+        let [wanted, found] = [wanted, found].map(|view| flags::names(view.flags));
+        return Err(wrong(&format!("expected the flags {wanted}, got {found}")));
+    }
+    target.caller.check(&point, wanted, limit)
+}
+
+/// Fails if another pod has the volume.
+fn check_only_pod(source: &Kind, volume: &Volume, target: &Path) -> Result<(), Status> {
+    let (mounts, staging_path) = (mounts()?, &*volume.staging_path);
+    let staged =
+        Point::at(staging_path)?.and_then(|it| mounts.iter().find(|mount| mount.id == it.id));
+    // A directory or device file can be a mount point itself.
+    let origin = match source {
+        Kind::Disk(device) => device.path()?,
+        Kind::Directory(dir) => dir,
+        Kind::Share { .. } => staging_path,
+    };
+    check_unused(&mounts, &[staging_path, origin, target], |mount: &Mount| match source {
+        Kind::Disk(device) if volume.is_block => device.is_bound_by(mount),
+        _ => staged.is_some_and(|it| it.device == mount.device && it.root == mount.root),
+    })
 }

@@ -33,6 +33,16 @@ fn read(sysfs: &Path) -> Vec<String> {
 
 /// The kernel writes a WWID as `naa.6001`, arrays as `6001`, udev as `0x6001` or `36001`.
 fn is_same(found: &str, expected: &str) -> bool {
+    // A multipath device, or a partition of one, has udev's spelling.
+    let partition = found.strip_prefix("part").and_then(|rest| Some(rest.split_once('-')?.1));
+    if let Some(wwid) = partition.unwrap_or(found).strip_prefix("mpath-") {
+        let kernel = match wwid.split_at_checked(1) {
+            Some(("3", number)) => format!("naa.{number}"),
+            Some(("2", number)) => format!("eui.{number}"),
+            _ => wwid.to_owned(),
+        };
+        return found == expected || is_same(&kernel, expected);
+    }
     let (kind, digit) = if found.starts_with("eui.") { ("eui.", "2") } else { ("naa.", "3") };
     let Some(number) = found.strip_prefix(kind) else { return found == expected };
     let spellings = [kind, "", "0x", digit].map(|prefix| format!("{prefix}{number}"));
@@ -52,6 +62,9 @@ mod tests {
             ("device/wwid", b"naa.6001ab\n", "36001AB", "26001ab"),
             ("wwid", b"eui.00a1\n", "0x00a1", "naa.00a1"),
             ("dm/uuid", b"LVM-aB\n", "LVM-aB", "LVM-ab"),
+            ("dm/uuid", b"mpath-36001ab\n", "36001ab", "26001ab"),
+            ("dm/uuid", b"mpath-36001ab\n", "0x6001AB", "6001a"),
+            ("dm/uuid", b"part1-mpath-eui.00a1\n", "eui.00a1", "naa.00a1"),
             ("loop/backing_file", b"/data/pvc-1.img\n", "pvc-1.img", "1.img"),
         ] {
             let disk = tempfile::tempdir().unwrap();

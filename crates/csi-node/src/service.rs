@@ -6,8 +6,9 @@ use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
 use tonic::{Request, Response, Status};
 
+use crate::caller::Caller;
 use crate::expand::expand;
-use crate::publish::{publish, unpublish};
+use crate::publish::{Target, publish, unpublish};
 use crate::stage::stage;
 use crate::stats::stats;
 use crate::storage::Storage;
@@ -47,7 +48,17 @@ impl NodeService {
     }
 
     /// Gives a volume to a pod. Stages it again if its mount is gone or broken.
+    ///
+    /// [`Node::node_publish_volume`] also checks that the caller sees the mount.
     pub async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
+        self.publish_for(Caller::Unknown, request).await
+    }
+
+    async fn publish_for(
+        &self,
+        caller: Caller,
+        request: NodePublishVolumeRequest,
+    ) -> Result<(), Status> {
         let volume = Volume::parse(NodeStageVolumeRequest {
             volume_id: request.volume_id,
             publish_context: request.publish_context,
@@ -56,14 +67,14 @@ impl NodeService {
             secrets: request.secrets,
             volume_context: request.volume_context,
         })?;
-        let target = request.target_path.as_ref();
-        publish(&*self.storage, &volume, target, request.readonly, self.limit).await
+        let path = request.target_path.as_ref();
+        let target = Target { path, is_read_only: request.readonly, caller };
+        publish(&*self.storage, &volume, &target, self.limit).await
     }
 
     /// Grows a volume and its file system, and returns the new size in bytes.
     pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<u64, Status> {
-        let range = request.capacity_range.unwrap_or_default();
-        expand(&*self.storage, &request.volume_id, range, self.limit).await
+        expand(&*self.storage, request, self.limit).await
     }
 
     /// Returns the bytes and inodes of what is mounted at the volume's path.
@@ -100,7 +111,7 @@ impl Node for NodeService {
         &self,
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
-        self.publish(request.into_inner()).await?;
+        self.publish_for(Caller::of(&request), request.into_inner()).await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
 

@@ -1,11 +1,10 @@
 //! Where a volume is: on a disk, in a directory, or behind `mount -t`.
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use csi_identity::{Mount, Mounts};
 use tonic::Status;
 
 use crate::device::{Device, wait_until};
@@ -49,10 +48,16 @@ impl From<Disk> for Source {
     }
 }
 
-/// Mount options can have passwords.
+/// Mount options and addresses can have passwords.
 impl fmt::Debug for Source {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.kind.fmt(formatter)
+        match &self.kind {
+            Kind::Disk(disk) => formatter.debug_tuple("Disk").field(disk).finish(),
+            Kind::Directory(path) => formatter.debug_tuple("Directory").field(path).finish(),
+            Kind::Share { fs_type, .. } => {
+                formatter.debug_struct("Share").field("fs_type", fs_type).finish_non_exhaustive()
+            }
+        }
     }
 }
 
@@ -79,8 +84,8 @@ impl Disk {
     /// Refuses a device without this serial number or WWID. Links in `/dev` can be stale, so a
     /// disk is never formatted without it.
     ///
-    /// It is compared with `serial`, `wwid`, `vpd_pg80` and `dm/uuid` in sysfs. For a loop device it
-    /// is the name of its file, without the directory.
+    /// It is compared with `serial`, `wwid`, `vpd_pg80` and `dm/uuid` in sysfs. A multipath device
+    /// has the WWID of its disk, and a loop device the name of its file, without the directory.
     #[must_use]
     pub fn serial(mut self, serial: impl Into<String>) -> Self {
         self.serial = Some(serial.into());
@@ -134,7 +139,6 @@ impl From<File> for Disk {
 }
 
 /// The kinds of sources, with a disk as the driver names it or after it was opened.
-#[derive(Debug)]
 pub(crate) enum Kind<D = Device> {
     Disk(D),
     Directory(PathBuf),
@@ -149,25 +153,5 @@ impl Kind<Disk> {
             Self::Directory(path) => Kind::Directory(path.canonicalize().at(&path)?),
             Self::Share { fs_type, from } => Kind::Share { fs_type, from },
         })
-    }
-}
-
-impl Kind {
-    /// Whether a mount shows the files of this source.
-    pub(crate) fn is_shown_by(&self, mount: &Mount, mounts: &Mounts) -> bool {
-        match self {
-            Self::Disk(device) => mount.device == device.number && mount.root.parent().is_none(),
-            Self::Directory(path) => mounts.above(path).is_some_and(|above| {
-                let root = path.strip_prefix(&above.point).map(|rest| above.root.join(rest));
-                above.device == mount.device && root.is_ok_and(|root| root == mount.root)
-            }),
-            // Mount helpers rewrite the address, turn `nfs` into `nfs4`, and have types that the
-            // kernel does not know.
-            Self::Share { fs_type, .. } => {
-                let name = fs_type.split('.').next().unwrap_or_default();
-                let known = fs::read_to_string("/proc/filesystems").unwrap_or_default();
-                mount.fs_type.starts_with(name) || !known.split_whitespace().any(|it| it == name)
-            }
-        }
     }
 }

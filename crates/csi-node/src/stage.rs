@@ -1,46 +1,36 @@
 //! NodeStageVolume: the one mount of a volume on the node, from which pods get theirs.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
-use rustix::mount::mount_bind;
 use tonic::Status;
 
-use crate::device::Device;
+use crate::bind::bind;
+use crate::disk_mount::mount_disk;
 use crate::error::{At, undone, unfinished};
 use crate::expand::grow;
-use crate::mount_options::{self, bind_flags, has};
-use crate::mounts::{mount, mount_at, mounts, restrict, unmount_all};
+use crate::mount_options::Options;
+use crate::mounts::{mount, unmount_all};
+use crate::point::{Point, View, mounts};
 use crate::source::{Kind, Source};
+use crate::staged::Staged;
 use crate::storage::Storage;
-use crate::superblock::Superblock;
 use crate::tool::Limit;
 use crate::unstage::{take_down, unstage};
 use crate::volume::Volume;
-use crate::{format, health, lost_disk};
+use crate::{format, lost_disk, wrong_options};
 
-/// What is at a staging path.
-#[derive(PartialEq)]
-pub(crate) enum Staged {
-    Nothing,
-    Working,
-    /// No pod may get it, for this reason.
-    Unusable(String),
-}
+/// The mount options that set SELinux labels.
+const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
-impl Staged {
-    pub(crate) fn read(source: &Kind, path: &Path, limit: Duration) -> Result<Self, Status> {
-        let mounts = mounts()?;
-        Ok(match mount_at(&mounts, path)? {
-            None => Self::Nothing,
-            Some(mount) if source.is_shown_by(&mount, &mounts) => {
-                health::fault(&mount, limit)?.map_or(Self::Working, Self::Unusable)
-            }
-            Some(mount) => Self::Unusable(format!("another {} is mounted there", mount.fs_type)),
-        })
-    }
+/// A volume that pods can get.
+pub(crate) struct Ready {
+    pub(crate) source: Kind,
+    /// Those of the driver, and then those of the volume.
+    pub(crate) options: Options,
+    /// Its staging path. None for a raw block volume.
+    pub(crate) view: Option<View>,
 }
 
 pub(crate) async fn stage(
@@ -49,7 +39,7 @@ pub(crate) async fn stage(
     limit: Duration,
 ) -> Result<(), Status> {
     let path = &volume.staging_path;
-    if mount_at(&mounts()?, path)?.is_some() {
+    if Point::at(path)?.is_some() {
         return stage_again(storage, volume, limit).await.map(drop);
     }
     let source = storage.attach(volume).await?;
@@ -67,9 +57,21 @@ pub(crate) async fn stage_again(
     storage: &dyn Storage,
     volume: &Volume,
     limit: Duration,
-) -> Result<Kind, Status> {
+) -> Result<Ready, Status> {
     let source = storage.attach(volume).await.map_err(unfinished)?;
     set_up(storage, volume, source, limit).await.map_err(unfinished)
+}
+
+/// All mount options of a volume. Refuses what its kind of source cannot take.
+pub(crate) fn all_options(volume: &Volume, source: &Source) -> Result<Options, Status> {
+    if volume.is_block {
+        return Ok(volume.options.clone());
+    }
+    let options = Options::parse(&source.options)?.followed_by(&volume.options);
+    if let Kind::Directory(_) = source.kind {
+        wrong_options::check_bind(&options)?;
+    }
+    Ok(options)
 }
 
 async fn set_up(
@@ -77,137 +79,137 @@ async fn set_up(
     volume: &Volume,
     source: Source,
     limit: Duration,
-) -> Result<Kind, Status> {
+) -> Result<Ready, Status> {
     let (id, path) = (&volume.id, &*volume.staging_path);
-    let options = choose_options(volume, &source)?;
-    let has_serial = matches!(&source.kind, Kind::Disk(disk) if disk.serial.is_some());
+    check_access(volume, &source)?;
+    let options = all_options(volume, &source)?;
+    let (has_serial, is_local) = match &source.kind {
+        Kind::Disk(disk) => (disk.serial.is_some(), disk.is_local),
+        _ => (false, false),
+    };
     let source = source.kind.open(limit)?;
     let disk = if let Kind::Disk(device) = &source { Some(device) } else { None };
 
-    let staged = Staged::read(&source, path, limit)?;
+    let staged = Staged::read(&source, path, options.is_read_only(), limit)?;
     if let Staged::Unusable(reason) = &staged {
         take_down(path, disk, limit).map_err(|error| {
             Status::unavailable(format!("cannot stage {id} again: {reason}; {}", error.message()))
         })?;
         tracing::warn!(volume = id, reason, "unusable mount removed from the staging path");
     }
-    if staged != Staged::Working {
-        // It may be the same disk under an earlier name.
-        lost_disk::wait(path, disk, limit)?;
-        if let Some(device) = disk {
-            format::prepare(storage, volume, device, has_serial, limit).await?;
+    let view = match staged {
+        Staged::Working(_) if volume.is_block => {
+            return Err(Status::already_exists(format!("{id} is staged as a file system")));
         }
-        if volume.is_block {
-            return Ok(source);
+        Staged::Working(view) if view.is_read_only() && !options.is_read_only() => {
+            return Err(Status::already_exists(format!("{id} is staged read-only")));
         }
-        mount_source(&source, volume, &options, limit)?;
-        warn_of_other_type(volume)?;
-    } else if volume.is_block {
-        return Err(Status::already_exists(format!("{id} is staged as a file system")));
-    } else if lacks_write_access(path, &options)? {
-        return Err(Status::already_exists(format!("{id} is staged read-only")));
-    }
-
-    match &source {
-        Kind::Directory(_) => restrict(path, &bind_flags(&options), limit)?,
-        // The copy of a smaller volume, or one whose expansion was interrupted. A file system that
-        // cannot grow has data all the same.
-        Kind::Disk(device) if !has(&options, "ro") => {
-            if let Err(error) = grow(device, limit) {
-                tracing::warn!(volume = id, error = error.message(), "cannot grow");
+        Staged::Working(view) => view,
+        Staged::Nothing | Staged::Unusable(_) => {
+            // It may be the same disk under an earlier name.
+            lost_disk::wait(path, disk, limit)?;
+            if let Some(device) = disk {
+                format::prepare(storage, volume, device, has_serial, limit).await?;
             }
-        }
-        _ => {}
-    }
-    Ok(source)
-}
-
-/// All mount options of a volume. Refuses what its kind of source cannot do.
-fn choose_options(volume: &Volume, source: &Source) -> Result<Vec<String>, Status> {
-    let mut options = [&*source.options, &volume.options].concat();
-    let refuse = |reason| Err(Status::failed_precondition(format!("{}: {reason}", volume.id)));
-    match (&source.kind, volume.is_block) {
-        (Kind::Disk(disk), false) if !disk.is_local => match volume.mode {
-            Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => {
-                return refuse("ext4 and xfs break on several nodes; change its accessModes");
+            if volume.is_block {
+                return Ok(Ready { source, options, view: None });
             }
-            // Each node would replay the journal, also for a read-only mount.
-            Mode::MultiNodeReaderOnly => options.push("norecovery".into()),
-            _ => {}
-        },
-        (Kind::Directory(_) | Kind::Share { .. }, true) => {
-            return refuse("only a disk can be a raw block volume");
+            mount_source(&source, volume, &options, is_local, limit)?;
+            // A mount that is not as it should be must not count as staged in the next call.
+            check_mount(&source, volume, &options, limit)
+                .map_err(|error| undone(error, unmount_all(path, limit)))?
         }
-        (Kind::Directory(_), false) => mount_options::check_bind(&options)?,
-        _ => {}
-    }
-    Ok(options)
-}
-
-fn lacks_write_access(path: &Path, options: &[String]) -> Result<bool, Status> {
-    Ok(!has(options, "ro") && mount_at(&mounts()?, path)?.is_some_and(|it| it.has_option("ro")))
-}
-
-/// Not an error: a backup tool may have filled a disk block by block, and provisioners give their
-/// default type to directories too.
-fn warn_of_other_type(volume: &Volume) -> Result<(), Status> {
-    let wanted = volume.fs_type.to_lowercase();
-    if let Some(mount) = mount_at(&mounts()?, &volume.staging_path)?
-        && !mount.fs_type.starts_with(&wanted)
+    };
+    // The copy of a smaller volume, or one whose expansion was interrupted. A file system that cannot
+    // grow has data all the same.
+    if let Some(device) = disk.filter(|_| !options.is_read_only())
+        && let Err(error) = grow(device, path, limit)
     {
-        tracing::warn!(
-            volume = volume.id,
-            wanted,
-            found = mount.fs_type,
-            "mounted another fs_type"
-        );
+        tracing::warn!(volume = id, error = error.message(), "cannot grow");
     }
-    Ok(())
+    Ok(Ready { source, options, view: Some(view) })
+}
+
+/// Refuses what the kind of source cannot do.
+fn check_access(volume: &Volume, source: &Source) -> Result<(), Status> {
+    let has_writer =
+        matches!(volume.mode, Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter);
+    let reason = match (&source.kind, volume.is_block) {
+        (Kind::Disk(disk), false) if !disk.is_local && has_writer => {
+            "ext4 and xfs break on several nodes; change its accessModes"
+        }
+        (Kind::Directory(_) | Kind::Share { .. }, true) => "only a disk can be a raw block volume",
+        _ => return Ok(()),
+    };
+    Err(Status::failed_precondition(format!("{}: {reason}", volume.id)))
 }
 
 fn mount_source(
     source: &Kind,
     volume: &Volume,
-    options: &[String],
+    options: &Options,
+    is_local: bool,
     limit: Duration,
 ) -> Result<(), Status> {
     let path = &volume.staging_path;
     fs::create_dir_all(path).at(path)?;
     match source {
-        Kind::Disk(device) => mount_disk(device, volume, options, limit)?,
-        Kind::Directory(dir) => mount_bind(dir, path).at(dir)?,
+        Kind::Disk(device) => mount_disk(device, volume, options, is_local, limit),
+        Kind::Directory(dir) => {
+            let view = View::at(dir).at(dir)?;
+            bind(dir, &view, path, options.flags().apply(view.flags), limit)
+        }
         Kind::Share { fs_type, from } => {
-            mount(fs_type, from.as_ref(), path, options, Limit::Total(limit))?;
+            // As in `https://user:password@server/share`
+            let password = from
+                .rsplit_once('@')
+                .and_then(|(user, _)| Some(user.rsplit("//").next()?.split_once(':')?.1));
+            let secrets: Vec<_> = volume.secrets.values().map(|it| &**it).chain(password).collect();
+            mount(fs_type, from.as_ref(), path, options, &secrets, Limit::Total(limit))
         }
     }
-    // `mount` falls back to that with only a warning.
-    if lacks_write_access(path, options)? {
-        unmount_all(path, limit)?;
-        return Err(Status::failed_precondition(format!(
-            "{} can only be mounted read-only",
-            volume.id
-        )));
-    }
-    // It also succeeds without a mount after `nofail`, and reuses a broken file system that another
-    // container still has.
-    let reason = match Staged::read(source, path, limit)? {
-        Staged::Working => return Ok(()),
-        Staged::Nothing => "mount has succeeded, but nothing is mounted".into(),
-        Staged::Unusable(reason) => reason,
-    };
-    Err(Status::unavailable(format!("cannot stage {}: {reason}", volume.id)))
 }
 
-fn mount_disk(
-    device: &Device,
+/// `mount` also succeeds if it has ignored an option, has fallen back to read-only, has mounted nothing
+/// after `nofail`, or has reused a broken file system that another container still has.
+fn check_mount(
+    source: &Kind,
     volume: &Volume,
-    options: &[String],
+    options: &Options,
     limit: Duration,
-) -> Result<(), Status> {
-    let fs = Superblock::read(device)?.fs;
-    if !has(options, "ro") && !device.is_write_protected() {
-        fs.repair(device, limit)?;
+) -> Result<View, Status> {
+    let (id, path) = (&volume.id, &*volume.staging_path);
+    let failed = |reason: &str| Status::unavailable(format!("cannot stage {id}: {reason}"));
+    let nothing = || failed("mount has succeeded, but nothing is mounted");
+    let view = match Staged::read(source, path, options.is_read_only(), limit)? {
+        Staged::Working(view) => view,
+        Staged::Nothing => return Err(nothing()),
+        Staged::Unusable(reason) => return Err(failed(&reason)),
+    };
+    if view.is_read_only() && !options.is_read_only() {
+        let reason = format!("{id} can only be mounted read-only; add ro to its mountOptions");
+        return Err(Status::failed_precondition(reason));
     }
-    let mounted = fs.mount(device, &volume.staging_path, options, limit);
-    mounted.map_err(|error| mount_options::check(fs, options).err().unwrap_or(error))
+    // For other sources, it is enough that the mounts of the pods are read-only.
+    if matches!(source, Kind::Disk(_)) && options.is_read_only() && !view.is_read_only() {
+        return Err(failed("mount has ignored the option ro"));
+    }
+
+    let mount = Point::at(path)?.ok_or_else(nothing)?.describe()?;
+    if let Some(option) = CONTEXTS.iter().find(|it| options.has(it) && !mount.has_fs_value(it)) {
+        if mounts()?.iter().any(|mount| mount.has_fs_option("seclabel")) {
+            return Err(Status::failed_precondition(format!(
+                "mount has ignored the option {option:?} of {id}; for SELinux, the driver's \
+                 container needs /etc/selinux and /sys/fs/selinux of the node"
+            )));
+        }
+        tracing::warn!(volume = id, option, "mount option has no effect without SELinux");
+    }
+    // Not an error: a backup tool may have filled a disk block by block, and provisioners give their
+    // default type to directories too.
+    let wanted = volume.fs_type.to_lowercase();
+    if !mount.fs_type.starts_with(&wanted) {
+        tracing::warn!(volume = id, wanted, found = mount.fs_type, "mounted another fs_type");
+    }
+    Ok(view)
 }

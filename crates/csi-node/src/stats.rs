@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::error::At;
 use crate::health::ask;
-use crate::mounts::{mount_at, mounts};
+use crate::point::Point;
 use crate::storage::Storage;
 
 pub(crate) async fn stats(
@@ -23,8 +23,8 @@ pub(crate) async fn stats(
     limit: Duration,
 ) -> Result<Vec<VolumeUsage>, Status> {
     let missing = || Status::not_found(format!("{id} is not mounted at {}", path.display()));
-    let mount = mount_at(&mounts()?, path)?.ok_or_else(missing)?;
-    let usage = ask(&mount, limit, measure)?.at(path)?;
+    let point = Point::at(path)?.ok_or_else(missing)?;
+    let usage = ask(&point, limit, measure)?.at(path)?;
     // Last, because the driver may look at storage that hangs, and has no time limit.
     storage.find(id).await?.map(|_| usage).ok_or_else(missing)
 }

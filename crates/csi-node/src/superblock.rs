@@ -17,10 +17,11 @@ use crate::file_system::FileSystem;
 ///
 /// A driver needs it to make a device of the image. Other content is a FAILED_PRECONDITION.
 pub fn sector_size(image: &Path) -> Result<u32, Status> {
-    let mut head = [0; BLOCK];
-    File::open(image).and_then(|mut file| file.read_exact(&mut head)).at(image)?;
-    Ok(Superblock::parse(&head).map_err(|found| unexpected(image.display(), found))?.sector_size)
+    Ok(Superblock::of_image(image)?.sector_size)
 }
+
+/// Where Btrfs has its superblock. RAID, bcache and ZFS start before it, also after zeros.
+const BTRFS: usize = 64 << 10;
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Superblock {
@@ -28,11 +29,44 @@ pub(crate) struct Superblock {
     sector_size: u32,
     /// Whether it has changed since `mkfs`. XFS writes this down late, so false proves nothing.
     pub(crate) was_mounted: bool,
+    /// In bytes. While it is mounted, this may be the size before its last growth.
+    pub(crate) size: u64,
+    pub(crate) root_inode: u64,
+    /// Whether the journal of an ext4 has to be replayed. None without a journal, and for XFS.
+    ///
+    /// The kernel sets this for a writable mount, and clears it to unmount or freeze.
+    pub(crate) needs_recovery: Option<bool>,
 }
 
 impl Superblock {
     pub(crate) fn read(device: &Device) -> Result<Self, Status> {
-        Self::parse(&device.read(0, BLOCK)?).map_err(|found| unexpected(device, found))
+        Self::find(device, |length| device.read(0, length))
+    }
+
+    pub(crate) fn of_image(image: &Path) -> Result<Self, Status> {
+        Self::find(image.display(), |length| {
+            let mut head = vec![0; length];
+            File::open(image).and_then(|mut file| file.read_exact(&mut head)).at(image)?;
+            Ok(head)
+        })
+    }
+
+    fn find(
+        disk: impl Display,
+        read: impl Fn(usize) -> Result<Vec<u8>, Status>,
+    ) -> Result<Self, Status> {
+        Self::parse(&read(BLOCK)?).map_err(|found| {
+            // The word "zeros" invites somebody to format it.
+            let more = if found == "zeros" { read(BTRFS + BLOCK).ok() } else { None };
+            let found = match more {
+                Some(more) if more[BTRFS + 64..].starts_with(b"_BHRfS_M") => "Btrfs",
+                Some(more) if !is_zero(&more) => "unknown data",
+                _ => found,
+            };
+            Status::failed_precondition(format!(
+                "{disk}: expected ext4 or xfs, got {found}; not formatting it, because it may have data"
+            ))
+        })
     }
 
     /// Takes the first [`BLOCK`] of a disk. The error says what is there instead.
@@ -57,10 +91,17 @@ impl Superblock {
         let (block_shift, mount_time, magic) = (block[24], &block[44..48], &block[56..58]);
         // An XFS with small sectors has inode numbers here, which pods can influence.
         let is_ext4 = magic == [0x53, 0xef] && !block.starts_with(b"XAG");
+        let number = |at: usize, length| big_endian(block[at..at + length].iter().rev());
+        let (has_journal, needs_recovery, has_64_bits) =
+            (block[92] & 4 != 0, block[96] & 4 != 0, block[96] & 0x80 != 0);
+        let blocks = number(4, 4) | if has_64_bits { number(336, 4) << 32 } else { 0 };
         is_ext4.then(|| Self {
             fs: FileSystem::Ext4,
             sector_size: 1024 << block_shift.min(2),
             was_mounted: !is_zero(mount_time),
+            size: blocks.saturating_mul(1024 << block_shift.min(6)),
+            root_inode: 2,
+            needs_recovery: has_journal.then_some(needs_recovery),
         })
     }
 
@@ -70,6 +111,9 @@ impl Superblock {
             fs: FileSystem::Xfs,
             sector_size: 1 << sector_shift.clamp(9, 12),
             was_mounted: !is_zero(log_sequence),
+            size: big_endian(&block[8..16]).saturating_mul(big_endian(&block[4..8])),
+            root_inode: big_endian(&block[56..64]),
+            needs_recovery: None,
         })
     }
 }
@@ -78,18 +122,16 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
+fn big_endian<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
+    bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
 /// A GPT starts with such a table too. A boot loader has the same signature, but no valid entries.
 fn has_partitions(head: &[u8]) -> bool {
     let entries = || head[446..510].chunks(16);
     head[510..512] == [0x55, 0xaa]
         && entries().all(|entry| matches!(entry[0], 0 | 0x80))
         && entries().any(|entry| entry[4] != 0)
-}
-
-fn unexpected(disk: impl Display, found: &str) -> Status {
-    Status::failed_precondition(format!(
-        "{disk}: expected ext4 or xfs, got {found}; not formatting it, because it may have data"
-    ))
 }
 
 #[cfg(test)]
@@ -110,13 +152,26 @@ mod tests {
             ("mkfs.xfs", "-ssize=512", FileSystem::Xfs, 512),
             ("mkfs.xfs", "-ssize=4096", FileSystem::Xfs, 4096),
         ] {
-            let mut image = tempfile::NamedTempFile::new().unwrap();
+            let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(300 << 20).unwrap();
             run(Command::new(mkfs).arg(option).arg(image.path())).unwrap();
-            let mut head = [0; BLOCK];
-            image.read_exact(&mut head).unwrap();
-            let expected = Superblock { fs, sector_size, was_mounted: false };
-            assert_eq!(Superblock::parse(&head), Ok(expected));
+            let found = Superblock::of_image(image.path()).unwrap();
+            assert_eq!((found.fs, found.sector_size, found.size), (fs, sector_size, 300 << 20));
+            assert!(!found.was_mounted && found.needs_recovery != Some(true));
+        }
+    }
+
+    #[test]
+    fn a_disk_that_only_starts_with_zeros_is_not_called_empty() {
+        for (offset, bytes, expected) in [
+            (0, &b""[..], "got zeros;"),
+            (BTRFS + 64, b"_BHRfS_M", "got Btrfs;"),
+            (BLOCK, b"\xfc\x4e\x2b\xa9", "got unknown data;"),
+        ] {
+            let mut disk = vec![0; 1 << 20];
+            disk[offset..][..bytes.len()].copy_from_slice(bytes);
+            let error = Superblock::find("disk", |length| Ok(disk[..length].to_vec())).unwrap_err();
+            assert!(error.message().contains(expected), "{error}");
         }
     }
 

@@ -1,17 +1,17 @@
 //! Runs the system's tools, and kills those that hang.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Seek};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
 use tonic::{Code, Status};
 
+use crate::daemons::{self, Capture};
 use crate::error::At;
+use crate::namespace;
 
 /// Half of what the kubelet waits for a call.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -24,6 +24,9 @@ const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 /// A failure has the command's message, but not its arguments. A command that does nothing for a
 /// minute is killed with its children, and the error is DEADLINE_EXCEEDED. Retrying counts as
 /// activity, so give such a command a timeout.
+///
+/// It may leave a daemon, such as a FUSE server. What that prints later is dropped, and if the driver
+/// is process 1, it is reaped when it ends.
 pub fn run(command: &mut Command) -> Result<String, Status> {
     run_with(command, Limit::Idle(TIME_LIMIT))
 }
@@ -40,19 +43,28 @@ pub(crate) enum Limit {
 
 pub(crate) fn run_with(command: &mut Command, limit: Limit) -> Result<String, Status> {
     let output = output(command, limit)?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    }
-    Err(failure(command, &output))
+    printed(command, &output)
+}
+
+/// Runs a tool of xfsprogs, and shows it only these lines of the mount table. It looks at each mount
+/// that it finds, and would hang with any of them.
+pub(crate) fn run_with_table(
+    command: &mut Command,
+    table: &str,
+    limit: Limit,
+) -> Result<String, Status> {
+    let spawn = |command: &mut Command| {
+        let spawned = namespace::with_table(table, || command.spawn());
+        // In a chroot, the mounts cannot be made private.
+        spawned.unwrap_or_else(|_| command.spawn())
+    };
+    let output = output_with(command, limit, spawn)?;
+    printed(command, &output)
 }
 
 /// Runs a command whose exit code has a meaning.
 pub(crate) fn output(command: &mut Command, limit: Limit) -> Result<Output, Status> {
-    capture(command, limit).at(command.get_program())?.ok_or_else(|| {
-        let (Limit::Idle(time) | Limit::Total(time)) = limit;
-        let program = command.get_program().display();
-        Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
-    })
+    output_with(command, limit, Command::spawn)
 }
 
 /// What a command says about its failure.
@@ -68,17 +80,36 @@ pub(crate) fn failure(command: &Command, output: &Output) -> Status {
     Status::new(code, format!("{program}: {}: {message}", output.status))
 }
 
-fn capture(command: &mut Command, limit: Limit) -> io::Result<Option<Output>> {
-    // A pipe would have to be read meanwhile, and stays open if a mount helper leaves a daemon.
-    let file = || memfd_create("output", MemfdFlags::CLOEXEC).map(File::from);
-    let (stdout, stderr) = (file()?, file()?);
-    command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-    let Some(status) = wait(command.spawn()?, limit)? else { return Ok(None) };
-    let read = |mut file: File| {
-        let mut bytes = Vec::new();
-        file.rewind().and_then(|()| file.read_to_end(&mut bytes)).map(|_| bytes)
+fn printed(command: &Command, output: &Output) -> Result<String, Status> {
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    }
+    Err(failure(command, output))
+}
+
+fn output_with(
+    command: &mut Command,
+    limit: Limit,
+    spawn: impl FnOnce(&mut Command) -> io::Result<Child>,
+) -> Result<Output, Status> {
+    let capture = || {
+        let (stdout, stderr) = (Capture::new()?, Capture::new()?);
+        command.stdin(Stdio::null()).stdout(stdout.writer()?).stderr(stderr.writer()?);
+        daemons::prepare(command);
+        let child = spawn(command);
+        // The command would keep its writers open.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let status = wait(child?, limit)?;
+        let printed = (stdout.read(), stderr.read());
+        daemons::look_after([stdout, stderr]);
+        let (stdout, stderr) = (printed.0?, printed.1?);
+        io::Result::Ok(status.map(|status| Output { status, stdout, stderr }))
     };
-    Ok(Some(Output { status, stdout: read(stdout)?, stderr: read(stderr)? }))
+    capture().at(command.get_program())?.ok_or_else(|| {
+        let (Limit::Idle(time) | Limit::Total(time)) = limit;
+        let program = command.get_program().display();
+        Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
+    })
 }
 
 /// None if it had to be killed.

@@ -1,16 +1,17 @@
 //! NodeUnstageVolume. Its success is the permission to give the disk to another node.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use tonic::{Code, Status};
 
+use crate::bind::{remove_copies, remove_spare};
 use crate::device::Device;
 use crate::holders::wait_until_free;
 use crate::lost_disk;
-use crate::mounts::{check_unused, is_on_disk, mount_at, mounts, unmount_all};
+use crate::mounts::{check_empty, check_unused, is_on_disk, unmount_all};
+use crate::point::{Point, mounts};
 use crate::source::Kind;
 use crate::storage::Storage;
 use crate::tool::{Limit, run_with};
@@ -21,6 +22,7 @@ pub(crate) async fn unstage(
     path: &Path,
     limit: Duration,
 ) -> Result<(), Status> {
+    remove_spare(path, limit)?;
     // When this call is repeated, only the driver still knows which disk it is about.
     let disk = match storage.find(id).await.map(|found| Some(found?.kind)) {
         Ok(Some(Kind::Disk(disk))) => disk.open_if_there(),
@@ -36,8 +38,9 @@ pub(crate) async fn unstage(
 
 /// Unmounts a staging path, and waits until the kernel has let go of the volume's disk.
 pub(crate) fn take_down(path: &Path, disk: Option<&Device>, limit: Duration) -> Result<(), Status> {
-    let mounts = mounts()?;
-    let staged = mount_at(&mounts, path)?.filter(|it| is_on_disk(it) && it.root.parent().is_none());
+    let (point, mounts) = (Point::at(path)?, mounts()?);
+    let staged = point.and_then(|point| mounts.iter().find(|mount| mount.id == point.id));
+    let staged = staged.filter(|it| is_on_disk(it) && it.root.parent().is_none());
     check_unused(&mounts, &[path], |mount| {
         staged.as_ref().is_some_and(|staged| mount.device == staged.device)
             || disk.is_some_and(|disk| mount.device == disk.number || disk.is_bound_by(mount))
@@ -46,25 +49,17 @@ pub(crate) fn take_down(path: &Path, disk: Option<&Device>, limit: Duration) -> 
         if disk.is_none_or(|disk| disk.number != mount.device) {
             lost_disk::remember(path, mount, limit)?;
         }
-        // A frozen file system outlives its last mount. This fails if it is not frozen.
-        let _ = run_with(Command::new("fsfreeze").arg("--unfreeze").arg(path), Limit::Idle(limit));
+        // Fails before the thaw: the mounts inside may belong to a backup that has frozen it.
+        check_empty(mount, &mounts)?;
+        // A frozen file system outlives its last mount, and then nothing can thaw it.
+        let mut thaw = Command::new("fsfreeze");
+        if run_with(thaw.arg("--unfreeze").arg(path), Limit::Idle(limit)).is_ok() {
+            tracing::warn!(path = %path.display(), "frozen file system thawed to unmount it");
+        }
     }
     unmount_all(path, limit)?;
-    remove_copies(path);
+    // If this fails, the copies are named as holders.
+    let _ = remove_copies(path);
     lost_disk::wait(path, None, limit)?;
     disk.map_or(Ok(()), |disk| wait_until_free(disk, limit))
-}
-
-/// Takes a mount away from containers that copied the host's mounts when they started.
-///
-/// The kernel does that when the mount point is removed or replaced. The kubelet would remove it too,
-/// but only after the unstage that these copies prevent. If this fails, they are named as holders.
-fn remove_copies(path: &Path) {
-    let Some(dir) = fs::symlink_metadata(path).ok().filter(|it| it.is_dir()) else { return };
-    // The kubelet takes a missing directory for a finished unstage, so a kill must not leave none.
-    let new = path.with_added_extension("csi-node");
-    let _ = fs::create_dir(&new);
-    if fs::set_permissions(&new, dir.permissions()).and_then(|()| fs::rename(&new, path)).is_err() {
-        let _ = fs::remove_dir(new);
-    }
 }

@@ -9,7 +9,10 @@ use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_identity::proto::csi::v1::volume_capability::{AccessType, MountVolume};
 use tonic::Status;
 
-use crate::mount_options::has;
+use crate::mount_options::Options;
+
+/// The kubelet adds this to the context of a volume that is written in the pod. It stages none of them.
+const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 
 /// A volume that is being staged.
 #[non_exhaustive]
@@ -29,7 +32,7 @@ pub struct Volume {
     pub(crate) staging_path: PathBuf,
     pub(crate) mode: Mode,
     pub(crate) fs_type: String,
-    pub(crate) options: Vec<String>,
+    pub(crate) options: Options,
 }
 
 impl Volume {
@@ -41,7 +44,14 @@ impl Volume {
             None => return Err(Status::invalid_argument("volume_capability has no access type")),
         };
         if request.staging_target_path.is_empty() {
-            let reason = "staging_target_path is missing; the driver needs STAGE_UNSTAGE_VOLUME";
+            // The kubelet marks an inline volume only for drivers with `podInfoOnMount`.
+            let reason = match request.volume_context.get(EPHEMERAL).map(String::as_str) {
+                Some("true") => "inline volumes are not supported; use a claim",
+                _ => {
+                    "staging_target_path is missing; the driver needs STAGE_UNSTAGE_VOLUME, and \
+                     inline volumes are not supported"
+                }
+            };
             return Err(Status::failed_precondition(reason));
         }
         if !mount.volume_mount_group.is_empty() {
@@ -49,18 +59,17 @@ impl Volume {
             return Err(Status::invalid_argument(reason));
         }
         let mode = capability.access_mode.unwrap_or_default().mode();
-        let mut options = mount.mount_flags;
-        let is_read_only = has(&options, "ro")
-            || matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly);
-        // The last option wins.
-        options.extend(is_read_only.then(|| "ro".into()));
+        let mut options = Options::parse(&mount.mount_flags)?;
+        if matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly) {
+            options = options.with("ro");
+        }
         Ok(Self {
             id: request.volume_id,
             context: request.volume_context,
             publish_context: request.publish_context,
             secrets: request.secrets,
             is_block,
-            is_read_only,
+            is_read_only: options.is_read_only(),
             staging_path: request.staging_target_path.into(),
             mode,
             fs_type: mount.fs_type,

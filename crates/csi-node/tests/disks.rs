@@ -89,16 +89,23 @@ async fn the_copy_of_a_mounted_disk_mounts_next_to_it() {
         copy.storage.records.lock().push(Record::Used);
         copy.sh(&format!("cp {} image", original.text("image")));
         copy.plug("--read-only image");
-        assert_fails(copy.stage().await, Code::FailedPrecondition, "can only be mounted read-only");
+        assert_fails(copy.stage().await, Code::FailedPrecondition, "add ro to its mountOptions");
+        take_log();
+        let has_warned = || take_log().contains("the last changes may be missing");
         copy.mode = Mode::SingleNodeReaderOnly;
         copy.assert_intact().await;
+        assert!(has_warned());
         copy.plug("image");
         let before = copy.sh("cksum image");
         copy.mode = Mode::MultiNodeReaderOnly;
         copy.assert_intact().await;
+        assert!(has_warned());
         assert_eq!(copy.sh("cksum image"), before);
         copy.mode = Mode::SingleNodeWriter;
         copy.assert_intact().await;
+        copy.mode = Mode::MultiNodeReaderOnly;
+        copy.start_pod("pod").await;
+        assert!(copy.path("pod/in-the-journal").exists() && !has_warned());
         original.assert_data("pod");
     }
 }
@@ -124,9 +131,74 @@ async fn read_only_is_obeyed() {
         node.set_options(options);
         node.start_pod("reader").await;
         assert_eq!(write(&node, "reader"), Err(ErrorKind::ReadOnlyFilesystem));
+        node.mode = Mode::SingleNodeWriter;
+        node.set_options("ro,rw");
+        assert_fails(node.publish("writer", false).await, Code::FailedPrecondition, "read-only");
+        node.publish("second", true).await.unwrap();
+        node.unpublish("second").await.unwrap();
         node.end_pod("reader").await;
     }
     node.assert_intact().await;
+
+    node.mount = None;
+    node.plug("--read-only image");
+    node.stage().await.unwrap();
+    assert_fails(node.publish("writer", false).await, Code::FailedPrecondition, "set readOnly");
+    node.publish("reader", true).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_kill_while_flags_are_set_leaves_nothing() {
+    let node = Node::filled("ext4").await;
+    let kill = "mkdir pod.csi-node; mount --bind staging pod.csi-node";
+    node.stage().await.unwrap();
+    node.sh(kill);
+    node.publish("pod", true).await.unwrap();
+    assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
+    node.sh(kill);
+    node.end_pod("pod").await;
+    assert!(node.mounts().is_empty() && !node.path("pod.csi-node").exists());
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_pod_can_start_while_its_volume_is_frozen() {
+    for fs_type in FILE_SYSTEMS {
+        let node = Node::filled(fs_type).await;
+        node.start_pod("old").await;
+        node.sh("fsfreeze --freeze old");
+        let started = node.stage().await.and(node.publish("new", false).await);
+        node.sh("fsfreeze --unfreeze old");
+        started.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_file_system_on_a_raw_volume_belongs_to_its_user() {
+    let mut node = Node::filled("xfs").await;
+    node.mount = None;
+    node.start_pod("pod").await;
+    node.sh("mkdir own; mount $(readlink disk) own");
+    let before = node.size("own").await.unwrap();
+    node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
+    assert_eq!(node.expand("pod", 500 << 20).await.unwrap(), 500 << 20);
+    assert_eq!(node.size("own").await.unwrap(), before);
+    node.unpublish("pod").await.unwrap();
+    assert_fails(node.unstage().await, Code::FailedPrecondition, &node.text("own"));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_partition_that_cannot_grow_does_not_keep_pods_from_starting() {
+    let mut node = Node::blank("ext4");
+    node.limit = Duration::from_secs(3);
+    node.plug("--partscan image");
+    node.sh("addpart $(readlink disk) 1 2048 65536; ln -sf $(readlink disk)p1 disk");
+    node.start_pod("pod").await;
+    // The kubelet mounts on after this code alone.
+    assert_fails(node.expand("pod", 300 << 20).await, Code::FailedPrecondition, "a partition");
 }
 
 #[tokio::test]
@@ -151,15 +223,10 @@ async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
     let node = Node::filled("xfs").await;
     node.stage().await.unwrap();
     node.publish("reader", true).await.unwrap();
-    let request = NodeExpandVolumeRequest {
-        volume_id: "volume".into(),
-        volume_path: node.text("reader"),
-        capacity_range: Some(CapacityRange { required_bytes: 500 << 20, limit_bytes: 0 }),
-        ..Default::default()
-    };
-    assert_fails(node.service().expand(request.clone()).await, Code::Unavailable, "has not grown");
+    assert_fails(node.expand("missing", 500 << 20).await, Code::NotFound, "missing");
+    assert_fails(node.expand("reader", 500 << 20).await, Code::Unavailable, "has not grown");
     node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
-    assert_eq!(node.service().expand(request).await.unwrap(), 500 << 20);
+    assert_eq!(node.expand("reader", 500 << 20).await.unwrap(), 500 << 20);
     assert!(node.size("reader").await.unwrap() > 400 << 20);
     node.end_pod("reader").await;
     node.assert_intact().await;

@@ -125,3 +125,18 @@ async fn a_frozen_file_system_is_unstaged() {
     node.end_pod("pod").await;
     node.assert_intact().await;
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_mount_inside_the_volume_is_named_and_kept() {
+    let node = Node::filled("ext4").await;
+    node.start_pod("pod").await;
+    node.sh("mkdir pod/inner; mount -t tmpfs tmpfs pod/inner; touch pod/inner/kept");
+    assert_fails(node.unpublish("pod").await, Code::Unavailable, &node.text("pod/inner"));
+    node.sh("rm pod/inner/kept; umount pod/inner");
+    node.unpublish("pod").await.unwrap();
+    node.sh("mount -t tmpfs tmpfs staging/inner");
+    assert_fails(node.unstage().await, Code::Unavailable, &node.text("staging/inner"));
+    node.sh("umount staging/inner");
+    node.assert_intact().await;
+}

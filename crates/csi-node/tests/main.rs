@@ -2,12 +2,16 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
+mod daemons;
 mod disks;
 mod formatting;
 mod holders;
+mod options;
 mod sources;
 
+use std::cell::RefCell;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -200,6 +204,16 @@ impl Node {
         self.service().unstage(NodeUnstageVolumeRequest { volume_id, staging_target_path }).await
     }
 
+    async fn expand(&self, pod: &str, required_bytes: i64) -> Result<u64, Status> {
+        let request = NodeExpandVolumeRequest {
+            volume_id: "volume".into(),
+            volume_path: self.text(pod),
+            capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
+            ..Default::default()
+        };
+        self.service().expand(request).await
+    }
+
     async fn size(&self, pod: &str) -> Result<i64, Status> {
         let (volume_id, volume_path) = ("volume".into(), self.text(pod));
         let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
@@ -216,6 +230,24 @@ impl Drop for Node {
             let _ = Command::new("losetup").args(["--detach", device]).status();
         }
     }
+}
+
+thread_local!(static LOG: RefCell<Vec<u8>> = RefCell::default());
+
+/// What the service has logged for this test since the last call.
+fn take_log() -> String {
+    struct Writer;
+    impl io::Write for Writer {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            LOG.with_borrow_mut(|log| log.write(bytes))
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let _ = tracing_subscriber::fmt().with_writer(|| Writer).with_ansi(false).try_init();
+    String::from_utf8(LOG.take()).unwrap()
 }
 
 fn data() -> Vec<u8> {

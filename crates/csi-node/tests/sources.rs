@@ -3,7 +3,7 @@
 use super::*;
 
 /// A volume whose FUSE server is started by this script.
-fn share(script: &str) -> Node {
+pub(super) fn share(script: &str) -> Node {
     let mut node = Node::new(|dir| Source::mount("fuse", format!("sh#{}/server", dir.display())));
     fs::create_dir(node.path("export")).unwrap();
     fs::write(node.path("server"), format!("cd {}; {script}", node.text(""))).unwrap();
@@ -93,4 +93,38 @@ async fn a_mount_helper_is_not_trusted() {
     ] {
         assert_fails(share(script).stage().await, code, text);
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn the_tools_of_xfs_do_not_wait_for_another_volume() {
+    let other = filled_share().await;
+    let mut node = Node::blank("xfs");
+    other.start_pod("pod").await;
+    other.sh("kill -STOP $(cat pid)");
+    let steps = async {
+        node.stage().await?;
+        node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
+        node.expand("staging", 500 << 20).await?;
+        node.unstage().await?;
+        node.mode = Mode::MultiNodeReaderOnly;
+        take_log();
+        node.stage().await
+    };
+    let result = steps.await;
+    other.sh("kill -KILL $(cat pid)");
+    result.unwrap();
+    assert!(node.size("staging").await.unwrap() > 400 << 20 && !take_log().contains("WARN"));
+}
+
+#[tokio::test]
+async fn an_inline_volume_is_refused_as_such() {
+    let node = Node::new(|_| Source::directory("/proc"));
+    let request = NodePublishVolumeRequest {
+        volume_capability: node.capability(),
+        volume_context: [("csi.storage.k8s.io/ephemeral".into(), "true".into())].into(),
+        ..Default::default()
+    };
+    let error = node.service().publish(request).await.unwrap_err();
+    assert_eq!(error.message(), "inline volumes are not supported; use a claim");
 }

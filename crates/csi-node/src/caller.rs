@@ -1,0 +1,61 @@
+//! Whether the kubelet sees a mount. If it does not, the pod gets an empty directory of the node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat, openat2};
+use tonic::transport::server::UdsConnectInfo;
+use tonic::{Request, Status};
+
+use crate::health::ask;
+use crate::point::{PLACE, Point, View, find_mount};
+
+/// The process that has called.
+#[derive(Clone, Copy)]
+pub(crate) enum Caller {
+    Unknown,
+    /// Outside of our container, whose pod has no `hostPID`.
+    Invisible,
+    Process(i32),
+}
+
+impl Caller {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        let connection = request.extensions().get::<UdsConnectInfo>();
+        match connection.and_then(|connection| connection.peer_cred?.pid()) {
+            None => Self::Unknown,
+            Some(0) => Self::Invisible,
+            Some(pid) => Self::Process(pid),
+        }
+    }
+
+    /// Fails if the caller has something else than we at this path.
+    pub(crate) fn check(self, point: &Point, view: View, limit: Duration) -> Result<(), Status> {
+        let is_wrong = match (self, point.path.parent()) {
+            (Self::Process(pid), _) => {
+                ask(point, limit, move |path| differs(pid, path, view))? == Some(true)
+            }
+            (Self::Invisible, Some(dir)) => {
+                find_mount(Point::id_above(dir)?)?.is_some_and(|mount| !mount.is_shared)
+            }
+            _ => false,
+        };
+        if !is_wrong {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "the kubelet does not see the mount at {}; the driver's container needs the kubelet's \
+             directory at the same path, with mountPropagation: Bidirectional",
+            point.path.display()
+        )))
+    }
+}
+
+/// None if we may not look, or if the process lacks the directory, as a proxy does.
+fn differs(pid: i32, path: &Path, view: View) -> Option<bool> {
+    let root = open(format!("/proc/{pid}/root"), PLACE, Mode::empty()).ok()?;
+    // Links on the way have to stay in its root.
+    let dir = openat2(root, path.parent()?, PLACE, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
+    let file = openat(dir, path.file_name()?, PLACE | OFlags::NOFOLLOW, Mode::empty());
+    Some(file.and_then(View::of) != Ok(view))
+}

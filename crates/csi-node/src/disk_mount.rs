@@ -1,0 +1,56 @@
+//! Mounts the file system of a disk, and says why if it does not mount.
+
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
+use tonic::{Code, Status};
+
+use crate::device::Device;
+use crate::file_system::{FileSystem, has_clean_log};
+use crate::mount_options::Options;
+use crate::superblock::Superblock;
+use crate::volume::Volume;
+use crate::wrong_options;
+
+pub(crate) fn mount_disk(
+    device: &Device,
+    volume: &Volume,
+    options: &Options,
+    is_local: bool,
+    limit: Duration,
+) -> Result<(), Status> {
+    let found = Superblock::read(device)?;
+    let (fs, path, is_protected) = (found.fs, &volume.staging_path, device.is_write_protected());
+    if !options.is_read_only() {
+        if is_protected {
+            return Err(Status::failed_precondition(format!(
+                "{} can only be mounted read-only, because {device} is write-protected; add ro to \
+                 its mountOptions",
+                volume.id
+            )));
+        }
+        fs.repair(device, limit)?;
+    }
+    // Each node would replay the journal, also for a read-only mount.
+    let is_shared = !is_local && volume.mode == Mode::MultiNodeReaderOnly;
+    let options = if is_shared || is_protected { &fs.without_journal(options) } else { options };
+    let lacks_changes = options.iter().any(|option| fs.skips_journal(option))
+        && match fs {
+            FileSystem::Ext4 => found.needs_recovery == Some(true),
+            FileSystem::Xfs => !has_clean_log(device, limit)?,
+        };
+    if let Err(error) = fs.mount(device.path()?, path, options, limit) {
+        if error.code() == Code::Internal {
+            wrong_options::try_on(fs, device.path()?, path, options, limit)?;
+        }
+        return Err(error);
+    }
+    if lacks_changes {
+        tracing::warn!(
+            volume = volume.id,
+            "mounted without replaying its journal, so the last changes may be missing; mount it \
+             once for writing to get them"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! Runs a function with a copy of our mounts, in which it can change them without an effect on others.
+
+use std::path::Path;
+use std::{fs, io, panic, thread};
+
+use csi_identity::Mounts;
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount,
+};
+use rustix::thread::UnshareFlags;
+
+/// Tools that the function starts share its mounts. The kernel removes these afterwards, also after
+/// a kill.
+pub(crate) fn private<T: Send>(function: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let run = || {
+        #[expect(deprecated, reason = "only unsound with `FILES`; its successor is unsafe")]
+        rustix::thread::unshare(UnshareFlags::NEWNS)?;
+        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+        Ok(function())
+    };
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().name("own-mounts".into()).spawn_scoped(scope, run)?;
+        thread.join().unwrap_or_else(|error| panic::resume_unwind(error))
+    })
+}
+
+/// Leaves only the root file system. Files that were opened before still work.
+pub(crate) fn without_mounts<T: Send>(function: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let mounts = Mounts::read()?;
+    let root = mounts.at(Path::new("/")).map(|root| root.id);
+    private(|| {
+        let on_root = mounts.iter().filter(|it| Some(it.parent) == root && Some(it.id) != root);
+        for mount in on_root.rev() {
+            while unmount(&mount.point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
+        }
+        function()
+    })
+}
+
+/// Replaces `/proc` with one that has nothing but this mount table.
+pub(crate) fn with_table<T: Send>(
+    table: &str,
+    function: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
+    private(|| {
+        mount("tmpfs", "/proc", "tmpfs", MountFlags::empty(), None)?;
+        fs::create_dir("/proc/self")?;
+        fs::write("/proc/self/mounts", table)?;
+        fs::write("/proc/mounts", table)?;
+        Ok(function())
+    })?
+}

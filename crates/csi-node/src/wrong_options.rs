@@ -1,0 +1,178 @@
+//! Finds the mount option that is wrong. `mount` only says "bad option, bad superblock".
+
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::mount::{
+    FsOpenFlags, MountFlags, UnmountFlags, fsconfig_set_flag, fsconfig_set_string, fsopen, unmount,
+};
+use tonic::Status;
+
+use crate::file_system::FileSystem;
+use crate::mount_options::{Item, Options};
+use crate::superblock::Superblock;
+use crate::tool::TIME_LIMIT;
+use crate::{flags, namespace};
+
+/// For every file system, besides the flags of a mount.
+const COMMON: &str = "async dirsync lazytime loud mand nofail nolazytime nomand silent sync _netdev \
+    auto noauto user nouser users group owner iversion noiversion comment context defcontext \
+    fscontext rootcontext";
+
+const EXT4: &str = "acl auto_da_alloc barrier block_validity bsddf bsdgroups commit data \
+    data_err dax debug delalloc dioread_lock dioread_nolock discard errors grpid grpjquota \
+    grpquota i_version init_itable inlinecrypt inode_readahead_blks journal_async_commit \
+    journal_checksum journal_ioprio jqfmt max_batch_time max_dir_size_kb mb_optimize_scan \
+    min_batch_time minixdf no_mbcache noacl noauto_da_alloc nobarrier noblock_validity nodelalloc \
+    nodiscard nogrpid noinit_itable nojournal_checksum noload nombcache noquota norecovery \
+    nouser_xattr prjquota quota resgid resuid sb stripe sysvgroups user_xattr usrjquota usrquota \
+    warn_on_error nowarn_on_error";
+
+const XFS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce gquota grpid \
+    grpquota ikeep inode32 inode64 largeio logbsize logbufs logdev noalign noattr2 nodiscard \
+    nogrpid noikeep nolargeio noquota norecovery nouuid pqnoenforce pquota prjquota qnoenforce \
+    quota rtdev sunit swalloc swidth sysvgroups uqnoenforce uquota usrquota wsync";
+
+/// They mount, but the result is a stopped file system, or only a part of one.
+const USELESS: [&str; 2] = ["abort", "X-mount.subdir"];
+
+/// Fails with INVALID_ARGUMENT for a mount option that `ext4` or `xfs` does not have. With the right
+/// to mount, it also asks the kernel about each value.
+///
+/// Staging does this by itself. Call it in CreateVolume to report a typing error before a
+/// PersistentVolume has copied it.
+pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Status> {
+    check(FileSystem::parse(fs_type)?, &Options::parse(options)?)
+}
+
+/// Fails with INVALID_ARGUMENT for a mount option with which the ext4 or XFS in an image file does
+/// not mount on this machine. Without the right to mount, it is only [`check_mount_options`].
+///
+/// It finds what only a mount can show, such as two options that exclude each other. The image is
+/// written to, so use an empty one that is made like your volumes. Other processes see no mount.
+pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status> {
+    let (fs, options) = (Superblock::of_image(image)?.fs, Options::parse(options)?);
+    try_on(fs, image, image.parent().unwrap_or(image), &options, TIME_LIMIT)
+}
+
+/// Fails for an option that the kernel would ignore for a bind mount.
+pub(crate) fn check_bind(options: &Options) -> Result<(), Status> {
+    let Some(option) = options.iter().find(|option| !option.is_flag()) else { return Ok(()) };
+    let (label, known) = (option.label(), flags::names(MountFlags::all()));
+    let reason = format!("unknown mount option {label} for a directory; expected {known}");
+    Err(Status::invalid_argument(reason))
+}
+
+/// Fails if a file system mounts without its options, but not with them. `point` is any directory.
+pub(crate) fn try_on(
+    fs: FileSystem,
+    from: &Path,
+    point: &Path,
+    options: &Options,
+    limit: Duration,
+) -> Result<(), Status> {
+    check(fs, options)?;
+    // Other nodes may have a read-only disk too, so no attempt may write to it.
+    let is_fixed = |it: &Item| it.is_flag() || (options.is_read_only() && fs.skips_journal(it));
+    let suspects: Vec<_> = options.iter().filter(|option| !is_fixed(option)).collect();
+    let mounts_without = |is_dropped: &dyn Fn(&str) -> bool| {
+        let options = options.without(|option| !is_fixed(option) && is_dropped(option.name()));
+        let attempt = || {
+            let is_mounted = fs.mount(from, point, &options, limit).is_ok();
+            // After `nofail`, there may be no mount.
+            is_mounted && unmount(point, UnmountFlags::empty()).is_ok()
+        };
+        namespace::private(attempt).unwrap_or(false)
+    };
+    let mounts = || mounts_without(&|_| false);
+    // The first failure may have had a reason that has passed.
+    if suspects.is_empty() || mounts() || !mounts_without(&|_| true) || mounts() {
+        return Ok(());
+    }
+    let labels = |is_wrong: &dyn Fn(&str) -> bool| {
+        let wrong = suspects.iter().filter(|option| is_wrong(option.name()));
+        Some(wrong.map(|it| it.label()).collect::<Vec<_>>().join(", ")).filter(|it| !it.is_empty())
+    };
+    // If two are wrong, it does not help to leave out one.
+    let wrong = labels(&|name| mounts_without(&|it| it == name))
+        .or_else(|| labels(&|name| !mounts_without(&|it| it != name)))
+        .or_else(|| labels(&|_| true));
+    Err(Status::invalid_argument(format!(
+        "{} does not mount with the mount option {} on this node; dmesg has the reason",
+        fs.name(),
+        wrong.unwrap_or_default()
+    )))
+}
+
+fn check(fs: FileSystem, options: &Options) -> Result<(), Status> {
+    let (name, own) = (fs.name(), if fs == FileSystem::Ext4 { EXT4 } else { XFS });
+    for option in options.iter() {
+        let is_in = |list: &str| list.split(' ').any(|known| known == option.name());
+        // Options for other programs start with x- or X-.
+        let is_foreign = ["x-", "X-"].iter().any(|prefix| option.name().starts_with(prefix));
+        let label = option.label();
+        let reason = if USELESS.contains(&option.name()) {
+            format!("mount option {label} does not work for a volume")
+        } else if option.is_flag() || is_foreign || is_in(COMMON) {
+            continue;
+        } else {
+            match (ask_kernel(fs, option), is_in(own)) {
+                (Some(true), _) | (None, true) => continue,
+                (Some(false), true) if option.value().is_some() => {
+                    format!("invalid value of the mount option {label} for {name}")
+                }
+                (Some(false), true) => format!(
+                    "mount option {label} for {name} needs a value, or this kernel does not have it"
+                ),
+                (_, false) => format!(
+                    "unknown mount option {label} for {name}; expected {own} {COMMON} {}",
+                    flags::names(MountFlags::all()).replace(',', " ")
+                ),
+            }
+        };
+        return Err(Status::invalid_argument(reason));
+    }
+    Ok(())
+}
+
+/// Whether the kernel accepts an option. None if it cannot say.
+fn ask_kernel(fs: FileSystem, option: &Item) -> Option<bool> {
+    let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC).ok()?;
+    // Before Linux 5.17, ext4 takes anything here.
+    fsconfig_set_flag(&context, "no-such-option").err()?;
+    let answer = match option.value() {
+        // It clears a setting, as in `usrjquota=`, and kernels differ in how they want that.
+        Some("") => return None,
+        Some(value) => fsconfig_set_string(&context, option.name(), value),
+        None => fsconfig_set_flag(&context, option.name()),
+    };
+    match answer {
+        Ok(()) => Some(true),
+        Err(Errno::INVAL | Errno::RANGE) => Some(false),
+        Err(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unknown_options_are_refused() {
+        let check = |fs, flags: &str| check_mount_options(fs, &[flags.to_owned()]);
+        for flags in ["", "noatime", "noatime,data=journal", "x-systemd.automount", "discard,"] {
+            check("ext4", flags).unwrap();
+        }
+        check("xfs", r#"context="system_u:object_r:container_file_t:s0:c1,c2",noatime"#).unwrap();
+        for (fs, flags, expected) in [
+            ("ext4", "noatimee", "unknown mount option \"noatimee\" for ext4; expected"),
+            ("xfs", "noatime,data=journal", "unknown mount option \"data\" for xfs"),
+            ("xfs", "password abc", "unknown mount option \"password...\" for xfs"),
+            ("ext4", "abort", "mount option \"abort\" does not work for a volume"),
+        ] {
+            let error = check(fs, flags).unwrap_err();
+            assert!(error.message().starts_with(expected), "{error}");
+        }
+    }
+}

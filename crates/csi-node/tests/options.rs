@@ -1,0 +1,86 @@
+//! A mount option has its effect, or is named. Its value is never shown.
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_wrong_option_is_named() {
+    for (fs_type, cases) in [
+        (
+            "ext4",
+            &[
+                ("noatime,errors=remount_ro", r#"option "errors" "#),
+                ("commit=30,prjquota", r#"option "prjquota" on"#),
+                ("context=\"a:b", r#"option "context" has a quote"#),
+            ][..],
+        ),
+        ("xfs", &[("inode64,logbsize=300k,logbufs=99", r#"option "logbsize", "logbufs" on"#)]),
+    ] {
+        let mut node = Node::filled(fs_type).await;
+        for (options, expected) in cases {
+            node.set_options(options);
+            assert_fails(node.stage().await, Code::InvalidArgument, expected);
+            assert!(node.mounts().is_empty());
+        }
+        node.set_options("");
+        node.assert_intact().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_options_of_a_writer_work_for_readers_on_many_nodes() {
+    for (fs_type, options) in
+        [("ext4", "commit=30,data=journal,journal_checksum,discard"), ("xfs", "usrquota,discard")]
+    {
+        let mut node = Node::filled(fs_type).await;
+        let before = node.sh("cksum image");
+        node.mode = Mode::MultiNodeReaderOnly;
+        node.set_options(options);
+        node.assert_intact().await;
+        // Nor does the search for a wrong option write to the disk.
+        node.set_options(&format!("{options},sunit=3,sb=7"));
+        assert_eq!(node.stage().await.unwrap_err().code(), Code::InvalidArgument);
+        node.set_options(if fs_type == "xfs" { "sunit=8" } else { "sb=7" });
+        assert_fails(node.stage().await, Code::InvalidArgument, "does not mount with");
+        assert_eq!(node.sh("cksum image"), before);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_last_option_counts() {
+    let directory = Node::new(|dir| Source::directory(dir.join("volume")).options(["ro,noatime"]));
+    directory.sh("mkdir volume");
+    for mut node in [directory, Node::blank("ext4")] {
+        for (options, is_relatime) in [("ro,noatime,strictatime,rw", false), ("rw,relatime", true)]
+        {
+            node.set_options(options);
+            node.start_pod("pod").await;
+            let mount = Mounts::read().unwrap().at(&node.path("pod")).cloned().unwrap();
+            let flags = ["rw", "noatime", "relatime"].map(|flag| mount.has_option(flag));
+            assert_eq!(flags, [true, false, is_relatime], "{options}");
+            node.end_pod("pod").await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn what_a_helper_repeats_has_no_values() {
+    let mut node = sources::share("echo \"unknown: $*\" >&2; exit 1");
+    node.set_options("password=made-up,tail");
+    let error = node.stage().await.unwrap_err();
+    assert!(error.message().contains("password=***,***"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_context_is_not_ignored_in_silence() {
+    let mut node = Node::filled("ext4").await;
+    node.set_options("context=\"system_u:object_r:container_file_t:s0:c1,c2\"");
+    take_log();
+    node.stage().await.unwrap();
+    let mount = Mounts::read().unwrap().at(&node.path("staging")).cloned().unwrap();
+    assert_eq!(take_log().contains("no effect without SELinux"), !mount.has_fs_value("context"));
+}
