@@ -1,6 +1,7 @@
 //! The Controller service: creates, copies, lists and deletes images.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::time::SystemTime;
 
 use clap::ValueEnum;
@@ -17,10 +18,11 @@ use csi_identity::proto::csi::v1::{
     ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability, VolumeContentSource,
     list_snapshots_response, list_volumes_response,
 };
-use csi_node::check_mount_options;
+use csi_node::{check_mount_options, sector_size};
 use tonic::{Request, Response, Status};
 
 use crate::Driver;
+use crate::copy::copy;
 use crate::file_system::FileSystem;
 use crate::images::{Facts, Image, Source, round_down, round_up};
 use crate::loop_device::Device;
@@ -65,9 +67,14 @@ impl Controller for Driver {
         };
         let size = choose_size(request.capacity_range, min_size, DEFAULT_SIZE)?;
         self.check_space(size, thin)?;
+        if let Some(fs) = fs {
+            let uses = &request.volume_capabilities;
+            self.tried_options.check(&self.volumes, &request.name, fs, thin, uses)?;
+        }
         let facts = Facts { fs, thin, source, created: SystemTime::now(), reserved: 0 };
         self.place.set_used(true);
-        let volume = self.volumes.create(&request.name, size, facts, from.as_ref())?;
+        let copy = |from: &Image, to: &File| copy(from, to, &self.freezes);
+        let volume = self.volumes.create(&request.name, size, facts, from.as_ref(), copy)?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(self.to_volume(volume)) }))
     }
 
@@ -96,8 +103,11 @@ impl Controller for Driver {
         };
         let message = match file_system(&request.volume_capabilities, self.fs_type) {
             Err(error) => error.message().to_owned(),
-            Ok(fs) if fs.is_some() != volume.facts.fs.is_some() => {
+            Ok(None) if volume.facts.fs.is_some() => {
                 "the volume was created for another access type".to_owned()
+            }
+            Ok(Some(_)) if volume.facts.fs.is_none() && sector_size(&volume.path).is_err() => {
+                "the volume is a raw block volume without ext4 or xfs".to_owned()
             }
             Ok(_) => String::new(),
         };
@@ -164,7 +174,8 @@ impl Controller for Driver {
                     created: SystemTime::now(),
                     reserved: 0,
                 };
-                self.snapshots.create(&request.name, from.size, facts, Some(&from))?
+                let copy = |from: &Image, to: &File| copy(from, to, &self.freezes);
+                self.snapshots.create(&request.name, from.size, facts, Some(&from), copy)?
             }
         };
         Ok(Response::new(CreateSnapshotResponse { snapshot: Some(to_snapshot(snapshot)) }))

@@ -2,39 +2,55 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
-use std::path::Path;
 
 use csi_node::At;
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use rustix::io::Errno;
 use tonic::Status;
 
+use crate::freeze::{Freezes, Locked};
+use crate::images::Image;
 use crate::loop_device::Device;
 
 /// Copies the content of an image as it is at one moment. Returns whether the copy shares the
 /// blocks of the original.
-pub(crate) fn copy(
-    id: &str,
-    from: &Path,
-    has_file_system: bool,
-    to: &File,
-) -> Result<bool, Status> {
-    let source = File::open(from).at(from)?;
+pub(crate) fn copy(from: &Image, to: &File, freezes: &Freezes) -> Result<bool, Status> {
     // One copy at a time: the end of the first one would thaw the file system for the others.
-    source.lock().at(from)?;
-    let device = Device::of(from)?;
-    let file_system = device.as_ref().filter(|_| has_file_system);
-    let _frozen = file_system.map(Device::freeze).transpose()?;
-    if ioctl_ficlone(to, &source).is_ok() {
-        return Ok(true);
+    let source = freezes.lock(&from.path)?;
+    let clone = || ioctl_ficlone(to, &source.file).is_ok();
+    match Device::of(&from.path)? {
+        // A backup tool may have given a raw block volume the file system that we have mounted.
+        Some(device) if from.facts.fs.is_some() || device.is_temporary() => {
+            let copied = source.freeze(device).and_then(|()| {
+                if clone() {
+                    Ok(true)
+                } else {
+                    copy_frozen(from, &source, device, to).map(|()| false)
+                }
+            });
+            source.thaw().and(copied)
+        }
+        _ if clone() => Ok(true),
+        Some(_) => Err(Status::failed_precondition(format!(
+            "{} is a raw block volume in use, which can only be copied on a disk with reflinks",
+            from.id
+        ))),
+        None => copy_data(&source.file, to).map(|()| false).at(&from.path),
     }
-    if device.is_some() && file_system.is_none() {
-        let reason =
-            "is a raw block volume in use, which can only be copied on a disk with reflinks";
-        return Err(Status::failed_precondition(format!("{id} {reason}")));
+}
+
+/// Anybody can thaw a file system, and the copy would then mix two moments.
+fn copy_frozen(from: &Image, source: &Locked, device: Device, to: &File) -> Result<(), Status> {
+    let before = source.writes(device);
+    copy_data(&source.file, to).at(&from.path)?;
+    let is_writing = device.read("inflight").is_some_and(|counts| !counts.ends_with(" 0"));
+    if !is_writing && source.writes(device) == before {
+        return Ok(());
     }
-    copy_data(&source, to).at(from)?;
-    Ok(false)
+    Err(Status::aborted(format!(
+        "{} was written during the copy: it was thawed, or only another container has it mounted",
+        from.id
+    )))
 }
 
 /// Copies what was written. The rest stays a hole.

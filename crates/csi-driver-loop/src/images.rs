@@ -1,6 +1,6 @@
 //! Image files, and what is known about them.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,6 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::copy::copy;
 use crate::file_system::FileSystem;
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
@@ -162,7 +161,7 @@ impl Images {
             path,
             // Images of version 0.1 may end in the middle of a sector.
             size: round_up(file.len()),
-            holes: file.len().saturating_sub(file.blocks() * 512),
+            holes: holes(&file),
             facts,
         }))
     }
@@ -196,24 +195,22 @@ impl Images {
         Ok(images)
     }
 
-    /// Creates an image: a copy of another one, or an empty one with a file system.
+    /// Creates an image: a copy of another one, or an empty one with a file system. `copy` returns
+    /// whether the two share their blocks.
     pub(crate) fn create(
         &self,
         name: &str,
         size: u64,
         mut facts: Facts,
         from: Option<&Image>,
+        copy: impl Fn(&Image, &File) -> Result<bool, Status>,
     ) -> Result<Image, Status> {
-        if !is_file_name(name) {
-            let expected = "at most 200 bytes without '/', and no '.' at the start";
-            let reason = format!("invalid name {name:?}: expected {expected}");
-            return Err(Status::invalid_argument(reason));
-        }
+        check_name(name)?;
         let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
         let mut write = || {
             let file = File::create(&new_image).at(&new_image)?;
             if let Some(from) = from
-                && copy(&from.id, &from.path, from.facts.fs.is_some(), &file)?
+                && copy(from, &file)?
                 && !(from.facts.thin && facts.thin)
             {
                 facts.reserved = from.size;
@@ -240,6 +237,20 @@ impl Images {
             return Err(error);
         }
         self.get(name)?.ok_or_else(|| Status::internal(format!("{name}: deleted by somebody")))
+    }
+
+    /// Gives a function a small, empty file system, in the place where this image is about to be made.
+    pub(crate) fn with_sample(
+        &self,
+        name: &str,
+        fs: FileSystem,
+        function: impl FnOnce(&Path) -> Result<(), Status>,
+    ) -> Result<(), Status> {
+        check_name(name)?;
+        let (path, size) = (self.hidden(name, "img.new"), fs.min_size());
+        let made = File::create(&path).and_then(|file| file.set_len(size)).at(&path);
+        let result = made.and_then(|()| fs.make(&path, size, true)).and_then(|()| function(&path));
+        result.and(remove(&path))
     }
 
     /// Deletes an image with this name, also one that is damaged.
@@ -306,7 +317,7 @@ impl Image {
         file.and_then(|file| file.set_len(self.size)).at(&self.path)
     }
 
-    /// Takes the space again that `fstrim` in a pod or a restored backup has left out, and fills the
+    /// Takes the space again that a hole has freed or a restored backup has left out, and fills the
     /// last sector. If that is more than `available`, the space stays free for the rest of the node.
     pub(crate) fn take_space(&self, available: u64) -> Result<(), Status> {
         let is_needed = !self.facts.thin && self.holes > 0;
@@ -320,6 +331,11 @@ impl Image {
         }
         Ok(())
     }
+}
+
+/// Bytes of a file that take no space on the disk.
+pub(crate) fn holes(file: &Metadata) -> u64 {
+    file.len().saturating_sub(file.blocks() * 512)
 }
 
 /// The size that a volume gets when somebody asks for this one.
@@ -337,6 +353,14 @@ fn hidden(file: &str) -> Option<(&str, &str)> {
     let extension =
         ["img.new", "json.new", "img.deleted"].into_iter().find(|it| file.ends_with(it))?;
     Some((file.strip_suffix(extension)?.strip_suffix('.')?, extension))
+}
+
+fn check_name(name: &str) -> Result<(), Status> {
+    if is_file_name(name) {
+        return Ok(());
+    }
+    let expected = "at most 200 bytes without '/', and no '.' at the start";
+    Err(Status::invalid_argument(format!("invalid name {name:?}: expected {expected}")))
 }
 
 fn is_file_name(name: &str) -> bool {

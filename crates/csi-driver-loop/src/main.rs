@@ -5,38 +5,49 @@
 //! |---|---|
 //! | `controller.rs` | the Controller service: volumes and snapshots |
 //! | `node.rs` | where `csi-node` finds the volumes that it mounts |
-//! | `images.rs`, `copy.rs` | image files, and what is known about them |
+//! | `images.rs` | image files, and what is known about them |
+//! | `copy.rs`, `freeze.rs` | copies of volumes that are in use |
+//! | `mount_options.rs` | whether the mount options of a claim work |
 //! | `space.rs` | how much of the disk new volumes may take |
+//! | `thick.rs`, `discard.rs` | volumes keep the space that they have taken |
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
 //! | `data_dir.rs` | the directory belongs to one driver at a time, and its disk is there |
 
 mod controller;
 mod copy;
 mod data_dir;
+mod discard;
 mod file_system;
+mod freeze;
 mod images;
 mod loop_device;
+mod mount_options;
 mod node;
 mod space;
 mod system;
+mod thick;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use anyhow::Context;
 use clap::Parser;
 use csi_identity::proto::csi::v1::Topology;
 use csi_identity::{Check, ControllerCapability, NodeCapability, Plugin, VolumeExpansion};
-use csi_node::NodeService;
+use csi_node::{At, NodeService};
 use rustix::system::uname;
 use tonic::Status;
 
 use crate::data_dir::Place;
 use crate::file_system::FileSystem;
+use crate::freeze::Freezes;
 use crate::images::Images;
-use crate::loop_device::{Devices, create_device_files};
+use crate::loop_device::{Device, Devices, create_device_files};
+use crate::mount_options::TriedOptions;
 use crate::space::{Disk, keep_blocks};
-use crate::system::{check_kernel, mounts};
+use crate::system::check_kernel;
+use crate::thick::Thick;
 
 /// Serve local volumes as image files on the node's disk
 #[derive(Parser)]
@@ -76,17 +87,21 @@ async fn main() -> anyhow::Result<()> {
     let topology_key = topology_key(&args.name);
     let kubelet_dir = args.plugin.endpoint.path().parent().unwrap_or(Path::new("/"));
     let place = Place::find(&args.data_dir, kubelet_dir)?;
+    let disk = Disk::new(&args.data_dir, kubelet_dir, args.keep_free)?;
     let driver = Driver {
         volumes: Images::open(args.data_dir.join("volumes"), &node)?,
         snapshots: Images::open(args.data_dir.join("snapshots"), &node)?,
-        disk: Disk::new(&args.data_dir, kubelet_dir, args.keep_free)?,
+        freezes: Freezes::new(args.data_dir.join("freezes")),
+        thick: Thick::start(disk.clone())?,
+        tried_options: TriedOptions::default(),
+        disk,
         place,
         topology: Topology { segments: [(topology_key.clone(), node.clone())].into() },
         fs_type: args.fs_type,
     };
     keep_blocks([&driver.volumes, &driver.snapshots])?;
     create_device_files();
-    driver.release_devices()?;
+    driver.recover_devices()?;
     driver.volumes.recover()?;
     driver.snapshots.recover()?;
     let is_empty = driver.volumes.names()?.is_empty() && driver.snapshots.names()?.is_empty();
@@ -132,16 +147,19 @@ async fn main() -> anyhow::Result<()> {
     .await?;
     let stopped = plugin.run(args.plugin).await;
     // A copy that did not finish in time would leave its volume frozen.
-    driver.release_devices()?;
+    driver.freezes.stop(&driver.volumes.dir);
     controllers.stop().await;
     Ok(stopped?)
 }
 
-/// The driver. The disk is its only state, so clones are equal.
+/// The driver. Its clones share their state.
 #[derive(Clone)]
 struct Driver {
     volumes: Images,
     snapshots: Images,
+    freezes: Freezes,
+    thick: Thick,
+    tried_options: TriedOptions,
     disk: Disk,
     place: Place,
     /// Where the volumes can be used.
@@ -150,27 +168,43 @@ struct Driver {
 }
 
 impl Driver {
-    /// Ends what was interrupted on the loop devices: file systems that are frozen for a copy, and
-    /// devices that were attached and not yet mounted.
-    fn release_devices(&self) -> Result<(), Status> {
-        let (devices, mounts) = (Devices::read()?, mounts()?);
-        // Otherwise it is somebody else who has frozen a file system, such as a backup.
-        let was_copying = self.volumes.was_copying()? || self.snapshots.was_copying()?;
+    /// Ends what was interrupted on the loop devices, and takes over those that stay attached.
+    fn recover_devices(&self) -> Result<(), Status> {
+        let (devices, mut attached) = (Devices::read(), Vec::new());
         for name in self.volumes.names()? {
-            let Ok(Some(device)) = devices.of(&self.volumes.path(&name)) else { continue };
-            if was_copying {
-                device.thaw(&mounts);
+            let image = self.volumes.path(&name);
+            let Ok(Some(device)) = devices.of(&image) else { continue };
+            let facts = self.volumes.get(&name).ok().flatten().map(|volume| volume.facts);
+            if facts.as_ref().is_some_and(|facts| !facts.thin) {
+                self.thick.keep(&image, device);
             }
-            // Raw block volumes stay attached until they are unstaged.
-            let volume = self.volumes.get(&name).ok().flatten();
-            let has_fs = volume.is_some_and(|volume| volume.facts.fs.is_some());
-            if !device.is_temporary
-                && has_fs
+            // It was attached and not yet mounted. Raw block volumes stay until they are unstaged.
+            if !device.is_temporary()
+                && facts.is_some_and(|facts| facts.fs.is_some())
                 && let Err(error) = device.detach()
             {
                 // The other volumes of the node are worth more than this one.
                 tracing::warn!(volume = name, error = error.message(), "cannot detach volume");
             }
+            attached.push(image);
+        }
+        // The kernel has detached these while no driver was running.
+        let restore = || Device::all().for_each(discard::restore);
+        thread::Builder::new().name("loop-devices".into()).spawn(restore).at("thread")?;
+        let was_copying = self.volumes.was_copying()? || self.snapshots.was_copying()?;
+        if let Err(error) = self.freezes.adopt(if was_copying { attached } else { Vec::new() }) {
+            tracing::warn!(error = error.message(), "cannot make notes of freezes");
+        }
+        for image in self.freezes.images(&self.volumes.dir) {
+            let freezes = self.freezes.clone();
+            // A freeze that is still under way must not delay the other volumes.
+            let recover = move || match freezes.recover(&image) {
+                Ok(()) => tracing::info!(image = %image.display(), "interrupted freeze ended"),
+                Err(error) => {
+                    tracing::warn!(image = %image.display(), error = error.message(), "cannot thaw");
+                }
+            };
+            thread::Builder::new().name("thaw".into()).spawn(recover).at("thread")?;
         }
         Ok(())
     }

@@ -7,10 +7,13 @@ use csi_identity::proto::csi::v1::CapacityRange;
 use csi_node::{At, Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
 
-use crate::Driver;
 use crate::controller::choose_size;
 use crate::images::Image;
 use crate::loop_device::Device;
+use crate::{Driver, discard};
+
+/// How many free loop devices are tried for a thin volume.
+const ATTEMPTS: usize = 8;
 
 #[tonic::async_trait]
 impl Storage for Driver {
@@ -20,12 +23,13 @@ impl Storage for Driver {
             return Err(not_found(id));
         }
         let Some(device) = Device::of(&image)? else { return Ok(None) };
-        Ok(Some(Disk::at(device.path).serial(serial(&image)?).into()))
+        Ok(Some(Disk::at(device.path()).serial(serial(&image)?).into()))
     }
 
     async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
         let image = self.volume(&volume.id)?;
-        if volume.is_block != image.facts.fs.is_none() {
+        // The other way round is how backup tools restore a file system.
+        if volume.is_block && image.facts.fs.is_some() {
             let reason = format!("{} was created for another access type", image.id);
             return Err(Status::failed_precondition(reason));
         }
@@ -35,22 +39,29 @@ impl Storage for Driver {
         let serial = serial(&image.path)?;
         let disk = if volume.is_block {
             // What users write to raw volumes expects sectors of this size.
-            Disk::at(Device::attach(&image.path, 512, volume.is_read_only)?.path)
+            Disk::at(self.attach_image(&image, 512, volume.is_read_only)?.path())
         } else {
-            attach_until_unmounted(&image.path)?
+            // Ours have 4096 bytes, with which direct I/O always works. Others come from backups.
+            until_unmounted(self.attach_image(&image, sector_size(&image.path)?, false)?)?
         };
         Ok(Source::from(disk.serial(serial).local()).options(image.facts.thin.then_some("discard")))
     }
 
     async fn release(&self, id: &str) -> Result<(), Status> {
-        Device::release(&self.image_path(id))
+        let image = self.image_path(id);
+        self.thick.forget(&image);
+        Device::release(&image)?.into_iter().for_each(discard::restore);
+        Ok(())
     }
 
     async fn expand(&self, id: &str, range: CapacityRange) -> Result<u64, Status> {
         let image = self.volume(id)?;
         let size = choose_size(Some(range), image.size, 0)?;
         // After any other code, the kubelet would not mount the volume again until it has grown.
-        self.grow(image, size).map_err(|error| Status::failed_precondition(error.message()))?;
+        self.grow(image, size).map_err(|error| {
+            let reason = format!("{}; the kubelet tries again for the next pod", error.message());
+            Status::failed_precondition(reason)
+        })?;
         Ok(size)
     }
 }
@@ -65,6 +76,31 @@ impl Driver {
         self.volumes.path(id.rsplit('/').next().unwrap_or_default())
     }
 
+    /// Only the device of a thin volume takes discards.
+    fn attach_image(
+        &self,
+        image: &Image,
+        sector: u32,
+        is_read_only: bool,
+    ) -> Result<Device, Status> {
+        let attach = || Device::attach(&image.path, sector, is_read_only);
+        if !image.facts.thin {
+            return attach().inspect(|device| self.thick.keep(&image.path, *device));
+        }
+        // A thick volume may have had the device a moment ago.
+        for _ in 0..ATTEMPTS {
+            let is_new = Device::of(&image.path)?.is_none();
+            let device = attach()?;
+            if !is_new || !discard::is_turned_off(device) {
+                return Ok(device);
+            }
+            Device::release(&image.path)?;
+            discard::restore(device);
+        }
+        tracing::warn!(volume = image.id, "no loop device takes discards; it gives no space back");
+        attach()
+    }
+
     fn grow(&self, mut image: Image, size: u64) -> Result<(), Status> {
         if size > image.size {
             self.check_space(size - image.size, image.facts.thin)?;
@@ -77,10 +113,8 @@ impl Driver {
 }
 
 /// The kernel detaches such a device itself, also when the node is a container that is deleted.
-fn attach_until_unmounted(image: &Path) -> Result<Disk, Status> {
-    // Ours have 4096 bytes, with which direct I/O always works. Others come from backups.
-    let device = Device::attach(image, sector_size(image)?, false)?;
-    let file = File::open(&device.path).at(&device.path);
+fn until_unmounted(device: Device) -> Result<Disk, Status> {
+    let file = File::open(device.path()).at(device.path());
     let disk = file.and_then(|file| device.detach().map(|()| file.into()));
     // After any other code, the kubelet would not unstage the volume, and the device would stay.
     disk.map_err(|error| Status::unavailable(error.message()))

@@ -57,7 +57,7 @@ fn reserved(volumes: &[Image], snapshots: &[Image]) -> u64 {
         *most = *reserved.max(most);
     }
     let needed = |volume: &Image| {
-        // `fstrim` in a pod gives space back, but the volume may need it again.
+        // A thick volume may need its holes again.
         let holes = if volume.facts.thin { 0 } else { volume.holes };
         let shared = shared.get(&Some(&*volume.id)).copied().unwrap_or_default();
         volume.facts.reserved + holes + shared

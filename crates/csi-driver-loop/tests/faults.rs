@@ -39,16 +39,15 @@ async fn a_call_that_fails_leaves_nothing_mounted() {
     node.replace_tool("mount", "echo no >&2; exit 1");
     assert_eq!(code(node.stage(&volume, mounted("")).await), Code::Internal);
     assert!(node.mounts().is_empty() && node.devices().is_empty());
+    node.restore_tool("mount");
 
-    // Detaching fails after the file system was mounted.
-    fs::remove_file(node.path("bin/mount")).unwrap();
     let real = run("which", &["losetup"]);
     let script = format!("case $1 in --detach) exit 1;; esac; exec {} \"$@\"", real.trim());
     node.replace_tool("losetup", &script);
     // After any other code, the kubelet would not unstage it, and the device would stay.
     assert_eq!(code(node.stage(&volume, mounted("")).await), Code::Unavailable);
     assert_eq!(node.mounts(), [""; 0]);
-    fs::remove_file(node.path("bin/losetup")).unwrap();
+    node.restore_tool("losetup");
     node.unstage(&volume).await.unwrap();
     node.delete(&volume).await.unwrap();
 }
@@ -180,4 +179,26 @@ async fn what_another_volume_left_is_not_given_to_a_pod() {
     node.stage(&volume, mounted("")).await.unwrap();
     node.publish(&volume, mounted(""), &target, false).await.unwrap();
     assert_eq!(fs::read_to_string(format!("{target}/file")).unwrap(), "text");
+}
+
+/// As the block mover of Velero does.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_raw_volume_that_was_filled_becomes_a_file_system() {
+    let mut node = Node::with_disk("ext4", "256M").await;
+    let volume = node.create(request("pvc-1", 32 * MIB, raw())).await.unwrap();
+    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::FailedPrecondition);
+    node.stage(&volume, raw()).await.unwrap();
+    run("mkfs.ext4", &["-q", &node.device(&volume)]);
+    node.unstage(&volume).await.unwrap();
+
+    node.stage(&volume, mounted("")).await.unwrap();
+    fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
+    let wanted = CreateVolumeRequest {
+        volume_content_source: from_volume(&volume.volume_id),
+        ..request("pvc-2", 32 * MIB, mounted(""))
+    };
+    let copy = node.create(wanted).await.unwrap();
+    node.stage(&copy, mounted("")).await.unwrap();
+    assert_eq!(read(&node, &copy), "text");
 }

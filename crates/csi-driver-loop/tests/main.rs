@@ -2,11 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
+mod container;
 mod controller;
 mod crash;
 mod data_dir;
 mod faults;
+mod freeze;
 mod node;
+mod space;
 
 use std::env;
 use std::fs::{self, File};
@@ -58,7 +61,10 @@ impl Node {
         fs::create_dir(&disk).unwrap();
         run("truncate", &["--size", size, path(&image)]);
         run(&format!("mkfs.{fs_type}"), &["-q", path(&image)]);
-        run("mount", &["-o", "loop", path(&image), path(&disk)]);
+        // The driver of another test may just be replacing the free loop device.
+        let mut mount = Command::new("mount");
+        mount.args(["-o", "loop"]).args([&image, &disk]);
+        wait_for("the disk is mounted", || mount.status().unwrap().success());
         Self::start_in(folder, disk).await
     }
 
@@ -106,6 +112,10 @@ impl Node {
         fs::set_permissions(&tool, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
+    fn restore_tool(&self, name: &str) {
+        fs::remove_file(self.folder.path().join("bin").join(name)).unwrap();
+    }
+
     fn log(&self) -> String {
         fs::read_to_string(self.path("csi.log")).unwrap()
     }
@@ -127,6 +137,16 @@ impl Node {
         let ours = |line: &&str| line.contains(path(self.folder.path()));
         let names = devices.lines().filter(ours).map(|line| line.split(' ').next().unwrap());
         names.map(str::to_owned).collect()
+    }
+
+    fn image(&self, volume: &Volume) -> PathBuf {
+        self.data_dir.join(format!("volumes/{}.img", volume.volume_id.replace("node-1/", "")))
+    }
+
+    fn device(&self, volume: &Volume) -> String {
+        run("losetup", &["--noheadings", "-O", "NAME", "-j", path(&self.image(volume))])
+            .trim()
+            .into()
     }
 
     fn mounts(&self) -> Vec<String> {
@@ -217,7 +237,7 @@ impl Node {
     }
 
     fn staging_path(&self, volume: &Volume) -> String {
-        self.path(&format!("staging-{}", volume.volume_id.replace('/', "-")))
+        self.path(&format!("kubelet/staging-{}", volume.volume_id.replace('/', "-")))
     }
 }
 
@@ -246,13 +266,17 @@ impl Drop for Node {
     }
 }
 
-/// Starts the driver. It adds its log to a file next to the socket.
+/// Starts the driver. It adds its log to a file next to the socket, and runs in the script `container`
+/// there, if that exists.
 fn spawn(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child {
     // What the driver leaves behind when it is killed becomes our child.
     set_child_subreaper(Some(getpid())).unwrap();
     let folder = endpoint.path().parent().unwrap();
     let log = File::options().create(true).append(true).open(endpoint.path().with_extension("log"));
-    Command::new(env!("CARGO_BIN_EXE_csi-driver-loop"))
+    let container = Some(folder.join("container")).filter(|script| script.exists());
+    Command::new("env")
+        .args(container.iter().flat_map(|script| [Path::new("sh"), script]))
+        .arg(env!("CARGO_BIN_EXE_csi-driver-loop"))
         .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string(), "--data-dir"])
         .arg(data_dir)
         // The disk of the machine that runs the tests may be nearly full.
@@ -272,6 +296,14 @@ fn run(program: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < LIMIT, "timed out: {what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
 fn path(path: &Path) -> &str {
     path.to_str().unwrap()
 }
@@ -283,6 +315,11 @@ fn used_as(access_type: AccessType) -> VolumeCapability {
 
 fn mounted(fs_type: &str) -> VolumeCapability {
     used_as(AccessType::Mount(MountVolume { fs_type: fs_type.into(), ..Default::default() }))
+}
+
+fn with_options(fs_type: &str, options: &str) -> VolumeCapability {
+    let (fs_type, mount_flags) = (fs_type.into(), vec![options.into()]);
+    used_as(AccessType::Mount(MountVolume { fs_type, mount_flags, ..Default::default() }))
 }
 
 fn raw() -> VolumeCapability {

@@ -152,30 +152,6 @@ async fn a_full_disk_is_reported_before_anything_is_created() {
     assert_eq!(node.files().len(), 2);
 }
 
-#[tokio::test]
-#[ignore = "needs root"]
-async fn only_thin_volumes_give_space_back() {
-    let mut node = Node::with_disk("ext4", "256M").await;
-    for thin in [false, true] {
-        let parameters = [("thin".to_owned(), thin.to_string())].into();
-        let wanted = CreateVolumeRequest { parameters, ..request("pvc-1", 64 * MIB, mounted("")) };
-        let volume = node.create(wanted).await.unwrap();
-        node.stage(&volume, mounted("")).await.unwrap();
-        let staged = node.staging_path(&volume);
-        let file = format!("{staged}/file");
-        fs::write(&file, vec![1; 32 << 20]).unwrap();
-        run("sync", &["--file-system", &staged]);
-        let before = capacity(&mut node).await;
-        fs::remove_file(&file).unwrap();
-        run("sync", &["--file-system", &staged]);
-        run("fstrim", &[&staged]);
-        let gained = capacity(&mut node).await - before;
-        assert_eq!(gained > 16 * MIB, thin, "{gained}");
-        node.unstage(&volume).await.unwrap();
-        node.delete(&volume).await.unwrap();
-    }
-}
-
 /// Without reflinks, each copy freezes the file system for a moment.
 #[tokio::test]
 #[ignore = "needs root"]
@@ -202,4 +178,71 @@ async fn a_volume_is_copied_many_times_at_once() {
     }
     // Hangs if the file system is still frozen.
     fs::write(&file, "changed").unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_claim_is_refused_for_options_that_would_not_mount() {
+    let mut node = Node::start().await;
+    for (fs_type, options, expected) in [
+        ("ext4", "data=writback", r#"option "data" "#),
+        ("ext4", "noatime,commit=30,prjquota", r#"option "prjquota" on"#),
+        ("xfs", "logbsize=300k", r#"option "logbsize" on"#),
+        ("xfs", "norecovery", r#"option "norecovery" on"#),
+    ] {
+        let wanted = request("pvc-1", 300 * MIB, with_options(fs_type, options));
+        let error = node.create(wanted).await.unwrap_err();
+        assert_eq!(error.code(), Code::InvalidArgument, "{error}");
+        assert!(error.message().contains(expected), "{error}");
+    }
+    assert!(node.files().is_empty() && node.mounts().is_empty());
+    wait_for("the kernel detaches the sample", || node.devices().is_empty());
+    node.create(request("pvc-1", 32 * MIB, with_options("", "commit=30,discard"))).await.unwrap();
+    assert!(node.log().contains("discard only works for thin volumes"));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_pods_of_a_volume_end_together() {
+    let mut node = Node::start().await;
+    let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
+    node.stage(&volume, mounted("")).await.unwrap();
+    let targets: Vec<_> = (0..30).map(|pod| node.path(&format!("pod-{pod}"))).collect();
+    for target in &targets {
+        node.publish(&volume, mounted(""), target, false).await.unwrap();
+    }
+    let mut calls = tokio::task::JoinSet::new();
+    for target_path in targets {
+        let (mut client, volume_id) = (node.node.clone(), volume.volume_id.clone());
+        let request = NodeUnpublishVolumeRequest { volume_id, target_path };
+        calls.spawn(async move { code(client.node_unpublish_volume(request).await) });
+    }
+    assert_eq!(calls.join_all().await, [Code::Ok; 30]);
+}
+
+/// The mount table and the list of loop devices grow with each volume of the node.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_calls_for_a_pod_read_no_list() {
+    let mut node = Node::start().await;
+    let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
+    node.stage(&volume, mounted("")).await.unwrap();
+    let (target, trace) = (node.path("target"), node.path("trace"));
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-qq", "-e", "trace=%file", "-o", &trace]);
+    let mut strace = strace.args(["-p", &node.driver.id().to_string()]).spawn().unwrap();
+    let status = format!("/proc/{}/status", node.driver.id());
+    wait_for("strace", || !fs::read_to_string(&status).unwrap().contains("TracerPid:\t0"));
+    for readonly in [false, true] {
+        node.publish(&volume, mounted(""), &target, readonly).await.unwrap();
+        usage(&mut node, &volume, &target).await;
+        node.unpublish(&volume, &target).await.unwrap();
+    }
+    run("sh", &["-c", &format!("kill {}", strace.id())]);
+    strace.wait().unwrap();
+    let trace = fs::read_to_string(trace).unwrap();
+    assert!(trace.contains("umount2("), "{trace}");
+    for list in ["mountinfo", "\"/sys/block\"", "execve"] {
+        assert!(!trace.contains(list), "{list}: {trace}");
+    }
 }

@@ -1,0 +1,62 @@
+//! Whether a loop device takes discards. Each one makes a hole in its image.
+
+use std::fs::{self, File};
+use std::io;
+use std::thread::sleep;
+use std::time::Duration;
+
+use csi_node::At;
+use rustix::io::Errno;
+use rustix::ioctl::{IntegerSetter, Opcode, ioctl};
+use tonic::Status;
+
+use crate::loop_device::Device;
+
+const LIMIT: &str = "queue/discard_max_bytes";
+const LOOP_CTL_ADD: Opcode = 0x4c80;
+const LOOP_CTL_REMOVE: Opcode = 0x4c81;
+
+pub(crate) fn turn_off(device: Device) -> Result<(), Status> {
+    // The kernel stops the device for a moment to change it.
+    if device.read(LIMIT).is_some_and(|limit| limit == "0") {
+        return Ok(());
+    }
+    fs::write(device.sysfs(LIMIT), "0").at(device.sysfs(LIMIT))
+}
+
+/// False if the disk of the image cannot make holes anyway.
+pub(crate) fn is_turned_off(device: Device) -> bool {
+    let is_zero = |file| device.read(file).is_some_and(|limit| limit == "0");
+    is_zero(LIMIT) && !is_zero("queue/discard_max_hw_bytes")
+}
+
+/// Gives a free device its discards back. Newer kernels keep the limit for the next image, of any
+/// program, and accept no other. So the device is replaced by a new one of the same name.
+pub(crate) fn restore(device: Device) {
+    for attempt in 1..=10 {
+        if !device.is_free() || !is_turned_off(device) {
+            return;
+        }
+        // The kernel refuses while the device is attached or open.
+        match control::<LOOP_CTL_REMOVE>(device) {
+            Ok(()) => {
+                // Fails if another program has needed a new device meanwhile.
+                let _ = control::<LOOP_CTL_ADD>(device);
+                return;
+            }
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::BUSY) => {
+                sleep(attempt * Duration::from_millis(5));
+            }
+            Err(error) => {
+                return tracing::debug!(device = device.0, %error, "cannot replace loop device");
+            }
+        }
+    }
+}
+
+#[expect(unsafe_code, reason = "no crate removes a loop device, and neither does losetup 2.38")]
+fn control<const REQUEST: Opcode>(device: Device) -> io::Result<()> {
+    let control = File::open("/dev/loop-control")?;
+    // SAFETY: both requests take the number of a device by value, and touch no memory of ours.
+    Ok(unsafe { ioctl(control, IntegerSetter::<REQUEST>::new_usize(device.0 as usize)) }?)
+}

@@ -1,0 +1,186 @@
+//! Freezes the file system of a volume for a copy, and thaws only what it has frozen.
+//!
+//! The kernel does not say who has frozen a file system, such as the hook of a backup. So a freeze of
+//! ours has a note, from before it starts until it has ended. It is a file named like the image:
+//!
+//! | content | the file system is frozen by us |
+//! |---|---|
+//! | nothing | no |
+//! | its counters before the freeze | if they have changed |
+//! | anything else | yes |
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use csi_node::At;
+use tonic::Status;
+
+use crate::loop_device::Device;
+use crate::system::mounts;
+
+const FROZEN: &str = "\nfrozen\n";
+
+/// The directory of the notes.
+#[derive(Clone)]
+pub(crate) struct Freezes {
+    dir: PathBuf,
+    is_stopping: Arc<AtomicBool>,
+}
+
+/// An image that no other copy, and no `fsfreeze` of a driver that was killed, works on.
+pub(crate) struct Locked {
+    pub(crate) file: File,
+    image: PathBuf,
+    note: PathBuf,
+    is_stopping: Arc<AtomicBool>,
+}
+
+impl Freezes {
+    pub(crate) fn new(dir: PathBuf) -> Self {
+        Self { dir, is_stopping: Arc::default() }
+    }
+
+    /// Versions without notes may have frozen any of these images, if they were killed during a copy.
+    /// They have no such directory.
+    pub(crate) fn adopt(&self, suspects: Vec<PathBuf>) -> Result<(), Status> {
+        if self.dir.exists() {
+            return Ok(());
+        }
+        fs::create_dir(&self.dir).at(&self.dir)?;
+        suspects.iter().try_for_each(|image| fs::write(self.note(image), FROZEN).at(&self.dir))
+    }
+
+    /// The images in this directory that we may have frozen.
+    pub(crate) fn images(&self, dir: &Path) -> Vec<PathBuf> {
+        let notes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        notes.map(|note| dir.join(note.file_name())).collect()
+    }
+
+    /// Waits for the lock of an image.
+    pub(crate) fn lock(&self, image: &Path) -> Result<Locked, Status> {
+        let locked = self.open(image)?;
+        locked.file.lock().at(image)?;
+        Ok(locked)
+    }
+
+    /// Ends a freeze that a killed driver has left. The kernel may still be busy with it.
+    pub(crate) fn recover(&self, image: &Path) -> Result<(), Status> {
+        if !image.exists() {
+            return fs::remove_file(self.note(image)).at(&self.dir);
+        }
+        self.lock(image)?.thaw()
+    }
+
+    /// Ends the freezes of copies that still run. These notice it, and fail.
+    pub(crate) fn stop(&self, dir: &Path) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        for locked in self.images(dir).iter().filter_map(|image| self.open(image).ok()) {
+            // A freeze that is not complete cannot be thawed, and keeps its note for the next start.
+            if locked.unfreeze().is_ok_and(|was_frozen| was_frozen) {
+                let _ = fs::remove_file(&locked.note);
+            }
+        }
+    }
+
+    fn open(&self, image: &Path) -> Result<Locked, Status> {
+        let (file, is_stopping) = (File::open(image).at(image)?, Arc::clone(&self.is_stopping));
+        Ok(Locked { file, image: image.to_owned(), note: self.note(image), is_stopping })
+    }
+
+    fn note(&self, image: &Path) -> PathBuf {
+        self.dir.join(image.file_name().unwrap_or_default())
+    }
+}
+
+impl Locked {
+    /// Brings the file system into a state that can be copied. Call [`thaw`](Self::thaw) afterwards,
+    /// also after an error.
+    ///
+    /// It also succeeds if somebody else has frozen it, or only another container has it mounted.
+    /// Then writes may go on at any time: see [`writes`](Self::writes).
+    pub(crate) fn freeze(&self, device: Device) -> Result<(), Status> {
+        self.thaw()?;
+        let Some(point) = mount_point(device)? else { return Ok(()) };
+        fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(&self.note)?;
+        let mut note = File::create(&self.note).at(&self.note)?;
+        note.write_all(self.counters(device).as_bytes()).at(&self.note)?;
+        if self.is_stopping.load(Ordering::SeqCst) {
+            return Err(Status::unavailable("the driver is stopping"));
+        }
+        if self.fsfreeze("--freeze", &point, "busy")? {
+            note.write_all(FROZEN.as_bytes()).at(&self.note)
+        } else {
+            tracing::info!(image = %self.image.display(), "already frozen; copying it as it is");
+            fs::remove_file(&self.note).at(&self.note)
+        }
+    }
+
+    /// Ends our freeze, if there is one.
+    pub(crate) fn thaw(&self) -> Result<(), Status> {
+        if !self.note.exists() {
+            return Ok(());
+        }
+        self.unfreeze()?;
+        match fs::remove_file(&self.note) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(&self.note),
+            _ => Ok(()),
+        }
+    }
+
+    /// Changes with each write to the image.
+    pub(crate) fn writes(&self, device: Device) -> String {
+        let counts = device.read("stat").unwrap_or_default();
+        // The sectors that were written and discarded. An administrator can turn the counting off.
+        let [written, discarded] = [6, 13].map(|it| counts.split_whitespace().nth(it));
+        let time = self.file.metadata().map(|file| (file.mtime(), file.mtime_nsec()));
+        format!("{written:?} {discarded:?} {:?}", time.ok())
+    }
+
+    /// Returns whether it has thawed the file system.
+    fn unfreeze(&self) -> Result<bool, Status> {
+        let Some(device) = Device::of(&self.image)? else { return Ok(false) };
+        let note = fs::read_to_string(&self.note);
+        if note.is_ok_and(|note| note.is_empty() || note == self.counters(device)) {
+            return Ok(false);
+        }
+        let point = mount_point(device)?;
+        point.map_or(Ok(false), |point| self.fsfreeze("--unfreeze", &point, "Invalid argument"))
+    }
+
+    /// They change when a file system freezes, and not while it is frozen. An ext4 writes its superblock.
+    /// An idle XFS writes nothing, but counts that it has flushed its log.
+    fn counters(&self, device: Device) -> String {
+        let stats = fs::read_to_string(format!("/sys/fs/xfs/loop{}/stats/stats", device.0));
+        let stats = stats.unwrap_or_default();
+        let log = stats.lines().find(|line| line.starts_with("log "));
+        format!("{} {log:?}", self.writes(device))
+    }
+
+    /// Returns false if the file system is in that state already, which the tool reports with `refusal`.
+    fn fsfreeze(&self, flag: &str, point: &Path, refusal: &str) -> Result<bool, Status> {
+        let mut tool = Command::new("fsfreeze");
+        // The kernel finishes a freeze although the tool is killed. So it has no time limit, and keeps
+        // our lock until then.
+        tool.arg(flag).arg(point).env("LC_ALL", "C").stdin(self.file.try_clone().at(&self.image)?);
+        let output = tool.output().at("fsfreeze")?;
+        let message = String::from_utf8_lossy(&output.stderr);
+        if output.status.success() || message.contains(refusal) {
+            return Ok(output.status.success());
+        }
+        Err(Status::internal(format!("fsfreeze: {}: {}", output.status, message.trim())))
+    }
+}
+
+/// One place where the file system on a device is mounted for writing, and can be reached.
+fn mount_point(device: Device) -> Result<Option<PathBuf>, Status> {
+    let (path, mounts) = (device.path(), mounts()?);
+    let number = fs::metadata(&path).at(&path)?.rdev();
+    let mut own = mounts.iter().filter(|it| it.device == number && it.root.parent().is_none());
+    let mount = own.find(|it| it.has_fs_option("rw") && mounts.at(&it.point) == Some(it));
+    Ok(mount.map(|mount| mount.point.clone()))
+}

@@ -1,0 +1,103 @@
+//! Keeps the space of thick volumes while they are attached.
+//!
+//! A loop device makes a hole for a discard, and also to write zeros, as for the inode tables of an
+//! ext4 that has grown. Without discards it does neither. That cannot be set if /sys is read-only, and
+//! kernels before 5.19 ignore it, so holes are also filled again.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, thread};
+
+use csi_node::At;
+use parking_lot::Mutex;
+use rustix::fs::{FallocateFlags, fallocate};
+use tonic::Status;
+
+use crate::discard;
+use crate::images::holes;
+use crate::loop_device::Device;
+use crate::space::Disk;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The images that keep their space, with what is known about their holes.
+#[derive(Clone)]
+pub(crate) struct Thick(Arc<Mutex<HashMap<PathBuf, Holes>>>);
+
+#[derive(Clone, Copy, Default)]
+struct Holes {
+    /// The blocks of the image after it was last filled. On a disk that compresses, holes remain.
+    filled: u64,
+    is_reported: bool,
+}
+
+impl Thick {
+    pub(crate) fn start(disk: Disk) -> io::Result<Self> {
+        let thick = Self(Arc::default());
+        let all = Arc::clone(&thick.0);
+        thread::Builder::new().name("keep-space".into()).spawn(move || {
+            loop {
+                thread::sleep(INTERVAL);
+                let images = all.lock().clone();
+                for (image, before) in images {
+                    let after = before.refill(&image, &disk);
+                    all.lock().entry(image).and_modify(|holes| *holes = after);
+                }
+            }
+        })?;
+        Ok(thick)
+    }
+
+    pub(crate) fn keep(&self, image: &Path, device: Device) {
+        if let Err(error) = discard::turn_off(device) {
+            let (image, error) = (image.display(), error.message());
+            tracing::warn!(%image, error, "cannot turn discards off; fstrim frees space for a moment");
+        }
+        self.0.lock().insert(image.to_owned(), Holes::default());
+    }
+
+    pub(crate) fn forget(&self, image: &Path) {
+        self.0.lock().remove(image);
+    }
+}
+
+impl Holes {
+    fn refill(self, image: &Path, disk: &Disk) -> Self {
+        if !fs::metadata(image).is_ok_and(|file| holes(&file) > 0 && file.blocks() != self.filled) {
+            return self;
+        }
+        match fill(image, disk) {
+            Ok(filled) => Self { filled, is_reported: false },
+            Err(error) => {
+                if !self.is_reported {
+                    let (image, error) = (image.display(), error.message());
+                    tracing::warn!(%image, error, "cannot take all space");
+                }
+                Self { filled: 0, is_reported: true }
+            }
+        }
+    }
+}
+
+/// Returns the blocks that the image has afterwards, or 0 if this has to wait.
+fn fill(image: &Path, disk: &Disk) -> Result<u64, Status> {
+    let file = File::options().write(true).open(image).at(image)?;
+    // A copy would take this for a write.
+    if file.try_lock().is_err() {
+        return Ok(0);
+    }
+    let (before, available) = (file.metadata().at(image)?, disk.available()?);
+    if holes(&before) > available {
+        let reason = format!("{} bytes are needed, but only {available} are free", holes(&before));
+        return Err(Status::resource_exhausted(reason));
+    }
+    // An expansion may change the size meanwhile.
+    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, before.len()).at(image)?;
+    let after = file.metadata().at(image)?.blocks();
+    // If this has helped, what is left may be a new hole.
+    Ok(if after == before.blocks() { after } else { 0 })
+}

@@ -1,0 +1,105 @@
+//! The driver as the chart starts it: with its own mounts and a read-only root. The test is the kubelet.
+
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+use super::*;
+
+const WITH_HOST_PID: &str = "--mount";
+const WITHOUT_HOST_PID: &str = "--mount --pid --fork --mount-proc";
+
+/// A node whose directory `kubelet` is shared with the container. The script runs before the driver.
+async fn start(namespaces: &str, script: &str) -> Node {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = path(folder.path());
+    let host = "mount --bind --make-private . $PWD; cd $PWD; mkdir kubelet other";
+    let kubelet = "mount --bind --make-shared kubelet kubelet";
+    run("sh", &["-ec", &format!("cd {dir}; {host}; {kubelet}")]);
+    let read_only =
+        "for dir in / /run; do ! mountpoint -q $dir || mount -n -o remount,bind,ro $dir; done";
+    let inside = format!("cd {dir}; {script}; {read_only}; exec \"$@\"");
+    let container =
+        format!("exec unshare {namespaces} --propagation=unchanged sh -ec '{inside}' sh \"$@\"");
+    fs::write(folder.path().join("container"), container).unwrap();
+    let data_dir = folder.path().join("data");
+    Node::start_in(folder, data_dir).await
+}
+
+fn flags(path: &str) -> StatVfsMountFlags {
+    let all = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
+    statvfs(path).unwrap().f_flag & all
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_host_sees_the_flags_of_each_pod() {
+    for namespaces in [WITH_HOST_PID, WITHOUT_HOST_PID] {
+        let mut node = start(namespaces, "true").await;
+        // `mount` wants to note the last two in /run.
+        let capability = || with_options("", "nosuid,_netdev,x-backup=daily");
+        let volume = node.create(request("pvc-1", 32 * MIB, capability())).await.unwrap();
+        let [writer, reader] = ["kubelet/writer", "kubelet/reader"].map(|pod| node.path(pod));
+        node.stage(&volume, capability()).await.unwrap();
+        node.publish(&volume, capability(), &reader, true).await.unwrap();
+        // The PersistentVolume was edited while it is staged.
+        node.publish(&volume, with_options("", "noexec"), &writer, false).await.unwrap();
+        assert_eq!(flags(&reader), StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID);
+        assert_eq!(flags(&writer), StatVfsMountFlags::NOEXEC | StatVfsMountFlags::NOSUID);
+
+        // What an earlier version has left on the host
+        run("mount", &["-o", "remount,bind,rw", &reader]);
+        node.kill();
+        node.restart();
+        node.until_ready().await;
+        node.publish(&volume, capability(), &reader, true).await.unwrap();
+        assert!(flags(&reader).contains(StatVfsMountFlags::RDONLY));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_mount_that_does_not_reach_the_host_is_an_error() {
+    for (namespaces, mistake) in [
+        (WITH_HOST_PID, "mount --make-slave kubelet"),
+        (WITHOUT_HOST_PID, "mount --make-private kubelet"),
+        (WITH_HOST_PID, "mount --make-private kubelet; mount --bind --make-shared other kubelet"),
+    ] {
+        let mut node = start(namespaces, mistake).await;
+        let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
+        node.stage(&volume, mounted("")).await.unwrap();
+        let target = node.path("kubelet/target");
+        let error = node.publish(&volume, mounted(""), &target, false).await.unwrap_err();
+        assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
+        assert!(error.message().contains("mountPropagation: Bidirectional"), "{error}");
+        // Fails if the target is still mounted.
+        node.unstage(&volume).await.unwrap();
+    }
+}
+
+/// A hostPath above the kubelet's directory brings them when the driver restarts.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn copies_of_the_mounts_in_the_container_are_not_in_the_way() {
+    let hidden =
+        "mount --rbind kubelet other; mount --make-rprivate kubelet; mount --move other kubelet";
+    for copies in [hidden, "mount --rbind --make-rprivate kubelet other"] {
+        let mut node = start(WITH_HOST_PID, copies).await;
+        let target = node.path("kubelet/target");
+        let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
+        for round in 0..2 {
+            node.stage(&volume, mounted("")).await.unwrap();
+            node.publish(&volume, mounted(""), &target, false).await.unwrap();
+            assert_eq!(Path::new(&target).join("0").exists(), round > 0);
+            fs::write(format!("{target}/{round}"), "").unwrap();
+            node.kill();
+            node.restart();
+            node.until_ready().await;
+            let snapshot = node.snapshot(&volume, "snapshot").await.unwrap();
+            node.delete_snapshot(&snapshot).await.unwrap();
+            node.unpublish(&volume, &target).await.unwrap();
+            node.unstage(&volume).await.unwrap();
+            assert!(!Path::new(&target).exists());
+        }
+        // Fails while any copy has the device.
+        node.delete(&volume).await.unwrap();
+    }
+}

@@ -1,0 +1,143 @@
+//! The driver thaws what it has frozen, and nothing else.
+
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::*;
+
+/// Returns a volume and where it is mounted.
+async fn staged(node: &mut Node, fs_type: &str) -> (Volume, String) {
+    let parameters = [("thin".to_owned(), "true".to_owned())].into();
+    let wanted = CreateVolumeRequest { parameters, ..request(fs_type, MIB, mounted(fs_type)) };
+    let volume = node.create(wanted).await.unwrap();
+    node.stage(&volume, mounted(fs_type)).await.unwrap();
+    let path = node.staging_path(&volume);
+    (volume, path)
+}
+
+/// Returns whether it was frozen.
+fn thaw(path: &str) -> bool {
+    Command::new("fsfreeze").args(["--unfreeze", path]).output().unwrap().status.success()
+}
+
+fn wait_for_recovery(node: &Node) {
+    let notes = node.data_dir.join("freezes");
+    wait_for("the driver recovers", || notes.read_dir().unwrap().next().is_none());
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_volume_that_a_backup_has_frozen_is_copied() {
+    let mut node = Node::start().await;
+    for fs_type in ["ext4", "xfs"] {
+        let (volume, path) = staged(&mut node, fs_type).await;
+        fs::write(format!("{path}/file"), "text").unwrap();
+        run("fsfreeze", &["--freeze", &path]);
+        let wanted = CreateVolumeRequest {
+            volume_content_source: from_volume(&volume.volume_id),
+            parameters: [("thin".to_owned(), "true".to_owned())].into(),
+            ..request(&format!("{fs_type}-copy"), MIB, mounted(""))
+        };
+        let copy = node.create(wanted).await.unwrap();
+        assert!(thaw(&path));
+        node.stage(&copy, mounted("")).await.unwrap();
+        assert!(Path::new(&node.staging_path(&copy)).join("file").exists());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_kill_at_any_step_thaws_only_our_freeze() {
+    let mut node = Node::start().await;
+    let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
+    let kill = "kill -KILL $PPID";
+    let steps = [
+        (format!("{kill}; exit"), &[false, true][..]),
+        (format!("{real}; {kill}"), &[false, true]),
+        // The kernel finishes the freeze when the next driver is already running.
+        (
+            format!("{kill}; until test -e {}; do sleep 0.01; done; {real}", node.path("go")),
+            &[false],
+        ),
+        (format!("test $1 = --freeze && exec {real}; {kill}"), &[false]),
+    ];
+    for fs_type in ["ext4", "xfs"] {
+        let (volume, path) = staged(&mut node, fs_type).await;
+        // From now on it is idle, and an XFS writes nothing when it is frozen.
+        run("fsfreeze", &["--freeze", &path]);
+        assert!(thaw(&path));
+        for (script, has_hooks) in &steps {
+            for &has_hook in *has_hooks {
+                if has_hook {
+                    run("fsfreeze", &["--freeze", &path]);
+                }
+                node.replace_tool("fsfreeze", script);
+                node.snapshot(&volume, "snapshot").await.unwrap_err();
+                node.driver.wait().unwrap();
+                node.restore_tool("fsfreeze");
+                let old = Pid::from_child(&node.driver);
+                node.restart();
+                node.until_ready().await;
+                fs::write(node.path("go"), "").unwrap();
+                while waitpgid(old, WaitOptions::empty()).is_ok() {}
+                wait_for_recovery(&node);
+                assert_eq!(thaw(&path), has_hook, "{fs_type}: {script}");
+                fs::remove_file(node.path("go")).unwrap();
+            }
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_freeze_of_an_earlier_version_is_ended() {
+    let mut node = Node::start().await;
+    let (_, path) = staged(&mut node, "ext4").await;
+    for is_earlier in [true, false] {
+        node.kill();
+        run("fsfreeze", &["--freeze", &path]);
+        fs::write(node.data_dir.join("snapshots/.monday.img.new"), "").unwrap();
+        if is_earlier {
+            fs::remove_dir(node.data_dir.join("freezes")).unwrap();
+        }
+        node.restart();
+        node.until_ready().await;
+        wait_for_recovery(&node);
+        assert_eq!(thaw(&path), !is_earlier);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_copy_fails_if_its_volume_is_written_meanwhile() {
+    let mut node = Node::with_disk("ext4", "512M").await;
+    let volume = node.create(request("pvc-1", 128 * MIB, mounted(""))).await.unwrap();
+    node.stage(&volume, mounted("")).await.unwrap();
+    let file = File::create(format!("{}/file", node.staging_path(&volume))).unwrap();
+    file.write_all_at(&vec![1; 64 << 20], 0).and_then(|()| file.sync_all()).unwrap();
+    // As if a hook thawed it at once
+    node.replace_tool("fsfreeze", "true");
+    let is_done = Arc::new(AtomicBool::new(false));
+    let writer = thread::spawn({
+        let is_done = Arc::clone(&is_done);
+        move || {
+            while !is_done.load(Ordering::Relaxed) {
+                file.write_all_at(b"new", 0).and_then(|()| file.sync_data()).unwrap();
+            }
+        }
+    });
+    let start = Instant::now();
+    let error = loop {
+        assert!(start.elapsed() < LIMIT, "no copy fails");
+        match node.snapshot(&volume, "snapshot").await {
+            // The writer may not have run.
+            Ok(snapshot) => node.delete_snapshot(&snapshot).await.unwrap(),
+            Err(error) => break error,
+        }
+    };
+    is_done.store(true, Ordering::Relaxed);
+    writer.join().unwrap();
+    assert!(error.message().contains("was written during the copy"), "{error}");
+    assert_eq!((error.code(), node.files().len()), (Code::Aborted, 2));
+}

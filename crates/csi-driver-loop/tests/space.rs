@@ -1,0 +1,70 @@
+//! Thick volumes keep their space, and thin ones give theirs back.
+
+use std::os::unix::fs::MetadataExt;
+
+use super::*;
+
+fn taken(node: &Node, volume: &Volume) -> i64 {
+    fs::metadata(node.image(volume)).unwrap().blocks().cast_signed() * 512
+}
+
+/// The kernel gives out the free device with the lowest number, so these volumes follow each other.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn only_thin_volumes_give_space_back() {
+    let mut node = Node::with_disk("ext4", "256M").await;
+    for (thin, is_killed) in [(false, false), (true, false), (false, true), (true, false)] {
+        let parameters = [("thin".to_owned(), thin.to_string())].into();
+        let wanted = CreateVolumeRequest { parameters, ..request("pvc-1", 64 * MIB, mounted("")) };
+        let volume = node.create(wanted).await.unwrap();
+        node.stage(&volume, mounted("")).await.unwrap();
+        let (staged, device) = (node.staging_path(&volume), node.device(&volume));
+        let file = format!("{staged}/file");
+        fs::write(&file, vec![1; 32 << 20]).unwrap();
+        run("sync", &["--file-system", &staged]);
+        fs::remove_file(&file).unwrap();
+        run("sync", &["--file-system", &staged]);
+        let trim = Command::new("fstrim").arg(&staged).output().unwrap();
+        assert_eq!(trim.status.success(), thin, "{trim:?}");
+        let taken = taken(&node, &volume);
+        assert!(if thin { taken < 16 * MIB } else { taken >= 64 * MIB }, "{taken}");
+
+        // Then the device becomes free without the driver.
+        if is_killed {
+            node.kill();
+            run("umount", &[&staged]);
+            node.restart();
+            node.until_ready().await;
+        }
+        node.unstage(&volume).await.unwrap();
+        let queue = device.replace("/dev", "/sys/block") + "/queue/discard_max";
+        let is_zero =
+            |file| fs::read_to_string(format!("{queue}_{file}")).is_ok_and(|it| it == "0\n");
+        if !is_killed {
+            // Another test may have the device by now.
+            wait_for("other programs get discards", || !is_zero("bytes") || is_zero("hw_bytes"));
+        }
+        node.delete(&volume).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_raw_volume_keeps_its_space() {
+    let mut node = Node::with_disk("ext4", "256M").await;
+    let volume = node.create(request("pvc-1", 64 * MIB, raw())).await.unwrap();
+    node.stage(&volume, raw()).await.unwrap();
+    let device = node.device(&volume);
+    run("mkfs.ext4", &["-q", &device]);
+    assert!(taken(&node, &volume) >= 64 * MIB);
+    // Older kernels make holes all the same. A new driver looks after what the old one has attached.
+    for _ in 0..2 {
+        run(
+            "fallocate",
+            &["--punch-hole", "--offset=0", "--length=32M", path(&node.image(&volume))],
+        );
+        wait_for("the hole is filled", || taken(&node, &volume) >= 64 * MIB);
+        node.kill();
+        node.restart();
+    }
+}
