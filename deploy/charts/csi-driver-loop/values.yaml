@@ -57,6 +57,10 @@ admissionPolicy: true
 # Let the driver see the processes of its node, so that it can name one that keeps a volume from being unmounted.
 hostPID: true
 
+# Give the driver /etc/selinux and /sys/fs/selinux of its node, which the mount option `context` needs. Only for nodes
+# that have SELinux.
+seLinux: false
+
 # Run Kubernetes' own sidecars beside the driver, for comparison, or if a privileged container must not have access to
 # the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity,
 # gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.

@@ -95,8 +95,17 @@ spec:
           volumeMounts:
             - {name: plugin, mountPath: /csi}
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
-            - {name: data, mountPath: {{ .Values.dataDir }}}
+            - name: data
+              mountPath: {{ .Values.dataDir }}
+              {{- /* Otherwise it brings copies of all volumes' mounts, which stay when these are unmounted. */}}
+              {{- if hasPrefix (printf "%s/" (clean .Values.dataDir | trimSuffix "/")) (clean .Values.kubeletDir) }}
+              mountPropagation: HostToContainer
+              {{- end }}
             - {name: dev, mountPath: /dev}
+            {{- if .Values.seLinux }}
+            - {name: selinux-config, mountPath: /etc/selinux, readOnly: true}
+            - {name: selinux-fs, mountPath: /sys/fs/selinux}
+            {{- end }}
         {{- if include "sidecars" . }}
         {{- include "sidecars.containers" . | nindent 8 }}
         {{- end }}
@@ -110,3 +119,9 @@ spec:
         - name: dev
           # New loop devices do not appear in the container's own /dev.
           hostPath: {path: /dev, type: Directory}
+        {{- if .Values.seLinux }}
+        - name: selinux-config
+          hostPath: {path: /etc/selinux, type: Directory}
+        - name: selinux-fs
+          hostPath: {path: /sys/fs/selinux, type: Directory}
+        {{- end }}
