@@ -10,7 +10,11 @@ from objects import capacities
 from processes import BUILT, INTEROP, TARGET, wait_for
 from volumes import CHART, COUNT, OPTIONS, create, execute, expect, wait_until_ready
 
-RELEASES = ["c74a3ae", "4d1b82d"]
+# Each release, and the programs that only it needs in its image
+RELEASES = {"c74a3ae": [], "4d1b82d": ["blkid"], "eb26483": []}
+# What all releases need, whatever this version does
+PROGRAMS = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
+PROGRAMS += ["mkfs.ext4", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
 
 
 def build() -> None:
@@ -35,10 +39,12 @@ def change_versions(release: str) -> str:
     manifest = cluster.helm("template", "loop", released, "--api-versions=snapshot.storage.k8s.io/v1")
     cluster.import_images(manifest)
     driver = next(line.split()[-1] for line in manifest.splitlines() if "image:" in line and "csi-driver-loop" in line)
-    cluster.import_image(driver, [*cluster.DRIVER, "blkid"], built=BUILT / release)
+    # Until the version number changes, the last release has the tag of this version, and would replace its image.
+    driver += f"-{release}"
+    cluster.import_image(driver, [*PROGRAMS, *RELEASES[release]], built=BUILT / release)
 
     volumes.uninstall()
-    cluster.helm("install", "loop", released, "--namespace=kube-system", *OPTIONS)
+    cluster.helm("install", "loop", released, "--namespace=kube-system", f"--set=images.driver={driver}", *OPTIONS)
     create("growing", "loop-xfs", "300Mi", COUNT)
     create("original", "loop", "50Mi")
     wait_until_ready("growing", "original")
