@@ -37,6 +37,10 @@ def refuse_mistakes() -> str:
     for version, is_known in (("1.36.4", False), ("1.37.0-k3s1", True)):
         manifest = cluster.helm("template", "loop", CHART, f"--kube-version={version}")
         expect(("preventPodSchedulingIfMissing" in manifest) == is_known, version)
+    for directory, is_above in (("/disk", True), ("/disk/", True), ("/", True), ("/disk/kube", False)):
+        manifest = cluster.helm("template", "loop", CHART, f"--set=kubeletDir=/disk/kubelet,dataDir={directory}")
+        expect(("HostToContainer" in manifest) == is_above, directory)
+    expect("path: /sys/fs/selinux" in cluster.helm("template", "loop", CHART, "--set=seLinux=true"), "seLinux")
     for value, message in VALUES.items():
         expect_refusal(message, "template", "loop", CHART, f"--set={value}")
     # Other charts that depend on this one may add the first two.

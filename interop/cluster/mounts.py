@@ -1,4 +1,7 @@
-"""Mounts of csi-driver-loop that fail, or that something else holds, with the real kubelet."""
+"""Mounts of csi-driver-loop that fail, that pods share, or that something else holds, with the real kubelet."""
+
+import os
+from collections.abc import Mapping
 
 import cluster
 from cluster import KUBELET, api, kubectl
@@ -37,6 +40,22 @@ def hold() -> str:
     return "a process with an open file is named, a container with a copy is not in the way, and new pods start"
 
 
+def share() -> str:
+    start_first_pod()
+    readers = [f"reader-{number}" for number in range(8)]
+    for pod in readers:
+        start_pod(pod, {"persistentVolumeClaim": {"claimName": "first", "readOnly": True}})
+    wait_until_ready(*readers)
+    targets = [path for path in cluster.mounts() if "kubernetes.io~csi" in path]
+    writable = [path for path in targets if os.access(path, os.W_OK)]
+    expect((len(targets), len(writable)) == (len(readers) + 1, 1), f"the host can write to {writable} of {targets}")
+    kubectl(f"delete pod {' '.join(readers)}")
+    until("the readers are unmounted", lambda: sum("kubernetes.io~csi" in path for path in cluster.mounts()) == 1)
+    expect("ABORTED" not in kubectl("logs --namespace=kube-system daemonset/loop --since=20s"), "a pod had to wait")
+    delete_everything()
+    return f"{len(readers)} readers are read-only on the host too, and start and end without a backoff"
+
+
 def start_first_pod() -> str:
     """Returns the staging path."""
     create("first", "loop-xfs", "300Mi")
@@ -45,7 +64,7 @@ def start_first_pod() -> str:
     return next(path for path in cluster.mounts() if path.startswith(str(KUBELET)) and path.endswith("globalmount"))
 
 
-def start_pod(name: str, volume: dict[str, dict[str, str]]) -> None:
+def start_pod(name: str, volume: Mapping[str, object]) -> None:
     container = {"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sleep", "infinity"]}
     containers = [{**container, "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]
     spec = {"containers": containers, "volumes": [{"name": "data", **volume}], "terminationGracePeriodSeconds": 0}
