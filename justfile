@@ -1,20 +1,20 @@
-# Everything that CI runs except other people's clients
+# Everything that CI runs except other people's clients and other kernels
 check: lint scripts api test
 
 lint:
     cargo fmt --all --check
     interop/imports
     cargo clippy --workspace --all-targets --locked -- --deny warnings
-    cargo clippy --workspace --all-targets --features csi-identity-cli/kubernetes --locked -- --deny warnings
+    cargo clippy --workspace --all-targets --features csi-identity-cli/kubernetes,csi-node/virtual-machine,csi-driver-loop/virtual-machine --locked -- --deny warnings
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
     RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps --locked
     cargo deny --locked check licenses bans sources
 
 # The newer scripts
 scripts:
-    ruff check interop interop/imports
+    ruff check interop interop/imports interop/kernels
     pyright --project interop
-    pyright --project interop interop/imports
+    pyright --project interop interop/imports interop/kernels
 
 # What was public in a release has to stay
 api:
@@ -23,6 +23,11 @@ api:
 # Tests that need root, another tool or some minutes run with `just test -- --include-ignored`
 test *OPTIONS:
     cargo test --workspace --features csi-identity-cli/kubernetes --locked {{OPTIONS}}
+
+# The tests of csi-node and csi-driver-loop on Debian's kernels 6.1 and 6.12, under QEMU
+[positional-arguments]
+kernels *OPTIONS:
+    interop/kernels "$@"
 
 # Other people's clients against ours, in the languages that are installed
 interop *OPTIONS:
