@@ -8,6 +8,8 @@ mod crash;
 mod data_dir;
 mod faults;
 mod freeze;
+#[cfg(feature = "virtual-machine")]
+mod machine;
 mod node;
 mod space;
 

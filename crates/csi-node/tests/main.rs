@@ -6,6 +6,8 @@ mod daemons;
 mod disks;
 mod formatting;
 mod holders;
+#[cfg(feature = "virtual-machine")]
+mod machine;
 mod options;
 mod sources;
 

@@ -1,0 +1,105 @@
+//! Growing a mounted ext4, which root may not do everywhere. `interop/kernels` runs these.
+
+use std::os::unix::fs::MetadataExt;
+
+use super::*;
+
+const GIB: i64 = 1 << 30;
+
+/// A node with a volume of 64 MiB that is staged, and has a file.
+async fn start(is_thin: bool) -> (Node, Volume) {
+    let options = fs::read_to_string("/proc/cmdline").unwrap();
+    assert!(
+        options.split_whitespace().any(|option| option == "csi.virtual-machine"),
+        "this test needs a machine to itself; run it with interop/kernels"
+    );
+    let mut node = Node::start().await;
+    let parameters = [("thin".to_owned(), is_thin.to_string())].into();
+    let wanted = CreateVolumeRequest { parameters, ..request("pvc-1", 64 * MIB, mounted("ext4")) };
+    let volume = node.create(wanted).await.unwrap();
+    node.stage(&volume, mounted("ext4")).await.unwrap();
+    fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
+    (node, volume)
+}
+
+async fn grow(node: &mut Node, volume: &Volume, size: i64) {
+    node.expand(volume, &node.staging_path(volume), size).await.unwrap();
+    assert_size_and_data(node, volume, size);
+}
+
+fn assert_size_and_data(node: &Node, volume: &Volume, size: i64) {
+    let staged = node.staging_path(volume);
+    let usage = rustix::fs::statvfs(&staged).unwrap();
+    let found = (usage.f_blocks * usage.f_frsize).cast_signed();
+    assert!(found > size * 85 / 100, "expected about {size} bytes, got {found}");
+    assert_eq!(fs::read_to_string(format!("{staged}/file")).unwrap(), "text");
+}
+
+fn image(node: &Node) -> PathBuf {
+    node.data_dir.join("volumes/pvc-1.img")
+}
+
+fn is_true_within(limit: Duration, is_true: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while start.elapsed() < limit {
+        if is_true() {
+            return true;
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    false
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_mounted_ext4_grows_to_many_times_its_size() {
+    let (mut node, volume) = start(true).await;
+    for size in [200 * MIB, 8 * GIB] {
+        grow(&mut node, &volume, size).await;
+    }
+    node.unstage(&volume).await.unwrap();
+    run("e2fsck", &["-f", "-n", path(&image(&node))]);
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_thick_volume_keeps_its_space_after_it_has_grown() {
+    let (mut node, volume) = start(false).await;
+    grow(&mut node, &volume, 2 * GIB).await;
+    // This thread of the kernel zeroes the new inode tables, which punches holes into the image.
+    let is_zeroing = || {
+        let processes = fs::read_dir("/proc").unwrap().flatten();
+        let mut names = processes.flat_map(|process| fs::read(process.path().join("comm")));
+        names.any(|name| name == b"ext4lazyinit\n")
+    };
+    assert!(is_true_within(4 * LIMIT, || !is_zeroing()), "ext4lazyinit does not end");
+    let holes = || 2 * GIB - fs::metadata(image(&node)).unwrap().blocks().cast_signed() * 512;
+    assert!(is_true_within(LIMIT / 2, || holes() <= MIB), "{} MiB are holes", holes() / MIB);
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn an_ext4_fills_the_larger_volume_that_it_is_restored_into() {
+    let (mut node, volume) = start(false).await;
+    let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
+    let wanted = CreateVolumeRequest {
+        volume_content_source: from_snapshot(&snapshot),
+        ..request("pvc-2", 300 * MIB, mounted("ext4"))
+    };
+    let restored = node.create(wanted).await.unwrap();
+    node.stage(&restored, mounted("ext4")).await.unwrap();
+    assert_size_and_data(&node, &restored, 300 * MIB);
+}
+
+/// The kernel does not grow an ext4 that has errors.
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn an_ext4_with_an_error_is_repaired_and_can_then_grow() {
+    let (mut node, volume) = start(false).await;
+    run("sync", &["--file-system", &node.staging_path(&volume)]);
+    let sysfs = node.devices()[0].replace("/dev", "/sys/fs/ext4");
+    fs::write(format!("{sysfs}/trigger_fs_error"), "test").unwrap();
+    node.unstage(&volume).await.unwrap();
+    node.stage(&volume, mounted("ext4")).await.unwrap();
+    grow(&mut node, &volume, 200 * MIB).await;
+}

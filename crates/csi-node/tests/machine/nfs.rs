@@ -1,0 +1,152 @@
+//! Volumes on the kernel's NFS server, which can change under them and stop answering.
+
+use std::io::ErrorKind;
+use std::process::Stdio;
+use std::sync::mpsc::{self, RecvTimeoutError};
+
+use super::*;
+
+/// A server on loopback that exports the directories `a` and `b`.
+struct Server {
+    root: TempDir,
+    mountd: Child,
+}
+
+impl Server {
+    fn start(options: &str) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().display();
+        // The tmpfs hides the exports of the host.
+        sh(&format!(
+            "modprobe -a nfsd nfsv4
+            mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd
+            mkdir -p /var/lib/nfs; mount -t tmpfs tmpfs /var/lib/nfs; touch /var/lib/nfs/etab
+            chmod 755 {path}; mkdir {path}/a {path}/b
+            exportfs -i -o rw,fsid=0,no_subtree_check,{options} 127.0.0.1:{path}"
+        ))
+        .unwrap();
+        let mut mountd = Command::new("rpc.mountd");
+        // It complains that there is no rpcbind, which NFS 4 does not need.
+        mountd.args(["--foreground", "-N3"]).stderr(Stdio::null());
+        let server = Self { root, mountd: mountd.spawn().unwrap() };
+        sh("rpc.nfsd -N3 --grace-time=10 --lease-time=10 2").unwrap();
+        // Only saves time: no file can be opened during the grace period.
+        let _ = fs::write("/proc/fs/nfsd/v4_end_grace", "Y");
+        server
+    }
+
+    fn sh(&self, script: &str) {
+        sh(&format!("cd {}; {script}", self.root.path().display())).unwrap();
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = sh("ip link set lo up; rpc.nfsd 0; exportfs -ua");
+        let _ = self.mountd.kill().and_then(|()| self.mountd.wait());
+        let _ = unmount("/var/lib/nfs", UnmountFlags::DETACH);
+    }
+}
+
+/// Runs calls while the server does not answer. It comes back if they hang, which fails the test.
+async fn during_outage(calls: impl AsyncFnOnce()) {
+    let (running, ended) = mpsc::channel::<()>();
+    sh("ip link set lo down").unwrap();
+    let network = thread::spawn(move || {
+        let result = ended.recv_timeout(Duration::from_secs(30));
+        sh("ip link set lo up").unwrap();
+        result
+    });
+    calls().await;
+    drop(running);
+    let hung = network.join().unwrap() == Err(RecvTimeoutError::Timeout);
+    assert!(!hung, "a call hung until the server was back");
+}
+
+fn share(directory: &str) -> Node {
+    let mut node = node(|dir| Source::mount("nfs", fs::read_to_string(dir.join("from")).unwrap()));
+    fs::write(node.path("from"), format!("127.0.0.1:/{directory}")).unwrap();
+    node.mode = Mode::MultiNodeMultiWriter;
+    node
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn two_directories_of_an_export_are_two_volumes() {
+    let server = Server::start("no_root_squash");
+    let (writable, mut read_only) = (share("a"), share("b"));
+    read_only.mode = Mode::MultiNodeReaderOnly;
+    read_only.start_pod("pod").await;
+    writable.start_pod("pod").await;
+    write_synced(&writable.path("pod/file"));
+    assert!(writable.size("pod").await.unwrap() > 0);
+    let refused = fs::write(read_only.path("pod/file"), "").unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
+
+    writable.publish("second", false).await.unwrap();
+    writable.assert_data("second");
+    writable.unpublish("second").await.unwrap();
+    for node in [writable, read_only] {
+        node.end_pod("pod").await;
+        assert!(node.mounts().is_empty());
+    }
+    server.sh("test -s a/file; test ! -e b/file");
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_directory_that_root_may_not_enter_is_mounted() {
+    let server = Server::start("root_squash");
+    server.sh("chown 1000:1000 a; chmod 700 a");
+    let node = share("a");
+    node.start_pod("pod").await;
+    assert_eq!(fs::read_dir(node.path("pod")).unwrap_err().kind(), ErrorKind::PermissionDenied);
+    node.size("pod").await.unwrap();
+    node.end_pod("pod").await;
+    assert!(node.mounts().is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_new_pod_gets_a_directory_that_was_replaced_on_the_server() {
+    let server = Server::start("no_root_squash");
+    let node = share("a");
+    node.start_pod("old").await;
+    server.sh("rmdir a; mkdir a");
+    write_synced(&server.root.path().join("a/file"));
+    retry(async || node.unpublish("old").await).await;
+    retry(async || node.publish("new", false).await).await;
+    node.assert_data("new");
+    node.end_pod("new").await;
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_pod_can_leave_a_server_that_does_not_answer() {
+    leave_during_outage("", true).await;
+}
+
+/// The kernel's cache of attributes usually expires after a minute, and here at once.
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_pod_can_leave_a_server_that_has_been_gone_unnoticed() {
+    leave_during_outage("actimeo=0", false).await;
+}
+
+async fn leave_during_outage(options: &str, asks_for_stats: bool) {
+    let _server = Server::start("no_root_squash");
+    let mut node = share("a");
+    node.set_options(options);
+    node.start_pod("pod").await;
+    // The unmount will try to return the delegation that the client gets for this file.
+    write_synced(&node.path("pod/file"));
+    node.limit = Duration::from_secs(3);
+    during_outage(async || {
+        if asks_for_stats {
+            assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not answered");
+        }
+        node.end_pod("pod").await;
+        assert!(node.mounts().is_empty());
+    })
+    .await;
+}

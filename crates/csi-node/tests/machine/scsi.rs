@@ -1,0 +1,130 @@
+//! SCSI disks that grow, go offline, and come back.
+
+use super::*;
+
+const DRIVER: &str = "/sys/bus/pseudo/drivers/scsi_debug";
+
+/// A disk in the kernel's memory.
+struct Scsi {
+    name: String,
+}
+
+impl Scsi {
+    /// A new disk, and a node on which the pod `old` has written to it.
+    async fn in_use(options: &str) -> (Self, Node) {
+        sh(&format!("modprobe --first-time scsi_debug delay=0 {options}")).unwrap();
+        let disk = Self { name: find_disk() };
+        let wwid = fs::read_to_string(disk.sysfs("wwid")).unwrap();
+        let node = node_with_disk(&format!("/dev/{}", disk.name), wwid.trim());
+        node.start_pod("old").await;
+        write_synced(&node.path("old/file"));
+        (disk, node)
+    }
+
+    fn sysfs(&self, file: &str) -> String {
+        format!("/sys/block/{}/device/{file}", self.name)
+    }
+
+    fn set_state(&self, state: &str) {
+        fs::write(self.sysfs("state"), format!("{state}\n")).unwrap();
+    }
+}
+
+impl Drop for Scsi {
+    fn drop(&mut self) {
+        // The kernel lets go of a disk a moment after its unmount.
+        let _ =
+            sh("for _ in $(seq 100); do modprobe --remove scsi_debug && break; sleep 0.1; done");
+    }
+}
+
+fn find_disk() -> String {
+    let name = || sh(&format!("ls {DRIVER}/adapter*/host*/target*/*/block"));
+    // It can be opened a moment after it is listed.
+    wait_for("the kernel finds the disk", || {
+        name().is_ok_and(|name| !name.is_empty() && File::open(format!("/dev/{name}")).is_ok())
+    });
+    name().unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_disk_that_has_grown_is_rescanned() {
+    let (_disk, node) = Scsi::in_use("dev_size_mb=1100 virtual_gb=1").await;
+    assert!(node.size("old").await.unwrap() < 1024 << 20);
+    fs::write(format!("{DRIVER}/virtual_gb"), "0").unwrap();
+    let request = NodeExpandVolumeRequest {
+        volume_id: "volume".into(),
+        volume_path: node.text("old"),
+        capacity_range: Some(CapacityRange { required_bytes: 1100 << 20, limit_bytes: 0 }),
+        ..Default::default()
+    };
+    assert_eq!(node.service().expand(request).await.unwrap(), 1100 << 20);
+    assert!(node.size("old").await.unwrap() > 1040 << 20);
+    node.end_pod("old").await;
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_pod_can_leave_a_disk_that_is_offline() {
+    let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+    disk.set_state("offline");
+    retry(async || node.unpublish("old").await).await;
+    retry(async || node.unstage().await).await;
+    disk.set_state("running");
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_new_pod_does_not_get_a_disk_that_is_offline() {
+    let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+    disk.set_state("offline");
+    node.publish("new", false).await.unwrap_err();
+    assert_eq!(node.mounts(), ["staging", "old"].map(Path::new));
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_new_pod_does_not_get_an_ext4_whose_journal_was_aborted() {
+    // ext4 itself learns of the abort only at the next write.
+    for has_noticed in [true, false] {
+        let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+        node.sh("dmesg --clear; touch old/file");
+        disk.set_state("offline");
+        sh(&format!("sync {}", node.text("old/file"))).unwrap_err();
+        wait_for("the journal is aborted", || node.sh("dmesg").contains("Aborting journal"));
+        disk.set_state("running");
+        if has_noticed {
+            fs::write(node.path("old/more"), "text").unwrap_err();
+        }
+
+        let published = node.publish("new", false).await;
+        assert!(published.is_err(), "published; has_noticed: {has_noticed}");
+        assert_fails(published, Code::Unavailable, &node.text("old"));
+        node.unpublish("old").await.unwrap();
+        node.publish("new", false).await.unwrap();
+        write_synced(&node.path("new/more"));
+        node.end_pod("new").await;
+        node.assert_intact().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_disk_that_comes_back_under_another_name_needs_no_unstage() {
+    let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+    fs::write(disk.sysfs("delete"), "1").unwrap();
+    node.sh(&format!("echo '- - -' | tee {DRIVER}/adapter*/host*/scsi_host/*/scan"));
+    let name = find_disk();
+    assert_ne!(name, disk.name);
+    node.sh(&format!("ln -sf /dev/{name} disk"));
+
+    retry(async || node.unpublish("old").await).await;
+    retry(async || node.publish("new", false).await).await;
+    node.assert_data("new");
+    write_synced(&node.path("new/more"));
+    node.end_pod("new").await;
+    node.assert_intact().await;
+}
