@@ -1,5 +1,7 @@
 //! What breaks on real nodes. Pods can always end, and start again with their data.
 
+use std::io::{Seek, SeekFrom};
+
 use super::*;
 
 /// Writes a file into a new volume, and unmounts it.
@@ -156,6 +158,11 @@ async fn a_volume_keeps_its_space_on_btrfs() {
     write(1);
     let other = node.data_dir.join("other");
     let mut other = File::create(other).unwrap();
+    // That is faster than writing all of it.
+    for size in (0..64).map(|step| step << 24) {
+        let _ = rustix::fs::fallocate(&other, rustix::fs::FallocateFlags::empty(), size, 1 << 24);
+    }
+    other.seek(SeekFrom::End(0)).unwrap();
     std::io::copy(&mut std::io::repeat(0), &mut other).unwrap_err();
     let _ = other.sync_all();
     write(2);

@@ -35,21 +35,6 @@ fn assert_size_and_data(node: &Node, volume: &Volume, size: i64) {
     assert_eq!(fs::read_to_string(format!("{staged}/file")).unwrap(), "text");
 }
 
-fn image(node: &Node) -> PathBuf {
-    node.data_dir.join("volumes/pvc-1.img")
-}
-
-fn is_true_within(limit: Duration, is_true: impl Fn() -> bool) -> bool {
-    let start = Instant::now();
-    while start.elapsed() < limit {
-        if is_true() {
-            return true;
-        }
-        thread::sleep(Duration::from_millis(100));
-    }
-    false
-}
-
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn a_mounted_ext4_grows_to_many_times_its_size() {
@@ -58,23 +43,27 @@ async fn a_mounted_ext4_grows_to_many_times_its_size() {
         grow(&mut node, &volume, size).await;
     }
     node.unstage(&volume).await.unwrap();
-    run("e2fsck", &["-f", "-n", path(&image(&node))]);
+    run("e2fsck", &["-f", "-n", path(&node.image(&volume))]);
 }
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn a_thick_volume_keeps_its_space_after_it_has_grown() {
     let (mut node, volume) = start(false).await;
-    grow(&mut node, &volume, 2 * GIB).await;
-    // This thread of the kernel zeroes the new inode tables, which punches holes into the image.
+    grow(&mut node, &volume, GIB).await;
+    // This thread of the kernel zeroes the new inode tables, for which a loop device can make holes.
     let is_zeroing = || {
         let processes = fs::read_dir("/proc").unwrap().flatten();
         let mut names = processes.flat_map(|process| fs::read(process.path().join("comm")));
         names.any(|name| name == b"ext4lazyinit\n")
     };
-    assert!(is_true_within(4 * LIMIT, || !is_zeroing()), "ext4lazyinit does not end");
-    let holes = || 2 * GIB - fs::metadata(image(&node)).unwrap().blocks().cast_signed() * 512;
-    assert!(is_true_within(LIMIT / 2, || holes() <= MIB), "{} MiB are holes", holes() / MIB);
+    let start = Instant::now();
+    while is_zeroing() {
+        assert!(start.elapsed() < 4 * LIMIT, "ext4lazyinit does not end");
+        thread::sleep(Duration::from_millis(100));
+    }
+    let holes = || GIB - fs::metadata(node.image(&volume)).unwrap().blocks().cast_signed() * 512;
+    assert!(holes() <= 0, "{} bytes are holes", holes());
 }
 
 #[tokio::test]
