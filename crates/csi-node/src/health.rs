@@ -73,15 +73,24 @@ pub(crate) fn ask<T: Send + 'static>(
         Status::deadline_exceeded(format!("the mount at {path} has not answered for {limit:?}"))
     };
     let turn = Turn::take(point.id, limit).ok_or_else(hangs)?;
-    let (path, (sender, answer)) = (point.path.clone(), mpsc::sync_channel(1));
-    let thread = thread::Builder::new().name("ask-mount".into()).spawn(move || {
-        let answer = question(&path);
-        drop(turn);
-        // The caller may have given up.
-        let _ = sender.send(answer);
-    });
-    thread.at(&point.path)?;
-    answer.recv_timeout(limit).map_err(|_| hangs())
+    let question = move |path: &Path| {
+        let _turn = turn;
+        question(path)
+    };
+    within(&point.path, limit, question)?.ok_or_else(hangs)
+}
+
+/// Makes system calls on a thread of their own. None if they have not returned in time.
+pub(crate) fn within<T: Send + 'static>(
+    path: &Path,
+    limit: Duration,
+    calls: impl FnOnce(&Path) -> T + Send + 'static,
+) -> Result<Option<T>, Status> {
+    let (owned, (sender, answer)) = (path.to_owned(), mpsc::sync_channel(1));
+    // The caller may have given up.
+    let run = move || _ = sender.send(calls(&owned));
+    thread::Builder::new().name("ask-mount".into()).spawn(run).at(path)?;
+    Ok(answer.recv_timeout(limit).ok())
 }
 
 /// The right to ask a mount.

@@ -78,12 +78,26 @@ pub(crate) fn mount(
 /// Unmounts everything that is mounted here.
 pub(crate) fn unmount_all(path: &Path, limit: Duration) -> Result<(), Status> {
     while let Some(point) = Point::at(path)? {
-        match unmount(path, UnmountFlags::NOFOLLOW) {
-            Err(Errno::BUSY) => unmount_busy(&point, limit)?,
-            unmounted => unmounted.at(path)?,
+        if !try_unmount(&point, limit)? {
+            unmount_busy(&point, limit)?;
         }
     }
     Ok(())
+}
+
+/// Returns false if the mount is busy.
+fn try_unmount(point: &Point, limit: Duration) -> Result<bool, Status> {
+    let path = &point.path;
+    match health::within(path, limit, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
+        Some(Err(Errno::BUSY)) => Ok(false),
+        Some(unmounted) => unmounted.map(|()| true).at(path),
+        // The last unmount of NFS removes the mount, and then waits for the server.
+        None if Point::at(path)?.is_none_or(|left| left.id != point.id) => {
+            tracing::warn!(path = %path.display(), "unmounted, but its server has not answered");
+            Ok(true)
+        }
+        None => Err(Status::deadline_exceeded(format!("the unmount of {} hangs", path.display()))),
+    }
 }
 
 fn unmount_busy(point: &Point, limit: Duration) -> Result<(), Status> {
@@ -96,11 +110,7 @@ fn unmount_busy(point: &Point, limit: Duration) -> Result<(), Status> {
         return Ok(());
     }
     // A look at a mount, such as for its stats, keeps it busy for a moment.
-    let is_unmounted = || match unmount(path, UnmountFlags::NOFOLLOW) {
-        Err(Errno::BUSY) => Ok(false),
-        unmounted => unmounted.map(|()| true).at(path),
-    };
-    if wait_until(limit, is_unmounted)? {
+    if wait_until(limit, || try_unmount(point, limit))? {
         return Ok(());
     }
     let (path, holders) = (path.display(), holders::with_open_files(mount.id));

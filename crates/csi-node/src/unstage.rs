@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::mount::{UnmountFlags, unmount};
 use tonic::{Code, Status};
 
 use crate::bind::{remove_copies, remove_spare};
@@ -56,6 +57,8 @@ pub(crate) fn take_down(path: &Path, disk: Option<&Device>, limit: Duration) -> 
         if run_with(thaw.arg("--unfreeze").arg(path), Limit::Idle(limit)).is_ok() {
             tracing::warn!(path = %path.display(), "frozen file system thawed to unmount it");
         }
+        // Without a time limit, because it writes all that is cached. A failure is handled below.
+        let _ = unmount(path, UnmountFlags::NOFOLLOW);
     }
     unmount_all(path, limit)?;
     // If this fails, the copies are named as holders.
