@@ -18,7 +18,7 @@ use csi_identity::proto::csi::v1::{
     ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability, VolumeContentSource,
     list_snapshots_response, list_volumes_response,
 };
-use csi_node::{check_mount_options, sector_size};
+use csi_node::check_mount_options;
 use tonic::{Request, Response, Status};
 
 use crate::Driver;
@@ -71,7 +71,8 @@ impl Controller for Driver {
             let uses = &request.volume_capabilities;
             self.tried_options.check(&self.volumes, &request.name, fs, thin, uses)?;
         }
-        let facts = Facts { fs, thin, source, created: SystemTime::now(), reserved: 0 };
+        let facts =
+            Facts { fs, thin, source, created: SystemTime::now(), reserved: 0, was_raw: false };
         self.place.set_used(true);
         let copy = |from: &Image, to: &File| copy(from, to, &self.freezes);
         let volume = self.volumes.create(&request.name, size, facts, from.as_ref(), copy)?;
@@ -103,10 +104,12 @@ impl Controller for Driver {
         };
         let message = match file_system(&request.volume_capabilities, self.fs_type) {
             Err(error) => error.message().to_owned(),
-            Ok(None) if volume.facts.fs.is_some() => {
+            Ok(None) if volume.facts.fs.is_some() && !volume.facts.was_raw => {
                 "the volume was created for another access type".to_owned()
             }
-            Ok(Some(_)) if volume.facts.fs.is_none() && sector_size(&volume.path).is_err() => {
+            Ok(Some(_))
+                if volume.facts.fs.is_none() && FileSystem::of_image(&volume.path).is_err() =>
+            {
                 "the volume is a raw block volume without ext4 or xfs".to_owned()
             }
             Ok(_) => String::new(),
@@ -173,6 +176,7 @@ impl Controller for Driver {
                     source: Some(source),
                     created: SystemTime::now(),
                     reserved: 0,
+                    was_raw: false,
                 };
                 let copy = |from: &Image, to: &File| copy(from, to, &self.freezes);
                 self.snapshots.create(&request.name, from.size, facts, Some(&from), copy)?

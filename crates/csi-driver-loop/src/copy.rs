@@ -19,8 +19,7 @@ pub(crate) fn copy(from: &Image, to: &File, freezes: &Freezes) -> Result<bool, S
     let source = freezes.lock(&from.path)?;
     let clone = || ioctl_ficlone(to, &source.file).is_ok();
     match Device::of(&from.path)? {
-        // A backup tool may have given a raw block volume the file system that we have mounted.
-        Some(device) if from.facts.fs.is_some() || device.is_temporary() => {
+        Some(device) if from.facts.fs.is_some() => {
             let copied = source.freeze(device).and_then(|()| {
                 if clone() {
                     Ok(true)
@@ -43,8 +42,8 @@ pub(crate) fn copy(from: &Image, to: &File, freezes: &Freezes) -> Result<bool, S
 fn copy_frozen(from: &Image, source: &Locked, device: Device, to: &File) -> Result<(), Status> {
     let before = source.writes(device);
     copy_data(&source.file, to).at(&from.path)?;
-    let is_writing = device.read("inflight").is_some_and(|counts| !counts.ends_with(" 0"));
-    if !is_writing && source.writes(device) == before {
+    // Writes that are not complete yet leave what a power cut would.
+    if source.writes(device) == before {
         return Ok(());
     }
     Err(Status::aborted(format!(

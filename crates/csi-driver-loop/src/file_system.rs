@@ -1,10 +1,12 @@
 //! The file systems that new images get.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::process::Command;
 
 use clap::ValueEnum;
-use csi_node::run;
+use csi_node::{At, run, sector_size};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -17,6 +19,14 @@ pub(crate) enum FileSystem {
 }
 
 impl FileSystem {
+    /// What the user of a raw block volume has put on it. Other content is a FAILED_PRECONDITION.
+    pub(crate) fn of_image(image: &Path) -> Result<Self, Status> {
+        sector_size(image)?;
+        let mut magic = [0; 4];
+        File::open(image).and_then(|mut file| file.read_exact(&mut magic)).at(image)?;
+        Ok(if &magic == b"XFSB" { Self::Xfs } else { Self::Ext4 })
+    }
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",

@@ -16,12 +16,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use csi_node::At;
 use tonic::Status;
 
 use crate::loop_device::Device;
 use crate::system::mounts;
+
+/// With the wait for running calls, this is within the 30 s after which Kubernetes kills the driver.
+const STOP_LIMIT: Duration = Duration::from_secs(15);
+const INTERVAL: Duration = Duration::from_millis(100);
 
 const FROZEN: &str = "\nfrozen\n";
 
@@ -45,14 +51,12 @@ impl Freezes {
         Self { dir, is_stopping: Arc::default() }
     }
 
-    /// Versions without notes may have frozen any of these images, if they were killed during a copy.
-    /// They have no such directory.
-    pub(crate) fn adopt(&self, suspects: Vec<PathBuf>) -> Result<(), Status> {
-        if self.dir.exists() {
-            return Ok(());
-        }
-        fs::create_dir(&self.dir).at(&self.dir)?;
-        suspects.iter().try_for_each(|image| fs::write(self.note(image), FROZEN).at(&self.dir))
+    /// Returns whether no version with notes has run here before.
+    pub(crate) fn create_dir(&self) -> bool {
+        let is_new = !self.dir.exists();
+        // If the disk is full, the first copy tries again.
+        let _ = fs::create_dir(&self.dir);
+        is_new
     }
 
     /// The images in this directory that we may have frozen.
@@ -76,15 +80,32 @@ impl Freezes {
         self.lock(image)?.thaw()
     }
 
-    /// Ends the freezes of copies that still run. These notice it, and fail.
+    /// Ends the freezes of copies that still run. These fail if a pod writes before they end.
     pub(crate) fn stop(&self, dir: &Path) {
         self.is_stopping.store(true, Ordering::SeqCst);
         for locked in self.images(dir).iter().filter_map(|image| self.open(image).ok()) {
-            // A freeze that is not complete cannot be thawed, and keeps its note for the next start.
-            if locked.unfreeze().is_ok_and(|was_frozen| was_frozen) {
-                let _ = fs::remove_file(&locked.note);
-            }
+            // A freeze that is not complete cannot be thawed yet, or lets the thaw hang.
+            let _ = thread::Builder::new().spawn(move || {
+                while locked.note.exists() {
+                    if locked.unfreeze().is_ok_and(|was_frozen| was_frozen) {
+                        let _ = fs::remove_file(&locked.note);
+                    }
+                    thread::sleep(INTERVAL);
+                }
+            });
         }
+        let start = Instant::now();
+        while !self.images(dir).is_empty() && start.elapsed() < STOP_LIMIT {
+            thread::sleep(INTERVAL);
+        }
+        for image in self.images(dir) {
+            tracing::warn!(image = %image.display(), "may stay frozen until the driver runs again");
+        }
+    }
+
+    /// Thaws an image that an earlier version may have frozen, which made no notes.
+    pub(crate) fn thaw_without_note(&self, image: &Path) -> Result<(), Status> {
+        self.open(image)?.thaw_any().map(drop)
     }
 
     fn open(&self, image: &Path) -> Result<Locked, Status> {
@@ -112,7 +133,7 @@ impl Locked {
         if self.is_stopping.load(Ordering::SeqCst) {
             return Err(Status::unavailable("the driver is stopping"));
         }
-        if self.fsfreeze("--freeze", &point, "busy")? {
+        if self.fsfreeze("--freeze", &point, "Device or resource busy")? {
             note.write_all(FROZEN.as_bytes()).at(&self.note)
         } else {
             tracing::info!(image = %self.image.display(), "already frozen; copying it as it is");
@@ -132,23 +153,30 @@ impl Locked {
         }
     }
 
-    /// Changes with each write to the image.
+    /// Changes with each write to the image. A frozen ext4 goes on discarding what it has freed.
     pub(crate) fn writes(&self, device: Device) -> String {
-        let counts = device.read("stat").unwrap_or_default();
-        // The sectors that were written and discarded. An administrator can turn the counting off.
-        let [written, discarded] = [6, 13].map(|it| counts.split_whitespace().nth(it));
-        let time = self.file.metadata().map(|file| (file.mtime(), file.mtime_nsec()));
-        format!("{written:?} {discarded:?} {:?}", time.ok())
+        let counts =
+            device.read("stat").filter(|_| device.read("queue/iostats").as_deref() != Some("0"));
+        match counts.as_ref().and_then(|counts| counts.split_whitespace().nth(6)) {
+            Some(sectors) => sectors.to_owned(),
+            None => {
+                format!("{:?}", self.file.metadata().map(|it| (it.mtime(), it.mtime_nsec())).ok())
+            }
+        }
     }
 
     /// Returns whether it has thawed the file system.
     fn unfreeze(&self) -> Result<bool, Status> {
         let Some(device) = Device::of(&self.image)? else { return Ok(false) };
-        let note = fs::read_to_string(&self.note);
-        if note.is_ok_and(|note| note.is_empty() || note == self.counters(device)) {
-            return Ok(false);
-        }
-        let point = mount_point(device)?;
+        let is_ours = match fs::read_to_string(&self.note) {
+            Ok(note) => !note.is_empty() && note != self.counters(device),
+            Err(error) => error.kind() != ErrorKind::NotFound,
+        };
+        Ok(is_ours && self.thaw_any()?)
+    }
+
+    fn thaw_any(&self) -> Result<bool, Status> {
+        let point = Device::of(&self.image)?.map(mount_point).transpose()?.flatten();
         point.map_or(Ok(false), |point| self.fsfreeze("--unfreeze", &point, "Invalid argument"))
     }
 

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
+use std::ops::Not;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -16,6 +17,9 @@ use crate::file_system::FileSystem;
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 const SIZE_UNIT: u64 = 4096;
+
+/// How much is allocated at once on a disk that is nearly full.
+const PIECE: u64 = 8 << 20;
 
 /// A directory of images: the volumes or the snapshots of a node.
 ///
@@ -61,6 +65,9 @@ pub(crate) struct Facts {
     /// Bytes of the disk that are needed when blocks shared with another image are written.
     #[serde(default)]
     pub(crate) reserved: u64,
+    /// Whether it was created as a raw block volume, and has got its file system from its user.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(crate) was_raw: bool,
 }
 
 /// The ID of what an image was copied from.
@@ -86,18 +93,23 @@ impl Images {
         Ok(Self { dir, node: node.to_owned() })
     }
 
-    /// Whether a crash may have interrupted a copy. [`recover`](Self::recover) removes the traces.
-    pub(crate) fn was_copying(&self) -> Result<bool, Status> {
-        Ok(self.files()?.iter().any(|file| match file.strip_suffix(".img") {
-            // This is what an older version leaves.
-            Some(name) => !self.file(name, "json").exists(),
-            None => hidden(file).is_some_and(|(_, extension)| extension == "img.new"),
+    /// Whether the crash of an earlier version may have interrupted a copy. These made the description
+    /// last. [`recover`](Self::recover) removes the traces.
+    pub(crate) fn was_copying(&self, is_first_start: bool) -> Result<bool, Status> {
+        Ok(self.files()?.iter().any(|file| match (file.strip_suffix(".img"), hidden(file)) {
+            // Version 0.1.0 leaves this. It is never removed, and can have other causes.
+            (Some(name), _) => is_first_start && !self.file(name, "json").exists(),
+            (_, Some((name, "img.new"))) => !self.hidden(name, "json.new").exists(),
+            _ => false,
         }))
     }
 
     /// Finishes or removes what a crash has interrupted, and reports everything that is odd.
     pub(crate) fn recover(&self) -> Result<(), Status> {
-        for file in self.files()? {
+        let mut files = self.files()?;
+        // An unfinished image goes before its description, as `was_copying` expects.
+        files.sort();
+        for file in files {
             let Some((name, extension)) = hidden(&file) else { continue };
             tracing::info!(path = %self.dir.join(&file).display(), "ending an interrupted call");
             if let Err(error) = self.end_interrupted(name, extension) {
@@ -124,7 +136,7 @@ impl Images {
         let (image, json) = (self.file(name, "img"), self.file(name, "json"));
         let path = self.hidden(name, extension);
         match extension {
-            // The image was complete when this was written.
+            // It was complete when the image got its name.
             "json.new" if image.exists() && !json.exists() => fs::rename(&path, json).at(&path),
             "img.deleted" if !image.exists() => remove(&json).and_then(|()| remove(&path)),
             _ => remove(&path),
@@ -208,7 +220,7 @@ impl Images {
         check_name(name)?;
         let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
         let mut write = || {
-            let file = File::create(&new_image).at(&new_image)?;
+            let file = self.begin(name)?;
             if let Some(from) = from
                 && copy(from, &file)?
                 && !(from.facts.thin && facts.thin)
@@ -220,9 +232,7 @@ impl Images {
                 fs.make(&new_image, size, facts.thin)?;
             }
             file.sync_all().at(&new_image)?;
-            let file = File::create(&new_json).at(&new_json)?;
-            serde_json::to_writer(&file, &facts).at(&new_json)?;
-            file.sync_all().at(&new_json)?;
+            self.write_facts(name, &facts)?;
             // A crash between the two is made good at the next start.
             let image = self.file(name, "img");
             rename_new(&new_image, &image)?;
@@ -230,27 +240,33 @@ impl Images {
             self.sync()
         };
         if let Err(error) = write() {
-            // What cannot be removed now is removed at the next start.
-            if fs::remove_file(&new_image).is_ok() {
-                let _ = fs::remove_file(&new_json);
-            }
+            self.abandon(name);
             return Err(error);
         }
         self.get(name)?.ok_or_else(|| Status::internal(format!("{name}: deleted by somebody")))
     }
 
     /// Gives a function a small, empty file system, in the place where this image is about to be made.
-    pub(crate) fn with_sample(
+    pub(crate) fn with_sample<T>(
         &self,
         name: &str,
         fs: FileSystem,
-        function: impl FnOnce(&Path) -> Result<(), Status>,
-    ) -> Result<(), Status> {
+        function: impl FnOnce(&Path) -> T,
+    ) -> Result<T, Status> {
         check_name(name)?;
         let (path, size) = (self.hidden(name, "img.new"), fs.min_size());
-        let made = File::create(&path).and_then(|file| file.set_len(size)).at(&path);
-        let result = made.and_then(|()| fs.make(&path, size, true)).and_then(|()| function(&path));
-        result.and(remove(&path))
+        let made = self.begin(name).and_then(|file| file.set_len(size).at(&path));
+        let result = made.and_then(|()| fs.make(&path, size, true)).map(|()| function(&path));
+        self.abandon(name);
+        result
+    }
+
+    /// Stores the changed facts of an image.
+    pub(crate) fn update(&self, image: &Image) -> Result<(), Status> {
+        let new_json = self.hidden(&image.name, "json.new");
+        self.write_facts(&image.name, &image.facts)?;
+        fs::rename(&new_json, self.file(&image.name, "json")).at(&new_json)?;
+        self.sync()
     }
 
     /// Deletes an image with this name, also one that is damaged.
@@ -274,6 +290,28 @@ impl Images {
     /// The file of an image. It may be missing.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.file(name, "img")
+    }
+
+    /// Makes the two files of an unfinished image.
+    fn begin(&self, name: &str) -> Result<File, Status> {
+        let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
+        File::create(&new_json).at(&new_json)?;
+        File::create(&new_image).at(&new_image)
+    }
+
+    /// What cannot be removed now is removed at the next start.
+    fn abandon(&self, name: &str) {
+        // An image that has its name already gets its description then.
+        if remove(&self.hidden(name, "img.new")).is_ok() && !self.path(name).exists() {
+            let _ = remove(&self.hidden(name, "json.new"));
+        }
+    }
+
+    fn write_facts(&self, name: &str, facts: &Facts) -> Result<(), Status> {
+        let path = self.hidden(name, "json.new");
+        let file = File::create(&path).at(&path)?;
+        serde_json::to_writer(&file, facts).at(&path)?;
+        file.sync_all().at(&path)
     }
 
     fn file(&self, name: &str, extension: &str) -> PathBuf {
@@ -338,6 +376,17 @@ pub(crate) fn holes(file: &Metadata) -> u64 {
     file.len().saturating_sub(file.blocks() * 512)
 }
 
+/// Takes the space for the holes of a file, up to this size.
+pub(crate) fn allocate(file: &File, flags: FallocateFlags, size: u64) -> io::Result<()> {
+    match fallocate(file, flags, 0, size) {
+        // XFS wants as much free space as the range has, also where that is allocated.
+        Err(Errno::NOSPC) => (0..size)
+            .step_by(PIECE as usize)
+            .try_for_each(|start| Ok(fallocate(file, flags, start, PIECE.min(size - start))?)),
+        result => Ok(result?),
+    }
+}
+
 /// The size that a volume gets when somebody asks for this one.
 pub(crate) fn round_up(size: u64) -> u64 {
     round_down(size.saturating_add(SIZE_UNIT - 1))
@@ -386,7 +435,7 @@ fn rename_new(from: &Path, to: &Path) -> Result<(), Status> {
 /// Sets the size. Without `thin`, all space is taken now, so that no other volume gets it.
 fn resize(file: &File, size: u64, thin: bool) -> io::Result<()> {
     if !thin {
-        fallocate(file, FallocateFlags::empty(), 0, size)?;
+        allocate(file, FallocateFlags::empty(), size)?;
     }
     file.set_len(size)
 }

@@ -191,9 +191,17 @@ impl Driver {
         // The kernel has detached these while no driver was running.
         let restore = || Device::all().for_each(discard::restore);
         thread::Builder::new().name("loop-devices".into()).spawn(restore).at("thread")?;
-        let was_copying = self.volumes.was_copying()? || self.snapshots.was_copying()?;
-        if let Err(error) = self.freezes.adopt(if was_copying { attached } else { Vec::new() }) {
-            tracing::warn!(error = error.message(), "cannot make notes of freezes");
+        self.recover_freezes(&attached)
+    }
+
+    fn recover_freezes(&self, attached: &[PathBuf]) -> Result<(), Status> {
+        let is_first = self.freezes.create_dir();
+        if self.volumes.was_copying(is_first)? || self.snapshots.was_copying(is_first)? {
+            for image in attached {
+                if let Err(error) = self.freezes.thaw_without_note(image) {
+                    tracing::warn!(image = %image.display(), error = error.message(), "cannot thaw");
+                }
+            }
         }
         for image in self.freezes.images(&self.volumes.dir) {
             let freezes = self.freezes.clone();

@@ -8,6 +8,7 @@ use csi_node::{At, Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
 
 use crate::controller::choose_size;
+use crate::file_system::FileSystem;
 use crate::images::Image;
 use crate::loop_device::Device;
 use crate::{Driver, discard};
@@ -27,11 +28,9 @@ impl Storage for Driver {
     }
 
     async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
-        let image = self.volume(&volume.id)?;
-        // The other way round is how backup tools restore a file system.
-        if volume.is_block && image.facts.fs.is_some() {
-            let reason = format!("{} was created for another access type", image.id);
-            return Err(Status::failed_precondition(reason));
+        let mut image = self.volume(&volume.id)?;
+        if volume.is_block != image.facts.fs.is_none() {
+            self.change_access_type(&mut image)?;
         }
         if let Err(error) = image.take_space(self.disk.available()?) {
             tracing::warn!(volume = image.id, error = error.message(), "cannot take all space");
@@ -74,6 +73,22 @@ impl Driver {
     /// A volume has to be unstaged also if its description is damaged, or its node was renamed.
     fn image_path(&self, id: &str) -> PathBuf {
         self.volumes.path(id.rsplit('/').next().unwrap_or_default())
+    }
+
+    /// Backup tools fill a raw block volume, and then use it as a file system.
+    fn change_access_type(&self, image: &mut Image) -> Result<(), Status> {
+        let refuse = |reason| Err(Status::failed_precondition(format!("{} {reason}", image.id)));
+        if image.facts.fs.is_some() && !image.facts.was_raw {
+            return refuse("was created for another access type");
+        }
+        if Device::of(&image.path)?.is_some() {
+            return refuse("is still in use with another access type");
+        }
+        image.facts.was_raw = image.facts.fs.is_none();
+        image.facts.fs =
+            image.facts.was_raw.then(|| FileSystem::of_image(&image.path)).transpose()?;
+        tracing::info!(volume = image.id, is_raw = image.facts.fs.is_none(), "access type changed");
+        self.volumes.update(image)
     }
 
     /// Only the device of a thin volume takes discards.

@@ -14,11 +14,11 @@ use std::{io, thread};
 
 use csi_node::At;
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::FallocateFlags;
 use tonic::Status;
 
 use crate::discard;
-use crate::images::holes;
+use crate::images::{allocate, holes};
 use crate::loop_device::Device;
 use crate::space::Disk;
 
@@ -96,7 +96,7 @@ fn fill(image: &Path, disk: &Disk) -> Result<u64, Status> {
         return Err(Status::resource_exhausted(reason));
     }
     // An expansion may change the size meanwhile.
-    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, before.len()).at(image)?;
+    allocate(&file, FallocateFlags::KEEP_SIZE, before.len()).at(image)?;
     let after = file.metadata().at(image)?.blocks();
     // If this has helped, what is left may be a new hole.
     Ok(if after == before.blocks() { after } else { 0 })

@@ -197,6 +197,7 @@ async fn a_raw_volume_that_was_filled_becomes_a_file_system() {
     assert_eq!(code(node.stage(&volume, mounted("")).await), Code::FailedPrecondition);
     node.stage(&volume, raw()).await.unwrap();
     run("mkfs.ext4", &["-q", &node.device(&volume)]);
+    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::FailedPrecondition);
     node.unstage(&volume).await.unwrap();
 
     node.stage(&volume, mounted("")).await.unwrap();
@@ -208,4 +209,10 @@ async fn a_raw_volume_that_was_filled_becomes_a_file_system() {
     let copy = node.create(wanted).await.unwrap();
     node.stage(&copy, mounted("")).await.unwrap();
     assert_eq!(read(&node, &copy), "text");
+
+    // Only what was a raw volume can become one.
+    for (volume, expected) in [(volume, Code::Ok), (copy, Code::FailedPrecondition)] {
+        node.unstage(&volume).await.unwrap();
+        assert_eq!(code(node.stage(&volume, raw()).await), expected);
+    }
 }

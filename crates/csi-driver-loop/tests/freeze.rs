@@ -98,8 +98,8 @@ async fn the_freeze_of_an_earlier_version_is_ended() {
         node.kill();
         run("fsfreeze", &["--freeze", &path]);
         fs::write(node.data_dir.join("snapshots/.monday.img.new"), "").unwrap();
-        if is_earlier {
-            fs::remove_dir(node.data_dir.join("freezes")).unwrap();
+        if !is_earlier {
+            fs::write(node.data_dir.join("snapshots/.monday.json.new"), "").unwrap();
         }
         node.restart();
         node.until_ready().await;
@@ -140,4 +140,35 @@ async fn a_copy_fails_if_its_volume_is_written_meanwhile() {
     writer.join().unwrap();
     assert!(error.message().contains("was written during the copy"), "{error}");
     assert_eq!((error.code(), node.files().len()), (Code::Aborted, 2));
+}
+
+/// A frozen ext4 goes on with its discards.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_thin_volume_is_copied_after_many_deletions() {
+    let mut node = Node::with_disk("ext4", "256M").await;
+    let (volume, path) = staged(&mut node, "ext4").await;
+    let file = |number| format!("{path}/{number}");
+    (0..2000).for_each(|number| fs::write(file(number), "text").unwrap());
+    run("sync", &["--file-system", &path]);
+    (0..2000).step_by(2).for_each(|number| fs::remove_file(file(number)).unwrap());
+    node.snapshot(&volume, "snapshot").await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_driver_that_stops_waits_for_its_freeze_and_ends_it() {
+    let mut node = Node::start().await;
+    let (volume, path) = staged(&mut node, "ext4").await;
+    let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
+    // The second signal ends the wait for the call, and the freeze is complete only after that.
+    let stop = "kill -TERM $PPID; sleep 0.5; kill -TERM $PPID; sleep 1";
+    node.replace_tool(
+        "fsfreeze",
+        &format!("test $1 = --freeze || exec {real}; {stop}; {real}; sleep 2"),
+    );
+    let _ = node.snapshot(&volume, "snapshot").await;
+    node.driver.wait().unwrap();
+    while waitpgid(Pid::from_child(&node.driver), WaitOptions::empty()).is_ok() {}
+    assert!(!thaw(&path));
 }

@@ -68,3 +68,13 @@ async fn a_raw_volume_keeps_its_space() {
         node.restart();
     }
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_volume_grows_on_an_xfs_with_less_free_space_than_its_size() {
+    let mut node = Node::with_disk("xfs", "700M").await;
+    let volume = node.create(request("pvc-1", 450 * MIB, raw())).await.unwrap();
+    node.stage(&volume, raw()).await.unwrap();
+    node.expand(&volume, &node.device(&volume), 500 * MIB).await.unwrap();
+    assert!(taken(&node, &volume) >= 500 * MIB);
+}
