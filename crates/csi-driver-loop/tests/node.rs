@@ -188,7 +188,7 @@ async fn a_claim_is_refused_for_options_that_would_not_mount() {
         ("ext4", "data=writback", r#"option "data" "#),
         ("ext4", "noatime,commit=30,prjquota", r#"option "prjquota" on"#),
         ("xfs", "logbsize=300k", r#"option "logbsize" on"#),
-        ("xfs", "norecovery", r#"option "norecovery" on"#),
+        ("xfs", "norecovery", r#"option "norecovery" for xfs needs ro"#),
     ] {
         let wanted = request("pvc-1", 300 * MIB, with_options(fs_type, options));
         let error = node.create(wanted).await.unwrap_err();

@@ -116,10 +116,11 @@ impl FileSystem {
     /// Lets the mounted file system use the whole device.
     pub(crate) fn grow(self, device: &Device, point: &Path, limit: Duration) -> Result<(), Status> {
         let (limit, device) = (Limit::Idle(limit), device.path()?);
+        // Of several mounts, resize2fs would take the first, even if that is read-only.
+        let table = format!("{} {} {} rw 0 0\n", escape(device), escape(point), self.name());
         match self {
-            Self::Ext4 => run_with(Command::new("resize2fs").arg(device), limit),
+            Self::Ext4 => run_with_table(Command::new("resize2fs").arg(device), &table, limit),
             Self::Xfs => {
-                let table = format!("{} {} xfs rw 0 0\n", escape(device), escape(point));
                 run_with_table(Command::new("xfs_growfs").arg("-d").arg(point), &table, limit)
             }
         }
@@ -129,8 +130,10 @@ impl FileSystem {
 
 /// Whether the log of an XFS is known to have nothing to replay. Its superblock does not say.
 pub(crate) fn has_clean_log(device: &Device, limit: Duration) -> Result<bool, Status> {
-    let mut print = Command::new("xfs_logprint");
-    let log = run_with_table(print.arg("-t").arg(device.path()?), "", Limit::Idle(limit));
+    let mut print = Command::new("sh");
+    // After the state, it would print the whole log.
+    print.args(["-c", r#"xfs_logprint -t "$0" | head -c 4096"#]).arg(device.path()?);
+    let log = run_with_table(&mut print, "", Limit::Idle(limit));
     Ok(log.is_ok_and(|log| log.contains("state: <CLEAN>")))
 }
 

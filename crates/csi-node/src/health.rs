@@ -1,4 +1,4 @@
-//! Asks mounts that may be broken, or may never answer.
+//! Asks mounts and disks that may be broken, or may never answer.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,19 +7,21 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use rustix::fs::{getxattr, removexattr};
+use rustix::fs::{Mode, OFlags, getxattr, open, removexattr};
 use rustix::io::Errno;
 use tonic::Status;
 
+use crate::device::Device;
 use crate::error::At;
-use crate::point::{Point, View};
+use crate::point::{PLACE, Point, View};
+use crate::superblock::Superblock;
 
 /// What a file system answers that was shut down or has lost its server.
 const DEAD: [Errno; 6] =
     [Errno::IO, Errno::NOTCONN, Errno::CONNABORTED, Errno::STALE, Errno::HOSTDOWN, Errno::NODEV];
 
-/// Since when a thread waits for each mount. The kernel does not reuse the mount's ID meanwhile.
-static ASKED: Mutex<BTreeMap<u64, Instant>> = Mutex::new(BTreeMap::new());
+/// Since when a thread waits for each subject. It has that open, so the kernel does not reuse the number.
+static ASKED: Mutex<BTreeMap<Subject, Instant>> = Mutex::new(BTreeMap::new());
 static ANSWERED: Condvar = Condvar::new();
 
 /// The kernel's number for ext4.
@@ -68,16 +70,20 @@ pub(crate) fn ask<T: Send + 'static>(
     limit: Duration,
     question: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let hangs = || {
-        let path = point.path.display();
-        Status::deadline_exceeded(format!("the mount at {path} has not answered for {limit:?}"))
-    };
-    let turn = Turn::take(point.id, limit).ok_or_else(hangs)?;
     let question = move |path: &Path| {
-        let _turn = turn;
+        let _mount = open(path, PLACE | OFlags::NOFOLLOW, Mode::empty());
         question(path)
     };
-    within(&point.path, limit, question)?.ok_or_else(hangs)
+    in_turn(Subject::Mount(point.id), &point.path, limit, question)
+}
+
+/// Shows that a disk still answers. Its mount would not notice before a pod needs it.
+pub(crate) fn read_disk(device: &Device, limit: Duration) -> Result<Superblock, Status> {
+    let copy = device.try_clone()?;
+    let path = device.to_string();
+    // The first read reports an earlier write that has failed.
+    let read = move |_: &Path| Superblock::read(&copy).or_else(|_| Superblock::read(&copy));
+    in_turn(Subject::Disk(device.number), path.as_ref(), limit, read)?
 }
 
 /// Makes system calls on a thread of their own. None if they have not returned in time.
@@ -93,19 +99,46 @@ pub(crate) fn within<T: Send + 'static>(
     Ok(answer.recv_timeout(limit).ok())
 }
 
-/// The right to ask a mount.
-struct Turn(u64);
+fn in_turn<T: Send + 'static>(
+    subject: Subject,
+    path: &Path,
+    limit: Duration,
+    question: impl FnOnce(&Path) -> T + Send + 'static,
+) -> Result<T, Status> {
+    let hangs = || {
+        let what = if let Subject::Mount(_) = subject { "the mount at" } else { "the disk" };
+        Status::deadline_exceeded(format!(
+            "{what} {} has not answered for {limit:?}",
+            path.display()
+        ))
+    };
+    let turn = Turn::take(subject, limit).ok_or_else(hangs)?;
+    let question = move |path: &Path| {
+        let _turn = turn;
+        question(path)
+    };
+    within(path, limit, question)?.ok_or_else(hangs)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Mount(u64),
+    Disk(u64),
+}
+
+/// The right to ask a subject.
+struct Turn(Subject);
 
 impl Turn {
     /// None if an earlier question gets no answer in time.
-    fn take(mount: u64, limit: Duration) -> Option<Self> {
+    fn take(subject: Subject, limit: Duration) -> Option<Self> {
         let mut asked = ASKED.lock();
-        while let Some(since) = asked.get(&mount) {
+        while let Some(since) = asked.get(&subject) {
             let left = limit.checked_sub(since.elapsed())?;
             ANSWERED.wait_for(&mut asked, left);
         }
-        asked.insert(mount, Instant::now());
-        Some(Self(mount))
+        asked.insert(subject, Instant::now());
+        Some(Self(subject))
     }
 }
 

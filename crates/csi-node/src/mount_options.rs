@@ -40,7 +40,7 @@ impl Options {
             for text in split(&entry) {
                 let is_secret = follows_secret && !is_flag(text);
                 let mut item = Item { text: text.into(), is_secret };
-                follows_secret |= item.has_secret_name();
+                follows_secret |= item.secret().is_some();
                 if !is_secret {
                     item.text = if follows_secret { text.trim_start() } else { text.trim() }.into();
                 }
@@ -102,26 +102,25 @@ impl Options {
     ) -> String {
         let secrets = secrets.flat_map(|secret| secret.split(',').chain([secret]));
         let mut hidden: Vec<_> = secrets.filter(|it| it.len() >= SHORTEST_VALUE).collect();
-        let mut short = Vec::new();
         for item in self.iter() {
-            let value = if item.is_secret { Some(&*item.text) } else { item.value() };
-            let Some(value) = value.map(|value| value.trim_matches('"')) else { continue };
-            if item.is_secret || item.has_secret_name() || value.len() >= SHORTEST_VALUE {
-                hidden.push(value);
-            } else {
-                short.push(item);
-            }
+            let value = item.value().filter(|value| value.len() >= SHORTEST_VALUE);
+            hidden.extend(item.secret().or(value).map(|value| value.trim_matches('"')));
         }
         // One secret may be a part of another.
         hidden.sort_by_key(|secret| usize::MAX - secret.len());
         let mut message = message.to_owned();
         for secret in hidden.into_iter().filter(|secret| !secret.trim().is_empty()) {
-            // The message is on one line.
+            // The message is on one line, and FUSE takes backslashes out.
             let secret = secret.split_whitespace().collect::<Vec<_>>().join(" ");
-            message = message.replace(&secret, "***");
+            for spelling in
+                [secret.replace('\\', ""), secret].iter().rev().filter(|it| !it.is_empty())
+            {
+                message = message.replace(spelling, "***");
+            }
         }
-        let mask = |text: String, it: &Item| text.replace(&it.text, &format!("{}=***", it.name()));
-        short.into_iter().fold(message, mask)
+        // The value may be short, or the tool may have changed it.
+        let named = self.iter().filter(|item| item.value().is_some() && !item.is_secret);
+        named.fold(message, |message, item| mask_after(&message, &format!("{}=", item.name())))
     }
 }
 
@@ -143,17 +142,44 @@ impl Item {
         if self.is_secret {
             return "after a password".into();
         }
-        let name = self.name();
-        match name.find(|c: char| !c.is_alphanumeric() && !"_-.".contains(c)) {
-            Some(end) => format!("\"{}...\"", &name[..end]),
-            None => format!("\"{name}\""),
-        }
+        let word = self.first_word();
+        let rest = if word == self.name() { "" } else { "..." };
+        format!("\"{word}{rest}\"")
     }
 
-    fn has_secret_name(&self) -> bool {
-        let name = self.name().to_lowercase();
-        self.value().is_some() && SECRET_NAMES.iter().any(|part| name.contains(part))
+    /// The part that is probably a secret, by the option's name.
+    fn secret(&self) -> Option<&str> {
+        if self.is_secret {
+            return Some(&self.text);
+        }
+        let word = self.first_word();
+        let mut rest = self.text[word.len()..].chars();
+        let is_named = SECRET_NAMES.iter().any(|part| word.to_lowercase().contains(part));
+        rest.next().filter(|_| is_named).map(|_| rest.as_str())
     }
+
+    fn first_word(&self) -> &str {
+        let is_end = |c: char| !c.is_alphanumeric() && !"_-.".contains(c);
+        self.text.split(is_end).next().unwrap_or_default()
+    }
+}
+
+/// The parts of an address that may be secrets, as in `https://user:password@server/share?sig=abc`.
+pub(crate) fn secrets_in(address: &str) -> impl Iterator<Item = &str> {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    let password = rest.rsplit_once('@').and_then(|(user, _)| Some(user.split_once(':')?.1));
+    let query = rest.split_once('?').map_or("", |(_, query)| query);
+    password.into_iter().chain(query.split('&').map(|it| it.split_once('=').map_or(it, |it| it.1)))
+}
+
+/// Replaces the word after each `start`.
+fn mask_after(message: &str, start: &str) -> String {
+    let mut parts = message.split(start);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |masked, part| {
+        let end = part.find([' ', ',', '\'']).unwrap_or(part.len());
+        format!("{masked}{start}***{}", &part[end..])
+    })
 }
 
 fn is_open(options: &str) -> bool {
@@ -219,6 +245,24 @@ mod tests {
             options.mask(message, ["other,piece"].into_iter()),
             "status 4: vers=*** hardd; '***', '***', ***, ***"
         );
+    }
+
+    #[test]
+    fn a_password_is_masked_however_it_is_typed() {
+        for (option, printed) in [
+            (r"password=Top\Secret", "TopSecret"),
+            (r"password=Top\101", "password=TopA"),
+            ("password:TopSecret", "password:TopSecret"),
+            ("--password TopSecret", "--password TopSecret"),
+        ] {
+            let masked = parse(&[option]).unwrap().mask(printed, iter::empty());
+            assert!(!masked.contains("Top"), "{masked}");
+        }
+        for address in ["https://u:Top//1@host/x", "https://host/x?a=1&sig=Top1=", "u:Top1@host:/x"]
+        {
+            let masked = Options::default().mask(address, secrets_in(address));
+            assert!(!masked.contains("Top") && masked.contains("host"), "{masked}");
+        }
     }
 
     proptest! {

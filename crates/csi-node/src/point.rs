@@ -14,7 +14,8 @@ use tonic::Status;
 use crate::error::At;
 use crate::flags;
 
-const TABLE: &str = "/proc/self/mountinfo";
+/// A thread can have other mounts than its process.
+const TABLE: &str = "/proc/thread-self/mountinfo";
 
 /// Opens a place, and does not ask its file system.
 pub(crate) const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);

@@ -109,17 +109,26 @@ fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Res
     let old =
         Point::at(path)?.and_then(|point| Some((health::look(&point, limit).ok()?.ok()?, point)));
     match old.filter(|(old, _)| old.is_same_file(&view)) {
-        Some((old, point)) if old == wanted => return target.caller.check(&point, wanted, limit),
         Some((old, _)) if old.is_read_only() && !wanted.is_read_only() => {
             return Err(Status::already_exists(format!("{id} is published read-only")));
         }
-        // Earlier versions have set flags only in their own container, and the pod has to keep
-        // running. So this is replaced, like what is left of a volume that had the same name.
-        _ => unmount_all(path, limit)?,
+        Some((old, point)) if old == wanted || volume.is_block => {
+            return target.caller.check(&point, old, limit);
+        }
+        // Earlier versions have set flags only in their own container. The pod has to keep running, so
+        // it gets a new mount and not an error.
+        Some(_) => {}
+        None if volume.mode == Mode::SingleNodeSingleWriter => {
+            check_only_pod(&ready.source, volume, path)?;
+        }
+        None => {}
     }
-    if volume.mode == Mode::SingleNodeSingleWriter {
-        check_only_pod(&ready.source, volume, path)?;
+    if matches!(ready.source, Kind::Directory(_)) && wanted.is_read_only() && !target.is_read_only {
+        let advice = "newer container runtimes let it write; set readOnly for its volume";
+        tracing::warn!(volume = id, "a pod mounts a read-only directory for writing, and {advice}");
     }
+    // It may be left from a volume that had the same name.
+    unmount_all(path, limit)?;
     bind(from, &view, path, wanted.flags, limit)?;
 
     let wrong =

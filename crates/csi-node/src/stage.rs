@@ -10,9 +10,9 @@ use crate::bind::bind;
 use crate::disk_mount::mount_disk;
 use crate::error::{At, undone, unfinished};
 use crate::expand::grow;
-use crate::mount_options::Options;
+use crate::mount_options::{Options, secrets_in};
 use crate::mounts::{mount, unmount_all};
-use crate::point::{Point, View, mounts};
+use crate::point::{Point, View};
 use crate::source::{Kind, Source};
 use crate::staged::Staged;
 use crate::storage::Storage;
@@ -20,9 +20,6 @@ use crate::tool::Limit;
 use crate::unstage::{take_down, unstage};
 use crate::volume::Volume;
 use crate::{format, lost_disk, wrong_options};
-
-/// The mount options that set SELinux labels.
-const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
 /// A volume that pods can get.
 pub(crate) struct Ready {
@@ -160,11 +157,8 @@ fn mount_source(
             bind(dir, &view, path, options.flags().apply(view.flags), limit)
         }
         Kind::Share { fs_type, from } => {
-            // As in `https://user:password@server/share`
-            let password = from
-                .rsplit_once('@')
-                .and_then(|(user, _)| Some(user.rsplit("//").next()?.split_once(':')?.1));
-            let secrets: Vec<_> = volume.secrets.values().map(|it| &**it).chain(password).collect();
+            let secrets = volume.secrets.values().map(|it| &**it).chain(secrets_in(from));
+            let secrets: Vec<_> = secrets.collect();
             mount(fs_type, from.as_ref(), path, options, &secrets, Limit::Total(limit))
         }
     }
@@ -196,13 +190,7 @@ fn check_mount(
     }
 
     let mount = Point::at(path)?.ok_or_else(nothing)?.describe()?;
-    if let Some(option) = CONTEXTS.iter().find(|it| options.has(it) && !mount.has_fs_value(it)) {
-        if mounts()?.iter().any(|mount| mount.has_fs_option("seclabel")) {
-            return Err(Status::failed_precondition(format!(
-                "mount has ignored the option {option:?} of {id}; for SELinux, the driver's \
-                 container needs /etc/selinux and /sys/fs/selinux of the node"
-            )));
-        }
+    if let Some(option) = wrong_options::ignored_context(&mount, options)? {
         tracing::warn!(volume = id, option, "mount option has no effect without SELinux");
     }
     // Not an error: a backup tool may have filled a disk block by block, and provisioners give their

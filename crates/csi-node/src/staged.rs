@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::device::Device;
 use crate::error::At;
-use crate::health::{self, TURNED_READ_ONLY, ask};
+use crate::health::{self, TURNED_READ_ONLY};
 use crate::point::{Point, View};
 use crate::source::Kind;
-use crate::superblock::Superblock;
 
 /// The kernel's numbers for the usual shares, which spare a look at the mount table.
 const SHARES: [(&str, u32); 6] = [
@@ -53,7 +51,7 @@ impl Staged {
         };
         let (is_ours, is_frozen) = match source {
             Kind::Disk(device) if view.device == device.number => {
-                let found = read_disk(device, &point, limit)?;
+                let found = health::read_disk(device, limit)?;
                 (view.inode == found.root_inode, found.needs_recovery == Some(false))
             }
             Kind::Disk(_) => (false, false),
@@ -71,12 +69,6 @@ impl Staged {
         };
         Ok(if has_stopped { Self::Unusable(TURNED_READ_ONLY.into()) } else { Self::Working(view) })
     }
-}
-
-/// Also shows that the disk still answers. The mount would not notice before a pod needs it.
-fn read_disk(device: &Device, point: &Point, limit: Duration) -> Result<Superblock, Status> {
-    let device = device.try_clone()?;
-    ask(point, limit, move |_| Superblock::read(&device))?
 }
 
 /// Mount helpers rewrite the address, turn `nfs` into `nfs4`, and have types that the kernel does not

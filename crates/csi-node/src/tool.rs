@@ -46,8 +46,8 @@ pub(crate) fn run_with(command: &mut Command, limit: Limit) -> Result<String, St
     printed(command, &output)
 }
 
-/// Runs a tool of xfsprogs, and shows it only these lines of the mount table. It looks at each mount
-/// that it finds, and would hang with any of them.
+/// Runs a tool, and shows it only these lines of the mount table. Those of xfsprogs and resize2fs look
+/// at each mount that they find, and would hang with any of them.
 pub(crate) fn run_with_table(
     command: &mut Command,
     table: &str,

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use csi_identity::Mount;
 use rustix::io::Errno;
 use rustix::mount::{
     FsOpenFlags, MountFlags, UnmountFlags, fsconfig_set_flag, fsconfig_set_string, fsopen, unmount,
@@ -11,6 +12,7 @@ use tonic::Status;
 
 use crate::file_system::FileSystem;
 use crate::mount_options::{Item, Options};
+use crate::point::{Point, mounts};
 use crate::superblock::Superblock;
 use crate::tool::TIME_LIMIT;
 use crate::{flags, namespace};
@@ -34,6 +36,9 @@ const XFS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce
     nogrpid noikeep nolargeio noquota norecovery nouuid pqnoenforce pquota prjquota qnoenforce \
     quota rtdev sunit swalloc swidth sysvgroups uqnoenforce uquota usrquota wsync";
 
+/// The options that set SELinux labels.
+const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
+
 /// They mount, but the result is a stopped file system, or only a part of one.
 const USELESS: [&str; 2] = ["abort", "X-mount.subdir"];
 
@@ -53,7 +58,36 @@ pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Stat
 /// written to, so use an empty one that is made like your volumes. Other processes see no mount.
 pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status> {
     let (fs, options) = (Superblock::of_image(image)?.fs, Options::parse(options)?);
-    try_on(fs, image, image.parent().unwrap_or(image), &options, TIME_LIMIT)
+    let dir = image.parent().unwrap_or(image);
+    try_on(fs, image, dir, &options, TIME_LIMIT)?;
+    if !CONTEXTS.iter().any(|context| options.has(context)) {
+        return Ok(());
+    }
+    let describe = || {
+        fs.mount(image, dir, &options, TIME_LIMIT).ok()?;
+        let mount = Point::at(dir).ok()??.describe().ok();
+        unmount(dir, UnmountFlags::empty()).ok().and(mount)
+    };
+    match namespace::private(describe).ok().flatten() {
+        Some(mount) => ignored_context(&mount, &options).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// An option for SELinux that `mount` has dropped. That is an error if the node has SELinux.
+pub(crate) fn ignored_context(
+    mount: &Mount,
+    options: &Options,
+) -> Result<Option<&'static str>, Status> {
+    match CONTEXTS.into_iter().find(|it| options.has(it) && !mount.has_fs_value(it)) {
+        Some(option) if mounts()?.iter().any(|mount| mount.has_fs_option("seclabel")) => {
+            Err(Status::invalid_argument(format!(
+                "mount ignores the option {option:?}; for SELinux, the driver's container needs \
+                 /etc/selinux and /sys/fs/selinux of the node"
+            )))
+        }
+        ignored => Ok(ignored),
+    }
 }
 
 /// Fails for an option that the kernel would ignore for a bind mount.
@@ -73,8 +107,11 @@ pub(crate) fn try_on(
     limit: Duration,
 ) -> Result<(), Status> {
     check(fs, options)?;
-    // Other nodes may have a read-only disk too, so no attempt may write to it.
-    let is_fixed = |it: &Item| it.is_flag() || (options.is_read_only() && fs.skips_journal(it));
+    if fs == FileSystem::Xfs && options.has("norecovery") && !options.is_read_only() {
+        return Err(Status::invalid_argument("mount option \"norecovery\" for xfs needs ro"));
+    }
+    // No attempt may write more than the real mount would.
+    let is_fixed = |option: &Item| option.is_flag() || fs.skips_journal(option);
     let suspects: Vec<_> = options.iter().filter(|option| !is_fixed(option)).collect();
     let mounts_without = |is_dropped: &dyn Fn(&str) -> bool| {
         let options = options.without(|option| !is_fixed(option) && is_dropped(option.name()));
@@ -85,9 +122,9 @@ pub(crate) fn try_on(
         };
         namespace::private(attempt).unwrap_or(false)
     };
-    let mounts = || mounts_without(&|_| false);
+    let works = || mounts_without(&|_| false);
     // The first failure may have had a reason that has passed.
-    if suspects.is_empty() || mounts() || !mounts_without(&|_| true) || mounts() {
+    if suspects.is_empty() || works() || !mounts_without(&|_| true) || works() {
         return Ok(());
     }
     let labels = |is_wrong: &dyn Fn(&str) -> bool| {

@@ -262,3 +262,20 @@ async fn a_local_disk_may_have_any_access_mode() {
     node.mode = Mode::MultiNodeMultiWriter;
     node.assert_intact().await;
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_target_of_an_earlier_version_is_published_again() {
+    let mut node = Node::filled("ext4").await;
+    node.mode = Mode::SingleNodeSingleWriter;
+    for (mount, make) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
+        node.mount = mount;
+        // Its `ro` has ended with its container. The kubelet has a second mount of a device.
+        node.start_pod("pod").await;
+        node.sh(&format!("{make} kubelet; mount --bind pod kubelet"));
+        node.publish("pod", true).await.unwrap();
+        assert!(node.mounts().contains(&"pod".into()));
+        node.sh("umount kubelet; rm -d kubelet");
+        node.end_pod("pod").await;
+    }
+}

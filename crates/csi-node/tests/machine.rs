@@ -1,5 +1,6 @@
 //! What needs the devices and modules of a usual kernel. `interop/kernels` runs these, one at a time.
 
+mod ext4;
 mod nfs;
 mod scsi;
 mod serial;

@@ -128,3 +128,27 @@ async fn an_inline_volume_is_refused_as_such() {
     let error = node.service().publish(request).await.unwrap_err();
     assert_eq!(error.message(), "inline volumes are not supported; use a claim");
 }
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn a_disk_that_hangs_does_not_block_the_next_mount() {
+    let server = filled_share().await;
+    server.start_pod("pod").await;
+    server.sh("mkfs.ext4 -q export/image 16M");
+    let mut node = Node::new(|dir| Disk::at(dir.join("disk")).into());
+    node.storage.records.lock().push(Record::Used);
+    (node.mode, node.limit) = (Mode::MultiNodeReaderOnly, server.limit);
+    node.plug(&format!("--direct-io=on {}", server.text("pod/image")));
+    node.stage().await.unwrap();
+    let other = Node::new(|dir| Source::directory(dir.join("volume")));
+    other.sh("mkdir volume");
+
+    server.sh("kill -STOP $(cat pid)");
+    let published = node.publish("pod", true).await;
+    // The next mount gets the number of this one.
+    let _ = unmount(node.path("staging"), UnmountFlags::DETACH);
+    let staged = other.stage().await;
+    server.sh("kill -CONT $(cat pid)");
+    assert_fails(published, Code::DeadlineExceeded, "the disk /dev/loop");
+    staged.unwrap();
+}
