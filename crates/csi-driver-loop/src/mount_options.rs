@@ -48,7 +48,8 @@ impl TriedOptions {
             let key = (fs, options);
             if !self.0.lock().contains(&key) {
                 match volumes.with_sample(name, fs, |image| try_mount_options(image, &key.1)) {
-                    Ok(tried) => _ = tried.map(|()| self.0.lock().insert(key))?,
+                    Ok(Ok(())) => _ = self.0.lock().insert(key),
+                    Ok(Err(error)) => return Err(error),
                     // A copy may need less space than the sample. Staging names a wrong option too.
                     Err(error) => {
                         tracing::warn!(error = error.message(), "mount options not tried")

@@ -14,7 +14,6 @@ use tonic::Status;
 use crate::device::Device;
 use crate::error::At;
 use crate::point::{PLACE, Point, View};
-use crate::superblock::Superblock;
 
 /// What a file system answers that was shut down or has lost its server.
 const DEAD: [Errno; 6] =
@@ -77,13 +76,14 @@ pub(crate) fn ask<T: Send + 'static>(
     in_turn(Subject::Mount(point.id), &point.path, limit, question)
 }
 
-/// Shows that a disk still answers. Its mount would not notice before a pod needs it.
-pub(crate) fn read_disk(device: &Device, limit: Duration) -> Result<Superblock, Status> {
-    let copy = device.try_clone()?;
-    let path = device.to_string();
-    // The first read reports an earlier write that has failed.
-    let read = move |_: &Path| Superblock::read(&copy).or_else(|_| Superblock::read(&copy));
-    in_turn(Subject::Disk(device.number), path.as_ref(), limit, read)?
+/// The same for a disk.
+pub(crate) fn ask_disk<T: Send + 'static>(
+    device: &Device,
+    limit: Duration,
+    question: fn(&Device) -> T,
+) -> Result<T, Status> {
+    let (copy, path) = (device.try_clone()?, device.to_string());
+    in_turn(Subject::Disk(device.number), path.as_ref(), limit, move |_| question(&copy))
 }
 
 /// Makes system calls on a thread of their own. None if they have not returned in time.

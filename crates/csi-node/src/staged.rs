@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use tonic::Status;
 
+use crate::device::Device;
 use crate::error::At;
 use crate::health::{self, TURNED_READ_ONLY};
 use crate::point::{Point, View};
 use crate::source::Kind;
+use crate::superblock::Superblock;
 
 /// The kernel's numbers for the usual shares, which spare a look at the mount table.
 const SHARES: [(&str, u32); 6] = [
@@ -51,7 +53,7 @@ impl Staged {
         };
         let (is_ours, is_frozen) = match source {
             Kind::Disk(device) if view.device == device.number => {
-                let found = health::read_disk(device, limit)?;
+                let found = health::ask_disk(device, limit, read_disk)??;
                 (view.inode == found.root_inode, found.needs_recovery == Some(false))
             }
             Kind::Disk(_) => (false, false),
@@ -69,6 +71,12 @@ impl Staged {
         };
         Ok(if has_stopped { Self::Unusable(TURNED_READ_ONLY.into()) } else { Self::Working(view) })
     }
+}
+
+/// Also shows that the disk still answers. Its mount would not notice before a pod needs it.
+fn read_disk(device: &Device) -> Result<Superblock, Status> {
+    // The first read reports an earlier write that has failed.
+    Superblock::read(device).or_else(|_| Superblock::read(device))
 }
 
 /// Mount helpers rewrite the address, turn `nfs` into `nfs4`, and have types that the kernel does not
