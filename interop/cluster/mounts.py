@@ -46,14 +46,18 @@ def share() -> str:
     for pod in readers:
         start_pod(pod, {"persistentVolumeClaim": {"claimName": "first", "readOnly": True}})
     wait_until_ready(*readers)
-    targets = [path for path in cluster.mounts() if "kubernetes.io~csi" in path]
+    targets = published()
     writable = [path for path in targets if os.access(path, os.W_OK)]
     expect((len(targets), len(writable)) == (len(readers) + 1, 1), f"the host can write to {writable} of {targets}")
     kubectl(f"delete pod {' '.join(readers)}")
-    until("the readers are unmounted", lambda: sum("kubernetes.io~csi" in path for path in cluster.mounts()) == 1)
+    until("the readers are unmounted", lambda: len(published()) == 1)
     expect("ABORTED" not in kubectl("logs --namespace=kube-system daemonset/loop --since=20s"), "a pod had to wait")
     delete_everything()
     return f"{len(readers)} readers are read-only on the host too, and start and end without a backoff"
+
+
+def published() -> list[str]:
+    return [path for path in cluster.mounts() if path.startswith(str(KUBELET)) and "kubernetes.io~csi" in path]
 
 
 def start_first_pod() -> str:
