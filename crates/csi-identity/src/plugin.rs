@@ -265,7 +265,7 @@ impl Plugin {
         self
     }
 
-    /// Refuses storage calls while the plugin is not ready, except calls needed to remove pods.
+    /// Refuses storage calls while the plugin is not ready, except those for health and to remove pods.
     ///
     /// Kubernetes calls a plugin whatever Probe says, and repeats calls that fail.
     pub fn gate_on_readiness(mut self) -> Self {

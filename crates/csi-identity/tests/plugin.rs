@@ -172,6 +172,21 @@ async fn the_gate_lets_pods_leave() {
                 node.node_get_capabilities(NodeGetCapabilitiesRequest::default()).await.err(),
                 Code::Unimplemented,
             ),
+            (
+                node.node_get_volume_health(NodeGetVolumeHealthRequest::default()).await.err(),
+                Code::Unimplemented,
+            ),
+            (
+                node.node_get_storage_health(NodeGetStorageHealthRequest::default()).await.err(),
+                Code::Unimplemented,
+            ),
+            (
+                controller
+                    .controller_list_volume_health(ControllerListVolumeHealthRequest::default())
+                    .await
+                    .err(),
+                Code::Unimplemented,
+            ),
         ] {
             assert_eq!(answer.unwrap().code(), expected);
         }
