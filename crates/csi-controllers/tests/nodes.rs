@@ -1,7 +1,7 @@
 //! Local volumes in a cluster with more than one node.
 
 use serde_json::{Value, json};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::driver::{NAME, TOPOLOGY_KEY};
 use crate::{Cluster, eventually};
@@ -28,24 +28,55 @@ async fn bind_on(cluster: &Cluster, claim: &str, node: &str, handle: &str) {
     eventually("the claim is bound", || cluster.is_bound(claim)).await;
 }
 
+/// A clone on `node-1`, which the driver refuses once.
+async fn refuse_clone(home: &str, is_central: bool, code: Code) -> Cluster {
+    let mut cluster = start().await;
+    cluster.options.cluster = is_central.then(Default::default);
+    cluster.set("--retry-interval-start=5m");
+    cluster.create_claim("source", &[]);
+    bind_on(&cluster, "source", home, "source").await;
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
+    cluster.create_claim("clone", &[("dataSource", source)]);
+    cluster.driver.fail([Status::new(code, "refused")]);
+    cluster
+}
+
 #[tokio::test]
-async fn a_clone_goes_to_the_node_of_its_source_and_stays_there() {
-    for (home, is_central, selected, event, text) in [
-        ("node-2", false, "node-2", "SourceNodeSelected", "on node node-2"),
-        ("node-2", true, "node-2", "SourceNodeSelected", "on node node-2"),
-        ("node-1", false, "node-1", "ProvisioningFailed", "which has the source"),
-        ("removed", false, "node-1", "ProvisioningFailed", "no node has the labels"),
+async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
+    let (moved, failed) = ("SourceNodeSelected", "ProvisioningFailed");
+    for (home, is_central, code, selected, event, text) in [
+        ("node-2", false, Code::ResourceExhausted, json!("node-2"), moved, "on node node-2"),
+        ("node-2", true, Code::InvalidArgument, json!("node-2"), moved, "on node node-2"),
+        ("node-1", false, Code::ResourceExhausted, json!("node-1"), failed, "which has the source"),
+        ("removed", false, Code::NotFound, json!("node-1"), failed, "no node has the labels"),
+        ("node-2", true, Code::Internal, json!("node-1"), failed, "INTERNAL: refused"),
+        ("node-2", true, Code::ResourceExhausted, Value::Null, failed, "asking the scheduler"),
     ] {
-        let mut cluster = start().await;
-        cluster.options.cluster = is_central.then(Default::default);
-        cluster.create_claim("source", &[]);
-        bind_on(&cluster, "source", home, "source").await;
-        let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
-        cluster.create_claim("clone", &[("dataSource", source)]);
-        cluster.driver.fail([Status::resource_exhausted("not here")]);
+        let cluster = refuse_clone(home, is_central, code).await;
         cluster.run_controllers();
         cluster.wait_for_event(event, text).await;
         assert_eq!(cluster.selected_node("clone"), selected);
+    }
+}
+
+#[tokio::test]
+async fn a_clone_does_not_go_where_it_must_not_be() {
+    let only_first =
+        json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
+    for (plural, name, change, text) in [
+        ("nodes", "node-2", json!({"spec": {"unschedulable": true}}), "node node-2 is cordoned"),
+        (
+            "storageclasses",
+            "disk",
+            json!({"allowedTopologies": only_first}),
+            "not allow node node-2",
+        ),
+    ] {
+        let cluster = refuse_clone("node-2", false, Code::NotFound).await;
+        cluster.api.patch(plural, name, &change);
+        cluster.run_controllers();
+        cluster.wait_for_event("ProvisioningFailed", text).await;
+        assert_eq!(cluster.selected_node("clone"), "node-1");
     }
 }
 

@@ -57,18 +57,15 @@ impl Claims {
             Outcome::NoSpace => space.add(Change::Class(order.class.name_any())),
             Outcome::Uncertain | Outcome::Failed => {}
         }
-        // Another node would not help.
-        if let Some(Code::AlreadyExists | Code::PermissionDenied | Code::Unauthenticated) =
-            error.code()
-        {
-            return Err(error);
-        }
         // The driver was asked first, because some can copy from other nodes.
-        let home = match order.source.as_ref().filter(|_| driver.has_topology()) {
-            Some(source) => home::find(&self.context, source).await,
+        let is_elsewhere =
+            error.code().is_some_and(|it| may_mean_elsewhere(it, driver.node().is_some()));
+        let home = match order.source.as_ref().filter(|_| is_elsewhere && driver.has_topology()) {
+            Some(source) => home::find(&self.context, source, &order.class, node).await,
             None => Ok(None),
         };
         let reason = match home {
+            Ok(None) if outcome != Outcome::NoSpace => return Err(error),
             Ok(None) => error.to_string(),
             Ok(Some(home)) if node == Some(&home) => {
                 return Err(format!("{error} (on node {home}, which has the source)").into());
@@ -177,6 +174,17 @@ fn check(order: &Order, created: &Volume) -> Result<(), String> {
         return Err("the driver has created an empty volume instead of a copy".to_owned());
     }
     Ok(())
+}
+
+/// Whether drivers answer so for a source that is on another node. A moved claim binds its pod to
+/// that node, so an error that may pass is not enough.
+fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
+    match code {
+        Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => true,
+        // For a driver that manages all nodes, the selected one may just be full.
+        Code::ResourceExhausted => is_on_node,
+        _ => false,
+    }
 }
 
 /// What an error of CreateVolume means.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use csi_proto::csi::v1::Topology;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
@@ -14,17 +16,34 @@ use crate::provisioner::nodes;
 use crate::provisioner::source::{Kind, Source, content_of, volume_of};
 use crate::runtime::context::Context;
 use crate::volumes::access::csi_volume;
+use crate::volumes::topology::allows;
 
-/// None if the source is not on one node. Fails if that node cannot make a copy now.
-pub(super) async fn find(context: &Context, source: &Source) -> Result<Option<String>, Error> {
+/// None if the source is not on one node. Fails if that node cannot make a copy now, or if a claim of
+/// this class must not move there from the `selected` one.
+pub(super) async fn find(
+    context: &Context,
+    source: &Source,
+    class: &StorageClass,
+    selected: Option<&str>,
+) -> Result<Option<String>, Error> {
     if let Some(node) = context.driver.node().filter(|_| source.is_here) {
         return Ok(Some(node.name.clone()));
     }
     let Some(node) = node_of_source(context, source).await? else { return Ok(None) };
-    match nodes::problem(context, &node, Duration::MAX).await? {
-        Some(problem) => Err(problem.into()),
-        None => Ok(Some(node)),
+    if let Some(problem) = nodes::problem(context, &node, Duration::MAX).await? {
+        return Err(problem.into());
     }
+    if selected != Some(&node) {
+        let found = Api::<Node>::all(context.client.clone()).get_opt(&node).await?;
+        let found = found.ok_or_else(|| format!("node {node} does not exist"))?;
+        let labels = Topology { segments: found.labels().clone().into_iter().collect() };
+        allows(class, &labels)
+            .map_err(|_| format!("the StorageClass does not allow node {node}"))?;
+        if found.spec.is_some_and(|spec| spec.unschedulable == Some(true)) {
+            return Err(format!("node {node} is cordoned").into());
+        }
+    }
+    Ok(Some(node))
 }
 
 async fn node_of_source(context: &Context, source: &Source) -> Result<Option<String>, Error> {
