@@ -14,6 +14,7 @@ mod unfinished;
 use std::io;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::Client;
 
 use self::classes::Classes;
@@ -44,6 +45,17 @@ impl Provisioner {
     /// What this replica had begun, another one may have finished long ago.
     pub(crate) fn forget_unfinished(&self) {
         self.unfinished.forget_all();
+    }
+
+    /// Whether a volume may exist that no other replica would find, because its claim is gone.
+    pub(crate) async fn has_orphans(&self, client: &Client) -> bool {
+        for id in self.unfinished.claims() {
+            let claim = id.read::<PersistentVolumeClaim>(client).await;
+            if !claim.is_ok_and(|claim| claim.metadata.deletion_timestamp.is_none()) {
+                return true;
+            }
+        }
+        false
     }
 
     pub(crate) fn start(&self, context: &Context, watches: &mut Watches) {

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::mem::replace;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +85,7 @@ impl Replica {
                 let reason = tokio::select! {
                     () = self.stopped() => "stopping",
                     () = presence.gone(&driver.name) => "the driver is gone",
-                    () = successor.notified() => "another replica has a ready driver",
+                    () = self.can_hand_over(*controller, &successor, &busy) => "the driver is not ready",
                 };
                 busy.drain().await;
                 reason
@@ -103,6 +104,28 @@ impl Replica {
             };
             if config.features.release_on_exit || !*self.stop.borrow() {
                 candidate.release(reason).await;
+            }
+        }
+    }
+
+    /// Waits until another replica should lead, and nothing is lost by that.
+    async fn can_hand_over(&self, controller: Controller, successor: &Notify, busy: &Busy) {
+        let mut has_warned = false;
+        loop {
+            successor.notified().await;
+            busy.drain().await;
+            if self.presence.check_ready().is_ok() {
+                continue;
+            }
+            if controller != Controller::Provisioner
+                || !self.provisioner.has_orphans(&self.client).await
+            {
+                return;
+            }
+            if !replace(&mut has_warned, true) {
+                tracing::warn!(
+                    "keeping the Lease: only this replica knows a volume whose claim is gone"
+                );
             }
         }
     }

@@ -6,12 +6,14 @@ use csi_controllers::{Controller, Controllers};
 use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
+use tonic::Status;
 
 use crate::api_server::Fault;
 use crate::driver::Driver;
 use crate::{Cluster, LIMIT, cluster, eventually};
 
 const FAST: &str = "--leader-election-retry-period=50ms";
+const GATE: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
 /// A cluster, and a second driver for the same API server.
 async fn start(flags: &str) -> [Cluster; 2] {
@@ -109,7 +111,7 @@ async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
 
 #[tokio::test]
 async fn a_replica_with_a_ready_driver_takes_over() {
-    let [first, second] = start(&format!("{FAST} --gate-on-readiness --probe-interval=20ms")).await;
+    let [first, second] = start(&format!("{FAST} {GATE}")).await;
     for replica in [&first, &second] {
         replica.driver.readiness.set("array", Readiness::NotReady("down".into()));
     }
@@ -119,5 +121,22 @@ async fn a_replica_with_a_ready_driver_takes_over() {
     second.driver.readiness.set("array", Readiness::Ready);
     eventually("the claim is bound", || first.is_bound("data")).await;
     assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [0, 1]);
+    tokio::join!(leader.stop(), other.stop());
+}
+
+#[tokio::test]
+async fn the_lease_stays_until_the_volume_of_a_deleted_claim_is_gone() {
+    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "the array is slow").await;
+    first.delete_claim("data");
+    first.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    eventually("a successor", || lease(&first).to_string().contains("successor")).await;
+    wait_for_renewals(&first).await;
+    first.driver.readiness.set("array", Readiness::Ready);
+    eventually("the volume is deleted", || first.driver.count("DeleteVolume") == 1).await;
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
     tokio::join!(leader.stop(), other.stop());
 }

@@ -107,7 +107,7 @@ impl<'a> Candidate<'a> {
 
     /// Renews the Lease. Returns when this replica does not surely hold it any more.
     ///
-    /// Notifies `successor` if our driver is not ready, and a replica with a ready one waits.
+    /// Notifies `successor` if our driver is not ready, and a replica with a ready one waits or may wait.
     pub(crate) async fn keep(&mut self, successor: &Notify) {
         let deadline = self.settings.leader_election_renew_deadline;
         let default = RENEW_INTERVAL.min(deadline / 3);

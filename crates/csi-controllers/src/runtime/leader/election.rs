@@ -13,12 +13,18 @@ use tokio::time::Instant;
 const NOT_READY: &str = "csi-identity/holder-not-ready";
 const SUCCESSOR: &str = "csi-identity/successor";
 
+/// The originals never name themselves. So a holder that is not ready lets go of the Lease after so
+/// many of its durations, and leaves it to others for one.
+const TURNS_WITHOUT_DRIVER: u32 = 4;
+
 pub(super) struct Election {
     /// Unique for each process.
     pub(super) identity: String,
     duration: Duration,
     /// The holder and its last renewal, and since when we have seen them.
     seen: Option<((String, Option<MicroTime>), Instant)>,
+    /// Since when we hold the Lease with a driver that is not ready.
+    not_ready_since: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +35,13 @@ pub(super) enum Action {
     Apply,
     /// Write the Lease, to take or renew it.
     Hold,
-    /// Renew it, and prepare to release it for a successor.
+    /// Renew it, and prepare to release it for another replica.
     HandOver,
 }
 
 impl Election {
     pub(super) fn new(identity: String, duration: Duration) -> Self {
-        Self { identity, duration, seen: None }
+        Self { identity, duration, seen: None, not_ready_since: None }
     }
 
     /// Decides what to do, and changes the Lease for that.
@@ -46,11 +52,14 @@ impl Election {
         self.seen.take_if(|(seen, _)| *seen != version);
         let unchanged = now - self.seen.get_or_insert((version, now)).1;
         let duration = spec.lease_duration_seconds.and_then(|it| u64::try_from(it).ok());
-        let has_expired = unchanged >= duration.map_or(self.duration, Duration::from_secs);
+        let duration = duration.map_or(self.duration, Duration::from_secs);
+        let free_for =
+            if holder.is_empty() { Some(unchanged) } else { unchanged.checked_sub(duration) };
         let is_ours = holder == self.identity;
+        self.not_ready_since = (is_ours && !is_ready).then(|| self.not_ready_since.unwrap_or(now));
 
         let annotations = lease.annotations_mut();
-        if !is_ours && !holder.is_empty() && !has_expired {
+        if !is_ours && free_for.is_none() {
             let is_offered = annotations.get(NOT_READY) == Some(&holder);
             if is_ready && is_offered && !annotations.contains_key(SUCCESSOR) {
                 annotations.insert(SUCCESSOR.to_owned(), self.identity.clone());
@@ -58,10 +67,14 @@ impl Election {
             }
             return Action::Wait;
         }
-        let yields = !is_ready && annotations.get(SUCCESSOR).is_some_and(|it| *it != self.identity);
-        let action = match (yields, is_ours) {
-            (true, true) => Action::HandOver,
-            (true, false) if unchanged < self.duration => return Action::Wait,
+        if !is_ours && !is_ready && free_for < Some(self.duration) {
+            return Action::Wait;
+        }
+        let has_successor = annotations.get(SUCCESSOR).is_some_and(|it| *it != self.identity);
+        let action = match self.not_ready_since.map(|since| now - since) {
+            Some(time) if has_successor || time >= self.duration * TURNS_WITHOUT_DRIVER => {
+                Action::HandOver
+            }
             _ => {
                 annotations.retain(|key, _| key != SUCCESSOR && key != NOT_READY);
                 annotations.extend((!is_ready).then(|| (NOT_READY.into(), self.identity.clone())));
@@ -127,7 +140,19 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_is_not_ready_leaves_only_for_one_that_is() {
+    fn a_replica_that_is_not_ready_leaves_room_for_an_original() {
+        let (start, lease, mut election) = (Instant::now(), &mut Lease::default(), replica("us"));
+        let mut step = |lease: &mut Lease, second| {
+            election.step(lease, false, start + Duration::from_secs(second))
+        };
+        let actions = [0, 14, 15, 16, 75, 76].map(|second| step(lease, second));
+        assert_eq!(actions, [Wait, Wait, Hold, Hold, Hold, HandOver]);
+        assert!(replica("us").release(lease));
+        assert_eq!([77, 91, 92, 93].map(|second| step(lease, second)), [Wait, Wait, Hold, Hold]);
+    }
+
+    #[test]
+    fn a_holder_that_is_not_ready_leaves_at_once_for_one_that_is() {
         let (now, lease) = (Instant::now(), &mut Lease::default());
         let (mut first, mut second) = (replica("first"), replica("second"));
         assert_eq!([first.step(lease, true, now), second.step(lease, true, now)], [Hold, Wait]);
