@@ -1,6 +1,7 @@
 //! Attaches volumes to nodes and detaches them: the job of external-attacher.
 
 mod comparison;
+mod latest;
 mod node_ids;
 mod release;
 
@@ -19,6 +20,7 @@ use kube::{Api, ResourceExt};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::latest::{Known, Latest};
 use self::node_ids::NodeIds;
 use crate::api::error::Error;
 use crate::api::events::shorten;
@@ -38,6 +40,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let attachments = Arc::new(Attachments {
         context: context.clone(),
         lost: Mutex::default(),
+        latest: Mutex::default(),
         node_ids: NodeIds::default(),
     });
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
@@ -45,10 +48,17 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     release::start(context, watches);
     watches.attachments.push(Box::new(move |event| match event {
         Event::Apply(it) | Event::InitApply(it) => {
-            queue.set(Id::of(it), attachments.next_step(it) != Step::Nothing);
+            let needs_work = attachments.next_step(it) != Step::Nothing;
+            if attachments.latest.lock().see(it, needs_work) {
+                queue.set(Id::of(it), needs_work);
+            }
         }
-        Event::Delete(it) => queue.set(Id::of(it), false),
-        Event::Init | Event::InitDone => {}
+        Event::Delete(it) => {
+            attachments.latest.lock().forget(&it.name_any());
+            queue.set(Id::of(it), false);
+        }
+        Event::Init => attachments.latest.lock().doubt_all(),
+        Event::InitDone => {}
     }));
 }
 
@@ -83,6 +93,7 @@ struct Attachments {
     context: Context,
     /// Attachments that are there for Kubernetes, but were not for the driver at the last comparison.
     lost: Mutex<HashSet<Id>>,
+    latest: Mutex<Latest>,
     node_ids: NodeIds,
 }
 
@@ -90,17 +101,29 @@ impl Worker for Attachments {
     const NAME: &str = "attachments";
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let attachment = self.attachments().get(&id.key.name).await?;
-        match self.next_step(&attachment) {
-            Step::Nothing => {}
+        let known = self.latest.lock().take(&id.key.name);
+        let attachment = match known {
+            Known::Needs(attachment) => *attachment,
+            Known::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
+            _ => self.attachments().get_opt(&id.key.name).await?.ok_or_else(|| {
+                self.latest.lock().forget_unknown(&id.key.name);
+                Error::Gone
+            })?,
+        };
+        let finished = match self.next_step(&attachment) {
+            Step::Nothing => attachment,
             Step::Attach => {
                 attempts.begin("attach", &attachment.metadata.uid)?;
-                self.attach(&attachment).await?;
+                self.attach(&attachment).await?
             }
             Step::Detach => {
                 attempts.begin("detach", &attachment.metadata.uid)?;
-                self.detach(&attachment).await?;
+                self.detach(attachment).await?
             }
+        };
+        // The answer to our write can show a deletion that came during the call.
+        if next_step(&finished, &self.context.driver, false) != Step::Detach {
+            self.latest.lock().finish(&finished);
         }
         self.lost.lock().remove(id);
         Ok(())
@@ -126,7 +149,8 @@ impl Attachments {
         next_step(attachment, &self.context.driver, self.lost.lock().contains(&Id::of(attachment)))
     }
 
-    async fn attach(&self, attachment: &VolumeAttachment) -> Result<(), Error> {
+    /// Returns the attachment after the last write.
+    async fn attach(&self, attachment: &VolumeAttachment) -> Result<VolumeAttachment, Error> {
         let Context { client, driver, plugin, config, presence, .. } = &self.context;
         let (id, node) = (&Id::of(attachment), &attachment.spec.node_name);
         presence.check_ready()?;
@@ -134,7 +158,7 @@ impl Attachments {
             return self.save(id, json!({"attached": true, "attachError": null})).await;
         }
         // What fails before the VolumeAttachment is protected does not keep it from being deleted.
-        let volume = self.volume(attachment).await?;
+        let volume = self.volume(attachment, true).await?;
         let name = volume.name_any();
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
@@ -156,9 +180,6 @@ impl Attachments {
             secrets: secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await?,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
-        if !name.is_empty() {
-            merge_finalizer(client, &volume, &finalizer(driver), true).await?;
-        }
         self.protect(attachment, &request.node_id).await?;
 
         let answer = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
@@ -167,13 +188,10 @@ impl Attachments {
         let mut context: BTreeMap<_, _> = old.map(|(key, _)| (key.clone(), None)).collect();
         context.extend(answer.publish_context.into_iter().map(|(key, value)| (key, Some(value))));
         let context = (!context.is_empty()).then_some(context);
-        self.save(
-            id,
-            json!({"attached": true, "attachmentMetadata": context, "attachError": null}),
-        )
-        .await?;
+        let status = json!({"attached": true, "attachmentMetadata": context, "attachError": null});
+        let saved = self.save(id, status).await?;
         tracing::info!(volume = name, node, "volume attached");
-        Ok(())
+        Ok(saved)
     }
 
     /// Saves what is needed to detach the volume. Fails if the VolumeAttachment has changed.
@@ -185,15 +203,17 @@ impl Attachments {
             "finalizers": metadata.finalizers,
             "annotations": {NODE_ID: node_id},
         }}));
-        self.attachments().patch(&attachment.name_any(), &PatchParams::default(), &patch).await?;
-        Ok(())
+        let saved =
+            self.attachments().patch(&attachment.name_any(), &PatchParams::default(), &patch).await;
+        saved.map(drop).map_err(Error::of_change)
     }
 
-    async fn detach(&self, attachment: &VolumeAttachment) -> Result<(), Error> {
+    /// Returns the attachment as it is afterwards, unless it is gone.
+    async fn detach(&self, mut attachment: VolumeAttachment) -> Result<VolumeAttachment, Error> {
         let Context { client, plugin, driver, .. } = &self.context;
         let node = &attachment.spec.node_name;
         if driver.can(ControllerCapability::PublishUnpublishVolume) {
-            let volume = self.volume(attachment).await?;
+            let volume = self.volume(&attachment, false).await?;
             let (_, csi) = access::csi_volume(&volume)?;
             let node_id = self
                 .node_ids
@@ -217,16 +237,23 @@ impl Attachments {
             "volume detached"
         );
         // In the other order, the next look at it would detach the volume a second time.
-        merge_finalizer(client, attachment, &finalizer(driver), false).await?;
-        if attachment.finalizers().len() == 1 {
-            return Ok(());
+        merge_finalizer(client, &attachment, &finalizer(driver), false).await?;
+        change_finalizer(&mut attachment.metadata, &finalizer(driver), false);
+        if attachment.finalizers().is_empty() {
+            return Ok(attachment);
         }
         let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
-        self.save(&Id::of(attachment), status).await
+        self.save(&Id::of(&attachment), status).await
     }
 
     /// The volume that has to be attached. Without a name if a pod describes it.
-    async fn volume(&self, attachment: &VolumeAttachment) -> Result<PersistentVolume, Error> {
+    ///
+    /// `protects` gives it our finalizer, and the answer to that spares a read.
+    async fn volume(
+        &self,
+        attachment: &VolumeAttachment,
+        protects: bool,
+    ) -> Result<PersistentVolume, Error> {
         let source = &attachment.spec.source;
         if let Some(spec) = &source.inline_volume_spec {
             return Ok(PersistentVolume {
@@ -236,16 +263,32 @@ impl Attachments {
         }
         let name = source.persistent_volume_name.as_deref().unwrap_or_default();
         let volumes = Api::<PersistentVolume>::all(self.context.client.clone());
-        let volume = volumes.get_opt(name).await?;
-        volume.ok_or_else(|| {
-            format!("PersistentVolume {name} does not exist; create it again").into()
-        })
+        let finalizer = finalizer(&self.context.driver);
+        let mut refusal = None;
+        if protects {
+            let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
+            match volumes.patch(name, &PatchParams::default(), &patch).await {
+                Ok(volume) => return Ok(volume),
+                Err(error) => refusal = Some(Error::of_change(error)),
+            }
+        }
+        let missing = || format!("PersistentVolume {name} does not exist; create it again");
+        let volume = volumes.get_opt(name).await?.ok_or_else(missing)?;
+        // One that is being deleted takes no new finalizer, and the caller says that better.
+        let is_settled = volume.metadata.deletion_timestamp.is_some()
+            || volume.finalizers().contains(&finalizer);
+        match refusal.filter(|_| !is_settled) {
+            Some(Error::Gone) => Err(Error::Conflict),
+            Some(error) => Err(error),
+            None => Ok(volume),
+        }
     }
 
-    async fn save(&self, id: &Id, status: Value) -> Result<(), Error> {
+    async fn save(&self, id: &Id, status: Value) -> Result<VolumeAttachment, Error> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        self.attachments().patch_status(&id.key.name, &PatchParams::default(), &patch).await?;
-        Ok(())
+        let saved =
+            self.attachments().patch_status(&id.key.name, &PatchParams::default(), &patch).await;
+        saved.map_err(Error::of_change)
     }
 
     fn attachments(&self) -> Api<VolumeAttachment> {

@@ -183,6 +183,46 @@ async fn a_node_is_not_read_for_each_attachment() {
 }
 
 #[tokio::test]
+async fn an_attachment_costs_as_many_requests_as_with_the_original() {
+    let cluster = start_with_attachment().await;
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    cluster.api.delete("volumeattachments", "a");
+    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    let counts =
+        |plural| ["GET", "PATCH"].map(|verb| cluster.api.count(&format!("{verb} {plural}")));
+    // One read of each is the first list.
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [2, 1]]);
+}
+
+#[tokio::test]
+async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
+    let cluster = start_with_attachment().await;
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    cluster.api.delete("volumeattachments", "a");
+    cluster.driver.open();
+    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    assert!(!cluster.driver.is_attached("data"));
+}
+
+/// As when an admission webhook is down.
+#[tokio::test]
+async fn a_result_that_cannot_be_saved_has_a_backoff() {
+    let cluster = start_with_attachment().await;
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    let request = "PATCH volumeattachments";
+    cluster.api.fail(Fault { request, status: 500, times: 2, is_late: false });
+    cluster.driver.open();
+    // An outage of the whole API server would not be reported so soon.
+    cluster.wait_for_event("AttachmentFailed", "a fault that the test has asked for").await;
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+}
+
+#[tokio::test]
 async fn volumes_are_attached_and_detached() {
     let cluster = start_with_attachment().await;
     cluster.driver.fail([Status::internal("no free slot")]);

@@ -32,7 +32,7 @@ where
     match objects
         .patch(&object.name_any(), &PatchParams::default(), &patch)
         .await
-        .map_err(Error::from)
+        .map_err(Error::of_change)
     {
         Err(Error::Gone) if is_wanted => Err(Error::Conflict),
         Ok(_) | Err(Error::Gone) => Ok(()),
@@ -113,7 +113,7 @@ pub(crate) fn change_finalizer(
 
 /// False if somebody else was faster.
 fn is_written<T>(result: kube::Result<T>) -> Result<bool, Error> {
-    match result.map_err(Error::from) {
+    match result.map_err(Error::of_change) {
         Ok(_) | Err(Error::Gone) => Ok(true),
         Err(Error::Conflict) => Ok(false),
         Err(error) => Err(error),

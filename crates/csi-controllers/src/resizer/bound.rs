@@ -84,8 +84,9 @@ pub(super) async fn patch_volume(
 ) -> Result<(), Error> {
     patch["metadata"]["uid"] = json!(volume.metadata.uid);
     let volumes = Api::<PersistentVolume>::all(client.clone());
-    volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
-    Ok(())
+    let saved =
+        volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    saved.map(drop).map_err(Error::of_change)
 }
 
 /// Merges a patch into the status of a claim.
@@ -95,9 +96,9 @@ pub(super) async fn patch_status(
     patch: Value,
 ) -> Result<PersistentVolumeClaim, Error> {
     let claims = Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
-    Ok(claims
-        .patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch))
-        .await?)
+    let saved =
+        claims.patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    saved.map_err(Error::of_change)
 }
 
 /// Saves what the driver has answered, also if the claim has changed during the call. Otherwise the
