@@ -3,6 +3,7 @@
 mod adoption;
 mod calls;
 mod content;
+mod group;
 mod names;
 mod worker;
 
@@ -49,7 +50,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     if !config.features.group_snapshots {
         tracing::info!("group snapshots are turned off");
     } else if driver.has_groups || is_central {
-        manage(context, watches, &[Kind::Group("v1"), Kind::Group("v1beta2")]);
+        manage(context, watches, &group::VERSIONS);
     }
 }
 

@@ -15,6 +15,8 @@ use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
 pub(crate) const NAME: &str = "disk.acme.io";
+/// A driver of this name has no ListSnapshots.
+pub(crate) const WITHOUT_LIST: &str = "simple.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
 #[derive(Clone)]
@@ -71,6 +73,8 @@ impl Driver {
         ];
         let plugin = plugin.group_controller(driver.clone());
         let capabilities = capabilities.into_iter().chain(more.iter().copied());
+        let capabilities = capabilities
+            .filter(|it| name != WITHOUT_LIST || *it != ControllerCapability::ListSnapshots);
         let plugin = plugin.controller_with(capabilities, driver.clone());
         let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
         let plugin = plugin.node_id("node-1").unwrap().topology(TOPOLOGY_KEY, "node-1").unwrap();
@@ -319,6 +323,10 @@ impl GroupController for Driver {
         _: Request<GroupControllerGetCapabilitiesRequest>,
     ) -> Result<Response<GroupControllerGetCapabilitiesResponse>, Status> {
         use group_controller_service_capability::{Rpc, Type, rpc};
+        if self.lock().errors.pop_front_if(|error| error.message() == "not logged in yet").is_some()
+        {
+            return Err(Status::internal("not logged in yet"));
+        }
         let rpc = Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() };
         let capabilities = vec![GroupControllerServiceCapability { r#type: Some(Type::Rpc(rpc)) }];
         Ok(Response::new(GroupControllerGetCapabilitiesResponse { capabilities }))

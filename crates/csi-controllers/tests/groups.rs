@@ -101,3 +101,35 @@ async fn an_imported_group_is_deleted_only_with_its_secret() {
     eventually("its object is gone", || cluster.api.all(CONTENTS).is_empty()).await;
     assert_eq!(cluster.driver.snapshots(), [""; 0]);
 }
+
+#[tokio::test]
+async fn one_failure_at_the_start_does_not_turn_groups_off() {
+    let cluster = start(json!({"volumeHandles": ["a"]})).await;
+    cluster.driver.fail([Status::internal("not logged in yet")]);
+    cluster.run_controllers();
+    eventually("it is ready", || status(&cluster)["readyToUse"] == true).await;
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
+    let mut cluster = start(json!({"volumeHandles": ["a"]})).await;
+    let socket = cluster.folder.path().join("simple.sock");
+    (cluster.driver, cluster.running) =
+        driver::Driver::start_as(driver::WITHOUT_LIST, &socket, &[]);
+    cluster.plugin.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
+    let (spec, group) = (json!({"driver": driver::WITHOUT_LIST}), "volumeGroupSnapshotHandle");
+    cluster.api.patch(CONTENTS, "monday", &json!({"spec": spec, "status": {group: "g"}}));
+    let spec = json!({"driver": driver::WITHOUT_LIST, "source": {"volumeHandle": "a"}});
+    let status = json!({group: "g", "snapshotHandle": "id of a"});
+    let member = json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
+    cluster.api.put("volumesnapshotcontents", member);
+    let is_ready =
+        || cluster.api.all("volumesnapshotcontents")[0]["status"]["readyToUse"].as_bool();
+
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the member has a status", || is_ready().is_some()).await;
+    assert_eq!(is_ready(), Some(false));
+    cluster.driver.open();
+    eventually("the member is ready", || is_ready() == Some(true)).await;
+}

@@ -90,6 +90,7 @@ pub(crate) struct ContentStatus {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Member {
     pub(crate) snapshot_handle: String,
+    pub(crate) ready_to_use: bool,
 }
 
 /// Which resource of the API server a [`Content`] is.

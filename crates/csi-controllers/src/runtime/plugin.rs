@@ -1,7 +1,10 @@
 //! Calls the driver over its socket.
 
 use std::any::type_name;
+use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use csi_identity::{Counted, Metrics};
@@ -20,7 +23,8 @@ use csi_proto::csi::v1::{
 use futures_util::FutureExt;
 use grpc_socket::{Channel, ConnectOptions, Endpoint};
 use k8s_openapi::api::storage::v1::StorageClass;
-use tokio::time::timeout;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::{Code, Request, Response, Status};
 
@@ -42,10 +46,16 @@ pub(crate) const UNCERTAIN: [Code; 5] = [
 /// After the deadline, so that the driver's own answer arrives.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
+/// How long a call waits before its connection is checked, and each question of that check.
+const SILENCE: Duration = Duration::from_secs(10);
+
 /// A connection to a driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Plugin {
-    channel: Channel,
+    /// Replaced when it is dead.
+    channel: watch::Sender<Channel>,
+    /// Notified while a call has no answer.
+    is_silent: Arc<Notify>,
     metrics: Metrics,
     time_limit: Duration,
 }
@@ -65,7 +75,8 @@ impl Interceptor for Deadline {
 impl Plugin {
     /// Connects at the first call. Each call may take `time_limit`.
     pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
-        Self { channel: Channel::new(endpoint, &ConnectOptions::default()), metrics, time_limit }
+        let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
+        Self { channel, is_silent: Arc::default(), metrics, time_limit }
     }
 
     pub(crate) fn with_time_limit(&self, time_limit: Duration) -> Self {
@@ -85,12 +96,42 @@ impl Plugin {
     }
 
     fn connection(&self) -> Connection {
-        InterceptedService::new(self.metrics.count(self.channel.clone()), Deadline(self.time_limit))
+        InterceptedService::new(self.metrics.count(self.channel()), Deadline(self.time_limit))
+    }
+
+    fn channel(&self) -> Channel {
+        self.channel.borrow().clone()
     }
 
     /// Waits until the connection is lost.
     pub(crate) async fn closed(&self) {
-        self.channel.closed().await;
+        let (mut replaced, channel) = (self.channel.subscribe(), self.channel());
+        tokio::select! {
+            () = channel.closed() => {}
+            _ = replaced.changed() => {}
+        }
+    }
+
+    /// Replaces a connection that does not answer while a new one does: the socket leads to another
+    /// process by now. Pings would be simpler, but drivers in Go hang up on them.
+    pub(crate) async fn keep_connected(&self) -> Infallible {
+        let ask = async |channel: &Channel| {
+            let mut identity = IdentityClient::new(channel.clone());
+            timeout(SILENCE, identity.get_plugin_info(GetPluginInfoRequest {})).await
+        };
+        loop {
+            self.is_silent.notified().await;
+            let old = self.channel();
+            let new = Channel::new(old.endpoint().clone(), &ConnectOptions::default());
+            // The driver may have been busy until the second question.
+            if ask(&old).await.is_err()
+                && matches!(ask(&new).await, Ok(Ok(_)))
+                && ask(&old).await.is_err()
+            {
+                tracing::warn!("the connection to the driver is dead; using a new one");
+                self.channel.send_replace(new);
+            }
+        }
     }
 
     /// Waits for an answer, but not too long. Each error is an [`Error::Driver`].
@@ -99,8 +140,20 @@ impl Plugin {
         answer: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Error> {
         let (start, limit) = (Instant::now(), self.time_limit);
+        let mut replaced = self.channel.subscribe();
         // tonic panics if the details of an error are not what they should be.
-        let answer = timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()).await;
+        let mut answer =
+            pin!(timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()));
+        let answer = loop {
+            tokio::select! {
+                biased;
+                answer = &mut answer => break answer,
+                _ = replaced.changed() => {
+                    return Err(Error::Driver(Code::Unavailable, "the connection is dead".to_owned()));
+                }
+                () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
+            }
+        };
         let method = type_name::<T>().rsplit(':').next().map(|it| it.trim_end_matches("Response"));
         let (code, message) = match answer {
             Ok(Ok(Ok(answer))) => {
@@ -185,7 +238,10 @@ impl Plugin {
             .call(self.group_controller().group_controller_get_capabilities(request))
             .await
         {
-            Err(Error::Driver(code, _)) if !UNCERTAIN.contains(&code) => return Ok(false),
+            // After another error, the call for a group shows whether it works.
+            Err(Error::Driver(code, _)) if !UNCERTAIN.contains(&code) => {
+                return Ok(code != Code::Unimplemented);
+            }
             answer => answer?,
         };
         let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
@@ -208,6 +264,42 @@ impl Plugin {
             Some(topology) => Ok(Node { name: name.unwrap_or(info.node_id), topology }),
             // Pods could use a volume on other nodes too, and no node would delete it.
             None => Err(format!("volumes on a node need a topology; {hint}").into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_hangs_is_replaced_if_a_new_one_answers() {
+        let folder = tempfile::tempdir().unwrap();
+        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+        let hung = UnixListener::bind(endpoint.path()).unwrap();
+        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
+        let probe = async || {
+            plugin.call(IdentityClient::new(plugin.connection()).probe(ProbeRequest {})).await
+        };
+        let replace = async {
+            let (connection, _) = hung.accept().await.unwrap();
+            connection.writable().await.unwrap();
+            // An empty SETTINGS frame is all that it ever says.
+            connection.try_write(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
+            std::fs::remove_file(endpoint.path()).unwrap();
+            let options = csi_identity::Options { endpoint, ..Default::default() };
+            let driver = csi_identity::Plugin::new("disk.acme.io", "1").unwrap();
+            driver.run_until(options, std::future::pending()).await
+        };
+        let calls = async { (probe().await.unwrap_err().to_string(), probe().await.is_ok()) };
+        tokio::select! {
+            ended = replace => panic!("{ended:?}"),
+            never = plugin.keep_connected() => match never {},
+            answers = timeout(Duration::from_secs(45), calls) => {
+                assert_eq!(answers.unwrap(), ("UNAVAILABLE: the connection is dead".to_owned(), true));
+            }
         }
     }
 }

@@ -42,7 +42,7 @@ impl Presence {
         let readiness = config.settings.gate_on_readiness.then(|| monitor.readiness());
         let presence = Self { driver, recoveries, readiness };
         let mut own = presence.clone();
-        (presence, async move {
+        let follow = async move {
             if let Some(readiness) = &mut own.readiness {
                 _ = readiness.wait_for(Option::is_some).await;
             }
@@ -63,7 +63,8 @@ impl Presence {
                     () = own.becomes_ready() => {}
                 }
             }
-        })
+        };
+        (presence, async move { tokio::join!(plugin.keep_connected(), follow).0 })
     }
 
     /// Waits until the driver is there, and is what `accept` wants.

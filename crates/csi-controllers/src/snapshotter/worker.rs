@@ -13,6 +13,7 @@ use tonic::Code;
 
 use super::calls::{self, Answer, Handle, Volumes};
 use super::content::{Source, Step};
+use super::group;
 use super::names::{GROUP, IMPORTED_MEMBER, SINGLE};
 use crate::api::error::Error;
 use crate::api::events::shorten;
@@ -128,7 +129,11 @@ impl Snapshots {
     }
 
     pub(super) async fn patch(&self, id: &Id, patch: Value) -> Result<(), Error> {
-        self.contents().patch(&id.key.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        let (name, patch) = (&id.key.name, Patch::Merge(patch));
+        self.contents()
+            .patch(name, &PatchParams::default(), &patch)
+            .await
+            .map_err(Error::of_change)?;
         Ok(())
     }
 
@@ -164,6 +169,12 @@ impl Snapshots {
         let mut answer =
             self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
         answer.snapshot.snapshot_id = id;
+        // Such a driver cannot be asked, and says it only with the group.
+        if content.is_made_with_group()
+            && !self.context.driver.can(ControllerCapability::ListSnapshots)
+        {
+            answer.snapshot.ready_to_use = !group::is_waiting(&self.context, content).await?;
+        }
         if !answer.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
             let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
             self.patch(&Id::of(content), json!({"metadata": metadata})).await?;
@@ -224,8 +235,9 @@ impl Snapshots {
 
     async fn patch_status(&self, id: &Id, status: Value) -> Result<(), Error> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        self.contents().patch_status(&id.key.name, &PatchParams::default(), &patch).await?;
-        Ok(())
+        let saved =
+            self.contents().patch_status(&id.key.name, &PatchParams::default(), &patch).await;
+        saved.map(drop).map_err(Error::of_change)
     }
 
     /// For the whole cluster it is unknown where, so that is left to the next poll.
