@@ -4,6 +4,7 @@
 //! their taints after the kubelet has registered it.
 
 use std::convert::Infallible;
+use std::mem::replace;
 use std::time::Duration;
 
 use csi_identity::{Monitor, Readiness, State};
@@ -11,13 +12,16 @@ use futures_util::StreamExt;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::object::{NodeObject, Retry};
 use crate::api::error::Error;
 
 /// While only the entry in the CSINode is missing.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The kubelet writes the CSINode in much less.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(super) struct StartupTaint<'a> {
     pub(super) key: &'a str,
@@ -29,14 +33,20 @@ pub(super) struct StartupTaint<'a> {
 impl StartupTaint<'_> {
     pub(super) async fn run(self) -> Infallible {
         let mut retry = Retry::new("remove the startup taint");
+        // Since when only the CSINode is in the way, and whether the log says so
+        let mut blocked = None;
         loop {
-            let result = self.follow(&mut retry).await;
+            let result = self.follow(&mut retry, &mut blocked).await;
             retry.wait(result).await;
         }
     }
 
     /// Runs until the watch ends.
-    async fn follow(&self, retry: &mut Retry) -> Result<(), Error> {
+    async fn follow(
+        &self,
+        retry: &mut Retry,
+        blocked: &mut Option<(Instant, bool)>,
+    ) -> Result<(), Error> {
         let (mut probes, mut status) = (self.monitor.readiness(), self.monitor.registration());
         let mut changes = self.node.watch().await?;
         let mut tainted = None;
@@ -57,25 +67,40 @@ impl StartupTaint<'_> {
                 Ok(()) = status.changed() => {}
                 () = sleep(POLL_INTERVAL), if tainted.is_some() => {}
             }
-            if let Some(node) = &tainted
-                && self.can_mount(node).await?
-            {
+            let (Some(node), Some(driver)) = (&tainted, self.ready_driver()) else {
+                *blocked = None;
+                continue;
+            };
+            if let Some(reason) = self.obstacle(node, &driver).await? {
+                let (since, has_warned) = blocked.get_or_insert((Instant::now(), false));
+                if since.elapsed() >= PATIENCE && !replace(has_warned, true) {
+                    tracing::warn!(node = self.node.name, "the startup taint stays: {reason}");
+                }
+            } else if self.ready_driver() == Some(driver) {
                 self.remove(node).await?;
                 tainted = None;
             }
         }
     }
 
-    async fn can_mount(&self, node: &DynamicObject) -> Result<bool, Error> {
-        if self.ready_driver().is_none() {
-            return Ok(false);
-        }
-        // The kubelet's confirmation may be older than this Node.
-        let Some(csi_node) = self.csi_node.get().await? else { return Ok(false) };
+    /// Why a driver that is ready cannot mount volumes on this Node. The kubelet's confirmation may be
+    /// older than that.
+    async fn obstacle(
+        &self,
+        node: &DynamicObject,
+        driver: &str,
+    ) -> Result<Option<&'static str>, Error> {
+        let Some(csi_node) = self.csi_node.get().await? else {
+            return Ok(Some("the node has no CSINode"));
+        };
         let mut owners = csi_node.owner_references().iter().filter(|it| it.kind == "Node");
         let mut drivers = csi_node.data["spec"]["drivers"].as_array().into_iter().flatten();
-        Ok(owners.all(|owner| Some(&owner.uid) == node.metadata.uid.as_ref())
-            && self.ready_driver().is_some_and(|name| drivers.any(|it| it["name"] == name)))
+        Ok(if owners.any(|owner| Some(&owner.uid) != node.metadata.uid.as_ref()) {
+            Some("the CSINode belongs to an earlier Node of this name; restart the kubelet")
+        } else {
+            (!drivers.any(|it| it["name"] == driver))
+                .then_some("the CSINode does not list the driver")
+        })
     }
 
     /// The name of the driver, if it is registered and ready.
