@@ -80,6 +80,7 @@ def own_writes() -> list[Write]:
         (claim(OTHER_NODE), annotations({SELECTED: None})),
         (claim(volume="pvc-{uid}"), RESIZING),
         (claim(None, None, "hand-written"), RESIZING),
+        (claim(None, None, "pvc-{uid}"), RESIZING),
         (claim(None, None, "hand-written"), finalizers(CLONING)),
         (snapshot(), finalizers(RESTORING)),
         (content(), {"status": {"readyToUse": True}}),

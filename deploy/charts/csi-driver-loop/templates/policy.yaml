@@ -79,10 +79,13 @@ spec:
         variables.old.metadata.?annotations[?'volume.kubernetes.io/storage-provisioner']
           .or(variables.old.metadata.?annotations[?'volume.beta.kubernetes.io/storage-provisioner'])
           .orValue('') == '{{ $driver }}'
-    # The volume was not made for this claim. Only the volume says whose it is, and a policy cannot read it.
+    # The volume was not made for this claim, or `kubectl replace` has taken the claim's annotations. Only the volume
+    # says whose it is, and a policy cannot read it.
     - name: hasUnknownVolume
       expression: >-
-        has(variables.old.spec.volumeName) && !variables.old.spec.volumeName.endsWith('-' + variables.old.metadata.uid)
+        has(variables.old.spec.volumeName) && (
+          !variables.old.spec.volumeName.endsWith('-' + variables.old.metadata.uid) ||
+          !variables.old.metadata.?annotations.orValue({}).exists(key, key.endsWith('kubernetes.io/storage-provisioner')))
     - name: isWaitingClaim
       expression: >-
         variables.isClaimOfDriver && !('pv.kubernetes.io/bind-completed' in variables.old.metadata.annotations)
