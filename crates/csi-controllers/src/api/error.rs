@@ -84,14 +84,27 @@ impl Error {
 }
 
 /// An error with what caused it, in one line.
-pub(crate) fn with_causes(error: &dyn StdError) -> String {
-    let mut text = error.to_string();
-    for cause in successors(error.source(), |&error| error.source()) {
-        let cause = cause.to_string();
+pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
+    use kube::Error::{Api, Auth, HttpError, HyperError, ReadEvents, RustlsTls, Service};
+    let mut parts: Vec<String> = Vec::new();
+    for error in successors(Some(error), |&error| error.source()) {
+        let text = match error.downcast_ref() {
+            Some(Api(status)) => {
+                parts.push(format!("{} ({})", status.message, status.code));
+                break;
+            }
+            // These only put the name of a type before their cause.
+            Some(Auth(_) | HttpError(_) | HyperError(_) | RustlsTls(_) | Service(_)) => continue,
+            Some(ReadEvents(error)) => {
+                parts.push(error.get_ref().map_or_else(|| error.to_string(), |it| with_causes(it)));
+                break;
+            }
+            _ => error.to_string(),
+        };
         // Many errors already contain their cause.
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
+        if !parts.iter().any(|it| it.contains(&text)) {
+            parts.push(text);
         }
     }
-    text
+    parts.join(": ")
 }
