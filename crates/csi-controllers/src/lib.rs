@@ -50,7 +50,7 @@ mod start;
 pub mod status;
 mod volumes;
 
-pub use api::client::connect;
+pub use api::client::{ConnectError, connect, find_cluster, log_in};
 pub use identity::IdentityOptions;
 pub use options::{ClusterOptions, Controller, Options};
 pub use settings::Settings;

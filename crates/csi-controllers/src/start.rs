@@ -15,7 +15,7 @@ use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Throttle, connect, connect_limited};
+use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Server, Throttle};
 use crate::api::error::with_causes;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
@@ -35,8 +35,8 @@ pub enum StartError {
     #[error("controllers need the service account of a pod")]
     InCluster(#[from] kube::config::InClusterError),
     /// The address or the certificate of the API server cannot be used.
-    #[error("cannot prepare the connection to the API server")]
-    Client(#[from] kube::Error),
+    #[error("cannot prepare the connection to the API server: {}", with_causes(.0))]
+    Client(kube::Error),
     /// The provisioner has no directory.
     #[error("the provisioner needs a directory that outlives its container; set --state-dir")]
     NoStateDir,
@@ -46,6 +46,13 @@ pub enum StartError {
     /// There is no thread left, or no way to write to the directory.
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+// Not as a source, whose text would begin with the name of a type.
+impl From<kube::Error> for StartError {
+    fn from(error: kube::Error) -> Self {
+        Self::Client(error)
+    }
 }
 
 /// Controllers that run in a thread of their own, until the process ends.
@@ -90,23 +97,25 @@ pub async fn start_with(
     if !has_controllers && config.settings.identity.is_idle() {
         return Ok(Controllers { stop, thread: None });
     }
-    if let Err(error) = api_server(&config).and_then(|server| Ok(connect(server)?)) {
+    let server = match api_server(&config).await {
+        Ok(server) => server,
         // The driver should not start with controllers that can never work.
-        if has_controllers {
-            return Err(error);
+        Err(error) if has_controllers => return Err(error),
+        Err(error) => {
+            let cause = with_causes(error.source().unwrap_or(&error));
+            tracing::warn!(
+                cause,
+                "no API server: --publish-identity and --startup-taint need the service account of a pod"
+            );
+            return Ok(Controllers { stop, thread: None });
         }
-        let cause = error.source().map(with_causes);
-        tracing::warn!(
-            cause,
-            "no API server: --publish-identity and --startup-taint need the service account of a pod"
-        );
-        return Ok(Controllers { stop, thread: None });
-    }
+    };
     let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
         let run = || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(run_until(&config, &monitor, &stats, &plugin, stopped.subscribe()))
+            let stop = stopped.subscribe();
+            runtime.block_on(run_until(&config, &server, &monitor, &stats, &plugin, stop))
         };
         while !*stopped.borrow() {
             match catch_unwind(AssertUnwindSafe(run)) {
@@ -141,8 +150,12 @@ pub async fn run_with(
     settings: Settings,
 ) -> Result<Infallible, StartError> {
     let config = configure(plugin, options, settings)?;
+    if config.options.controllers.is_empty() && config.settings.identity.is_idle() {
+        return pending().await;
+    }
+    let server = api_server(&config).await?;
     let (stats, never) = (Stats::new(&monitor.metrics()), watch::Sender::new(false));
-    run_until(&config, &monitor, &stats, plugin, never.subscribe()).await?;
+    run_until(&config, &server, &monitor, &stats, plugin, never.subscribe()).await?;
     pending().await
 }
 
@@ -173,6 +186,7 @@ fn configure(
 /// Runs all that was asked for until `stop` is set.
 async fn run_until(
     config: &Arc<Config>,
+    server: &Arc<Server>,
     monitor: &Monitor,
     stats: &Stats,
     plugin: &csi_identity::Options,
@@ -182,7 +196,7 @@ async fn run_until(
     let identity = async {
         if !settings.identity.is_idle() {
             // A separate client, so that news of an outage does not queue behind the controllers' requests.
-            let client = connect(api_server(config)?)?;
+            let client = server.client(FEW_REQUESTS, None)?;
             let (node, pod) = (options.node_name.as_deref(), options.pod_name.as_deref());
             identity::run(&settings.identity, node, pod, client, monitor, plugin, stop.clone())
                 .await;
@@ -193,7 +207,7 @@ async fn run_until(
         if options.controllers.is_empty() {
             return Ok(());
         }
-        run_controllers(config, monitor, stats, plugin, stop.clone()).await
+        run_controllers(config, server, monitor, stats, plugin, stop.clone()).await
     };
     tokio::select! {
         never = monitor.keep_probing(settings.probe_interval), if config.needs_probes() => match never {},
@@ -203,15 +217,15 @@ async fn run_until(
 
 async fn run_controllers(
     config: &Arc<Config>,
+    server: &Arc<Server>,
     monitor: &Monitor,
     stats: &Stats,
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let (server, settings) = (api_server(config)?, &config.settings);
+    let settings = &config.settings;
     let at_once = if config.deployment == Deployment::Node { FEW_REQUESTS } else { MANY_REQUESTS };
-    let connect =
-        |rate, burst| connect_limited(server.clone(), at_once, Throttle::new(rate, burst));
+    let connect = |rate, burst| server.client(at_once, Throttle::new(rate, burst));
     let client = connect(settings.kube_api_qps, settings.kube_api_burst)?;
     let capacity_client = match settings.kube_api_capacity_qps {
         None => client.clone(),
@@ -237,6 +251,12 @@ async fn run_controllers(
     }
 }
 
-fn api_server(config: &Config) -> Result<kube::Config, StartError> {
-    Ok(config.options.api_server.clone().map_or_else(kube::Config::incluster, Ok)?)
+async fn api_server(config: &Config) -> Result<Arc<Server>, StartError> {
+    let config = config.options.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
+    if config.accept_invalid_certs {
+        tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
+    }
+    let server = Server::new(config).map_err(kube::Error::from)?;
+    server.check().await?;
+    Ok(server)
 }

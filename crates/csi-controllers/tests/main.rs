@@ -5,6 +5,7 @@
 mod api_server;
 mod claims;
 mod cluster;
+mod connection;
 mod driver;
 mod expansion;
 mod groups;

@@ -1,4 +1,6 @@
 //! Watches objects without keeping them, and starts again when a watch breaks.
+//!
+//! The client notices a dead connection, and ends the watch with an error.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
@@ -10,7 +12,7 @@ use kube::api::{WatchEvent, WatchParams};
 use kube::runtime::watcher::{self, Config, Event, watcher};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::api::error::Error;
 use crate::api::lean::Lean;
@@ -18,8 +20,6 @@ use crate::api::pages::PAGE_SIZE;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(5);
-/// The server ends a watch after 290 seconds. A proxy may not pass that on.
-const LONGEST_SILENCE: Duration = Duration::from_secs(300);
 
 /// It must not block.
 pub(crate) type Listener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
@@ -112,9 +112,7 @@ where
     let from = version.clone().unwrap_or_else(|| "0".to_owned());
     let result = async {
         let mut events = pin!(objects.watch(&query, &from).await?);
-        while let Some(event) =
-            timeout(LONGEST_SILENCE, events.try_next()).await.unwrap_or(Ok(None))?
-        {
+        while let Some(event) = events.try_next().await? {
             let (latest, event) = match event {
                 WatchEvent::Added(it) | WatchEvent::Modified(it) => {
                     (it.resource_version(), Event::Apply(it.0))

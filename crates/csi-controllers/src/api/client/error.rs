@@ -1,0 +1,85 @@
+//! Why the API server cannot be reached, in words for its user.
+
+use std::error::Error as StdError;
+use std::io;
+use std::iter::successors;
+
+use hyper_util::client::legacy;
+use rustls::{AlertDescription, CertificateError};
+
+use crate::api::error::with_causes;
+
+/// Error returned when the API server cannot be found or reached, or a login fails.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+#[non_exhaustive]
+pub struct ConnectError(pub(super) String);
+
+impl ConnectError {
+    pub(super) fn address(server: &str) -> Self {
+        Self(format!("invalid server {server:?}: expected a URL such as https://HOST:PORT"))
+    }
+
+    /// It keeps no source: kube would take an unexpected end for the end of a watch, and log it.
+    pub(super) fn of(error: &(dyn StdError + 'static)) -> Self {
+        // The source of an `io::Error` leaves out the error that it wraps.
+        let mut causes = successors(Some(error), |&it| match it.downcast_ref::<io::Error>() {
+            Some(io) => io.get_ref().map(|it| it as _),
+            None => it.source(),
+        });
+        if let Some(text) = causes.find_map(|it| explain(it.downcast_ref()?)) {
+            return Self(text.to_owned());
+        }
+        // Its own text is "client error (Connect)".
+        let cause = error.source().filter(|_| error.is::<legacy::Error>());
+        Self(with_causes(cause.unwrap_or(error)))
+    }
+}
+
+impl From<ConnectError> for kube::Error {
+    fn from(error: ConnectError) -> Self {
+        Self::Service(error.into())
+    }
+}
+
+/// For the errors that rustls shows by the name of a variant.
+fn explain(error: &rustls::Error) -> Option<&'static str> {
+    use CertificateError::*;
+    use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage, PeerIncompatible};
+    Some(match error {
+        InvalidCertificate(error) => match error {
+            ExpiredContext { .. } | NotValidYetContext { .. } => return None,
+            NotValidForName | NotValidForNameContext { .. } => {
+                "the server's certificate is for another name; check the address, or set \
+                 tls-server-name"
+            }
+            UnknownIssuer | BadSignature => {
+                "the server's certificate is signed by an unknown authority; check \
+                 certificate-authority"
+            }
+            UnsupportedSignatureAlgorithmContext { .. }
+            | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+                "the server's certificate is signed with an unsupported algorithm, such as P-521 or \
+                 SHA-1"
+            }
+            _ => {
+                "the server's certificate is unusable; expected X.509 version 3, for a server and \
+                 not for an authority"
+            }
+        },
+        AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::ProtocolVersion)
+        | PeerIncompatible(_) => {
+            "the TLS handshake failed; the server may need an unsupported algorithm, such as P-521, \
+             or a client certificate"
+        }
+        AlertReceived(
+            AlertDescription::BadCertificate
+            | AlertDescription::CertificateExpired
+            | AlertDescription::CertificateRequired
+            | AlertDescription::UnknownCA,
+        ) => "the server expects a valid client certificate",
+        AlertReceived(_) => "the server ended the TLS connection with an error",
+        InvalidMessage(_) => "the server does not answer with TLS; check the address",
+        _ => return None,
+    })
+}

@@ -1,0 +1,108 @@
+//! Runs the `exec` plugin of a kubeconfig.
+//!
+//! kube can do that too, but it blocks a thread without a limit, and runs the plugin for each client.
+
+use std::io::{self, ErrorKind, IsTerminal};
+use std::process::Stdio;
+use std::time::Duration;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::config::{ExecConfig, ExecInteractiveMode, Kubeconfig};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::api::client::error::ConnectError;
+
+/// The status of an ExecCredential.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Answer {
+    pub(super) token: Option<String>,
+    pub(super) client_certificate_data: Option<String>,
+    pub(super) client_key_data: Option<String>,
+    expiration_timestamp: Option<Time>,
+}
+
+impl Answer {
+    pub(super) fn lifetime(&self) -> Option<Duration> {
+        let rest = self.expiration_timestamp.as_ref()?.0.duration_since(Timestamp::now());
+        Some(rest.try_into().unwrap_or_default())
+    }
+
+    fn parse(output: &[u8]) -> Option<Self> {
+        // client-go also takes YAML. kube's parser keeps the fields that a kubeconfig does not have.
+        let yaml =
+            || Kubeconfig::from_yaml(str::from_utf8(output).ok()?).ok()?.other.remove("status");
+        let status = match serde_json::from_slice::<Value>(output) {
+            Ok(mut json) => json.get_mut("status")?.take(),
+            Err(_) => yaml()?,
+        };
+        serde_json::from_value(status).ok()
+    }
+}
+
+/// The plugin is killed at the limit. Errors have neither its arguments nor its output, which are secret.
+pub(super) async fn run(exec: &ExecConfig, limit: Duration) -> Result<Answer, ConnectError> {
+    let is_interactive = match (&exec.interactive_mode, io::stdin().is_terminal()) {
+        (Some(ExecInteractiveMode::Never), _) => false,
+        (Some(ExecInteractiveMode::Always), false) => {
+            return Err(ConnectError("it needs a terminal (interactiveMode: Always)".to_owned()));
+        }
+        (_, is_terminal) => is_terminal,
+    };
+    let mut info = json!({
+        "apiVersion": exec.api_version,
+        "kind": "ExecCredential",
+        "spec": {"interactive": is_interactive},
+    });
+    if exec.provide_cluster_info {
+        info["spec"]["cluster"] = json!(exec.cluster);
+    }
+    let mut command = Command::new(exec.command.as_deref().unwrap_or_default());
+    command
+        .args(exec.args.iter().flatten())
+        .envs(exec.env.iter().flatten().filter_map(|it| it.get("name").zip(it.get("value"))))
+        .env("KUBERNETES_EXEC_INFO", info.to_string())
+        .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
+    for name in exec.drop_env.iter().flatten() {
+        command.env_remove(name);
+    }
+    // Its stderr stays ours, for prompts and for its own errors.
+    let output = timeout(limit, async { command.spawn()?.wait_with_output().await }).await;
+    Err(ConnectError(match output {
+        Ok(Ok(output)) if output.status.success() => match Answer::parse(&output.stdout) {
+            Some(answer) => return Ok(answer),
+            None => "invalid output: expected an ExecCredential with a status".to_owned(),
+        },
+        Ok(Ok(output)) => format!("failed with {}", output.status),
+        Ok(Err(error)) => match &exec.install_hint {
+            Some(hint) if error.kind() == ErrorKind::NotFound => {
+                format!("not found: {}", hint.split_whitespace().collect::<Vec<_>>().join(" "))
+            }
+            _ => format!("cannot run it: {error}"),
+        },
+        Err(_) => format!("no answer within {limit:?}"),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers() {
+        let yaml = "kind: ExecCredential\nstatus:\n  token: a\n  expirationTimestamp: 2001-01-01T00:00:00Z";
+        let answer = Answer::parse(yaml.as_bytes()).unwrap();
+        assert_eq!((answer.lifetime(), answer.token), (Some(Duration::ZERO), Some("a".to_owned())));
+        assert_eq!(Answer::parse(br#"{"status": {"token": "a"}}"#).unwrap().lifetime(), None);
+        for wrong in ["", "[]", "{}", "Password:", r#"{"status": {"expirationTimestamp": "soon"}}"#]
+        {
+            assert!(Answer::parse(wrong.as_bytes()).is_none(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Chooses the proxy by the rules of Go, which kubectl and the original sidecars follow.
+
+use std::net::IpAddr;
+
+use http::Uri;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use ipnet::IpNet;
+use kube::Config;
+
+use super::error::ConnectError;
+
+pub(super) enum Proxy {
+    Http(Intercept),
+    Socks(Intercept),
+}
+
+impl Proxy {
+    /// That of the kubeconfig, whatever `NO_PROXY` says, or else that of the environment.
+    pub(super) fn choose(
+        config: &Config,
+        environment: impl Fn(&str) -> Option<String>,
+    ) -> Result<Option<Self>, ConnectError> {
+        let variable = |name: &str| {
+            let given = |name: &str| environment(name).filter(|it| !it.is_empty());
+            given(name).or_else(|| given(&name.to_lowercase()))
+        };
+        let server = &config.cluster_url;
+        let (name, port) = match server.scheme_str() {
+            Some("http") => ("HTTP_PROXY", 80),
+            _ => ("HTTPS_PROXY", 443),
+        };
+        let (host, port) = (server.host().unwrap_or_default(), server.port_u16().unwrap_or(port));
+        let is_direct = || is_direct(host, port, &variable("NO_PROXY").unwrap_or_default());
+        match (&config.proxy_url, variable(name)) {
+            (Some(url), _) => Self::parse(url.to_string(), "proxy-url", server).map(Some),
+            (None, Some(url)) if !is_direct() => Self::parse(url, name, server).map(Some),
+            (None, _) => Ok(None),
+        }
+    }
+
+    fn parse(url: String, origin: &str, server: &Uri) -> Result<Self, ConnectError> {
+        let proxy = Matcher::builder().all(url).build().intercept(server);
+        let proxy = proxy.and_then(|it| match it.uri().scheme_str() {
+            Some("http" | "https") => Some(Self::Http(it)),
+            Some("socks5" | "socks5h") => Some(Self::Socks(it)),
+            _ => None,
+        });
+        // The value may contain a password.
+        proxy.ok_or_else(|| {
+            ConnectError(format!("invalid {origin}: expected a URL with http, https or socks5"))
+        })
+    }
+}
+
+fn is_direct(host: &str, port: u16, no_proxy: &str) -> bool {
+    let host = host.trim_matches(['[', ']']).to_lowercase();
+    let address = parse_address(&host);
+    let covers = |entry: &str| {
+        if let Ok(network) = entry.parse::<IpNet>() {
+            return address.is_some_and(|it| network.contains(&it));
+        }
+        let name = match entry.rsplit_once(':').filter(|_| parse_address(entry).is_none()) {
+            Some((name, only)) if only.is_empty() || only.parse() == Ok(port) => name,
+            Some(_) => return false,
+            None => entry,
+        };
+        if address.is_some() {
+            return parse_address(name) == address;
+        }
+        match name.strip_prefix("*.").or_else(|| name.strip_prefix('.')) {
+            Some(domain) => is_below(&host, domain),
+            None => host == name || is_below(&host, name),
+        }
+    };
+    host == "localhost"
+        || address.is_some_and(|it| it.is_loopback())
+        || no_proxy.to_lowercase().split(',').map(str::trim).any(|it| it == "*" || covers(it))
+}
+
+fn parse_address(text: &str) -> Option<IpAddr> {
+    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(text);
+    bare.parse().ok().map(|it: IpAddr| it.to_canonical())
+}
+
+fn is_below(host: &str, domain: &str) -> bool {
+    !domain.is_empty() && host.strip_suffix(domain).is_some_and(|it| it.ends_with('.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    fn choose(config: &Config, variables: &[(&str, &str)]) -> Result<Option<String>, String> {
+        let environment = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
+        let proxy = Proxy::choose(config, environment).map_err(|it| it.to_string())?;
+        Ok(proxy.map(|(Proxy::Http(it) | Proxy::Socks(it))| it.uri().to_string()))
+    }
+
+    #[test]
+    fn no_proxy() {
+        for (server, direct, proxied) in [
+            ("127.0.0.1:6443", &[""][..], &[][..]),
+            ("[::1]:6443", &[""], &[]),
+            ("localhost", &[""], &[]),
+            (
+                "api.Corp.example",
+                &["*", "corp.example", ".corp.example", "*.example", "a, API.corp.example:443"],
+                &["", ",", ".", "orp.example", ".api.corp.example", "corp.example:80", "0.0.0.0/0"],
+            ),
+            (
+                "10.96.0.1:6443",
+                &[",10.96.0.1", "10.96.0.1:6443", "a/b,10.96.0.7/12"],
+                &["10.96.0.10", "10.96.0.1:443", "10.0.0.0/16", "0.1", "::/0"],
+            ),
+            ("[fd00::1]", &["fd00:0::1", "[fd00::1]:443", "fd00::/8"], &["fd00::2", "[fd00::1]:1"]),
+        ] {
+            let config = Config::new(format!("https://{server}").parse().unwrap());
+            for list in direct.iter().chain(proxied) {
+                let proxy = choose(&config, &[("HTTPS_PROXY", "proxy:1"), ("NO_PROXY", list)]);
+                assert_eq!(proxy.unwrap().is_none(), direct.contains(list), "{server} {list}");
+            }
+        }
+    }
+
+    #[test]
+    fn where_the_proxy_comes_from() {
+        let mut config = Config::new("https://cluster".parse().unwrap());
+        assert_eq!(choose(&config, &[("HTTP_PROXY", "a:1")]), Ok(None));
+        let lower = [("HTTPS_PROXY", ""), ("https_proxy", "a:1")];
+        assert_eq!(choose(&config, &lower).unwrap().unwrap(), "http://a:1/");
+        assert_eq!(
+            choose(&config, &[("HTTPS_PROXY", "ftp://me:secret@a")]).unwrap_err(),
+            "invalid HTTPS_PROXY: expected a URL with http, https or socks5"
+        );
+        config.proxy_url = "socks5://b:2".parse().ok();
+        let both = [("HTTPS_PROXY", "a:1"), ("NO_PROXY", "*")];
+        assert_eq!(choose(&config, &both).unwrap().unwrap(), "socks5://b:2/");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn other_entries_change_nothing(noise in r"[0-9x-zé:./\[\], ]{0,30}", name in "[a-c]{1,5}") {
+            let host = format!("api.{name}");
+            prop_assert!(!is_direct(&host, 443, &noise));
+            let list = format!("{noise},{name},{noise}");
+            prop_assert!(is_direct(&host, 443, &list));
+        }
+
+        #[test]
+        fn a_network_covers_its_addresses(address: [u8; 4], bits in 1..=32_u8) {
+            let network = format!("{}/{bits}", IpAddr::from(address));
+            prop_assert!(is_direct(&IpAddr::from(address).to_string(), 443, &network));
+            let other = std::net::Ipv4Addr::from(u32::from_be_bytes(address) ^ (1 << (32 - bits)));
+            prop_assert_eq!(is_direct(&other.to_string(), 443, &network), other.is_loopback());
+        }
+    }
+}

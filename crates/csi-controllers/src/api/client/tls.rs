@@ -1,0 +1,183 @@
+//! Which server is trusted, and the certificate of the client.
+
+use std::sync::Arc;
+
+use hyper_rustls::{
+    DefaultServerNameResolver, FixedServerNameResolver, HttpsConnector, ResolveServerName,
+};
+use kube::Config;
+use kube::client::ConfigExt;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime, alg_id};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore,
+    SignatureScheme,
+};
+
+use super::error::ConnectError;
+
+const ALGORITHMS: &str = "RSA with at least 2048 bits, P-256, P-384 or Ed25519";
+
+#[derive(Clone)]
+pub(super) struct Tls {
+    config: ClientConfig,
+    name: Arc<dyn ResolveServerName + Send + Sync>,
+}
+
+impl Tls {
+    pub(super) fn new(config: &Config) -> Result<Self, ConnectError> {
+        let name: Arc<dyn ResolveServerName + Send + Sync> = match config.tls_server_name.clone() {
+            None => Arc::new(DefaultServerNameResolver::default()),
+            Some(name) => {
+                let invalid = ConnectError(format!("invalid tls-server-name {name:?}"));
+                Arc::new(FixedServerNameResolver::new(name.try_into().map_err(|_| invalid)?))
+            }
+        };
+        let roots = config.root_cert.as_ref().filter(|_| !config.accept_invalid_certs);
+        let roots = roots.map(|it| root_store(it).map(|store| (it, store))).transpose()?;
+        // With credentials, kube would run the login plugin.
+        let mut anonymous = config.clone();
+        anonymous.auth_info = Default::default();
+        let mut tls = anonymous.rustls_client_config().map_err(|it| ConnectError::of(&it))?;
+        // The file of a pod stays with kube, which reads it again each minute.
+        if let (Some((trusted, store)), None) = (roots, &config.root_cert_file) {
+            let provider = Arc::clone(tls.crypto_provider());
+            let chains =
+                WebPkiServerVerifier::builder_with_provider(store.into(), provider).build();
+            let chains = chains.map_err(|it| ConnectError::of(&it))?;
+            let verifier = Verifier { chains, trusted: trusted.clone() };
+            tls.dangerous().set_certificate_verifier(Arc::new(verifier));
+        }
+        Ok(Self { config: tls, name })
+    }
+
+    pub(super) fn provider(&self) -> Arc<CryptoProvider> {
+        Arc::clone(self.config.crypto_provider())
+    }
+
+    pub(super) fn with_certificate(&self, certificate: Option<Arc<CertifiedKey>>) -> Self {
+        let mut tls = self.clone();
+        if let Some(certificate) = certificate {
+            tls.config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
+            // A resumed session would have the former certificate.
+            tls.config.resumption = Resumption::default();
+        }
+        tls
+    }
+
+    /// Adds TLS to the connections for `https`, and offers these protocols.
+    pub(super) fn wrap<C>(&self, connector: C, protocols: &[&str]) -> HttpsConnector<C> {
+        let mut config = self.config.clone();
+        config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
+        HttpsConnector::new(connector, config, false, Arc::clone(&self.name))
+    }
+}
+
+/// Reads a client certificate and its key from PEM.
+pub(super) fn client_certificate(
+    chain: &[u8],
+    key: &[u8],
+    provider: &CryptoProvider,
+) -> Result<Arc<CertifiedKey>, ConnectError> {
+    let chain = certificates(chain, "the client certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+        ConnectError("invalid client key: expected a private key in PEM, not encrypted".to_owned())
+    })?;
+    let key = provider.key_provider.load_private_key(key);
+    let key =
+        key.map_err(|_| ConnectError(format!("unsupported client key: expected {ALGORITHMS}")))?;
+    let certificate = CertifiedKey::new(chain, key);
+    // rustls cannot parse X.509 version 1. It need not: judging this certificate is the server's job.
+    match certificate.keys_match() {
+        Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
+            Err(ConnectError("the client key does not belong to the client certificate".to_owned()))
+        }
+        _ => Ok(Arc::new(certificate)),
+    }
+}
+
+/// The certificates in a PEM file, at least one.
+pub(super) fn certificates(
+    pem: &[u8],
+    what: &str,
+) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+    let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok();
+    all.filter(|it| !it.is_empty())
+        .ok_or_else(|| ConnectError(format!("cannot read {what}: expected certificates in PEM")))
+}
+
+fn root_store(certificates: &[Vec<u8>]) -> Result<RootCertStore, ConnectError> {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(&it[..])));
+    if store.is_empty() {
+        return Err(ConnectError("the certificate authority has no valid certificate".to_owned()));
+    }
+    // The key begins with the tag and the length of its algorithm.
+    let is_p521 = |it: &TrustAnchor<'_>| {
+        it.subject_public_key_info.get(2..).is_some_and(|it| it.starts_with(&alg_id::ECDSA_P521))
+    };
+    if store.roots.iter().all(is_p521) {
+        return Err(ConnectError(format!(
+            "the certificate authority has a key on the curve P-521, which is not supported; \
+             expected {ALGORITHMS}"
+        )));
+    }
+    Ok(store)
+}
+
+/// As in Go, a server's certificate needs no issuer if it is itself among the trusted ones.
+#[derive(Debug)]
+struct Verifier {
+    chains: Arc<WebPkiServerVerifier>,
+    trusted: Vec<Vec<u8>>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if !self.trusted.iter().any(|it| it[..] == certificate[..]) {
+            return self.chains.verify_server_cert(certificate, intermediates, name, ocsp, now);
+        }
+        match self.chains.verify_server_cert(certificate, &[], name, ocsp, now) {
+            // webpki looks for an issuer after it has checked dates and purpose. Tests rely on that.
+            Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
+}

@@ -1,0 +1,183 @@
+//! Sends requests over connections whose death is noticed within 40 seconds.
+//!
+//! TCP keepalive is not enough, because a load balancer answers it for a server that is gone. Calls
+//! use HTTP/1 and have time limits. Watches are silent for minutes, so they share one connection of
+//! HTTP/2 with pings. If the server has no HTTP/2, it is asked to end each watch early.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use http::header::AUTHORIZATION;
+use http::uri::Scheme;
+use http::{Request, Response, StatusCode, Uri, Version};
+use hyper_rustls::MaybeHttpsStream;
+use hyper_util::client::legacy;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kube::client::Body;
+use parking_lot::Mutex;
+use rustls::sign::CertifiedKey;
+use tokio::net::TcpStream;
+use tower::timeout::Timeout;
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceExt};
+
+use super::body::{LimitedBody, Silence};
+use super::error::ConnectError;
+use super::proxy::Proxy;
+use super::{Server, TIME_LIMIT};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// After this silence comes a ping.
+const PING_AFTER: Duration = Duration::from_secs(25);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// The server ends a watch after 290 seconds. A proxy that answers pings may not pass that on.
+const LONG_SILENCE: Duration = Duration::from_secs(300);
+/// Without pings. The server sends a bookmark shortly before the end.
+const SHORT_WATCH: &str = "timeoutSeconds=35";
+const SHORT_SILENCE: Duration = Duration::from_secs(40);
+/// Bytes of a watch that may wait in memory. hyper's default is 2 MB.
+const WINDOW: u32 = 64 * 1024;
+
+/// To the server or through a proxy, which may have TLS itself.
+type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
+type Connector<S = Stream> = BoxCloneSyncService<Uri, S, BoxError>;
+type Pool = legacy::Client<Connector<MaybeHttpsStream<Stream>>, Body>;
+
+pub(super) struct Transport {
+    server: Arc<Server>,
+    pools: Mutex<Option<Arc<Pools>>>,
+    lacks_http2: AtomicBool,
+}
+
+/// The connections that were made with one client certificate.
+struct Pools {
+    certificate: Option<Arc<CertifiedKey>>,
+    http1: Pool,
+    http2: Pool,
+}
+
+impl Transport {
+    pub(super) fn new(server: Arc<Server>) -> Self {
+        let is_plain = server.config.cluster_url.scheme() == Some(&Scheme::HTTP);
+        Self { server, pools: Mutex::default(), lacks_http2: is_plain.into() }
+    }
+
+    pub(super) async fn send(
+        self: Arc<Self>,
+        mut request: Request<Body>,
+    ) -> Result<Response<LimitedBody>, ConnectError> {
+        let credentials = self.server.login.credentials(None).await?;
+        if let Some(token) = &credentials.token {
+            request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.clone());
+        }
+        let pools = self.pools(&credentials.certificate);
+        let is_watch = parameters(request.uri()).any(|it| it == "watch=true");
+        let is_long = is_watch && !self.lacks_http2.load(Ordering::Relaxed);
+        if is_watch
+            && !is_long
+            && let Some(uri) = shorten(request.uri())
+        {
+            *request.uri_mut() = uri;
+        }
+        let pool = if is_long { &pools.http2 } else { &pools.http1 };
+        let response = pool.request(request).await.map_err(|error| ConnectError::of(&error))?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            credentials.on_refusal();
+        }
+        let silence = if !is_watch {
+            Silence::Fails(TIME_LIMIT)
+        } else if !is_long {
+            Silence::Fails(SHORT_SILENCE)
+        } else if response.version() == Version::HTTP_2 {
+            Silence::Ends(LONG_SILENCE)
+        } else {
+            self.lacks_http2.store(true, Ordering::Relaxed);
+            Silence::Ends(SHORT_SILENCE)
+        };
+        Ok(response.map(|body| LimitedBody::new(body, silence)))
+    }
+
+    /// The server checks the certificate of a connection at each request, so a new one needs new pools.
+    fn pools(&self, certificate: &Option<Arc<CertifiedKey>>) -> Arc<Pools> {
+        let mut pools = self.pools.lock();
+        let chain = certificate.as_ref().map(|it| &it.cert);
+        pools.take_if(|it| it.certificate.as_ref().map(|it| &it.cert) != chain);
+        let new = || Arc::new(Pools::new(&self.server, certificate.clone()));
+        Arc::clone(pools.get_or_insert_with(new))
+    }
+}
+
+impl Pools {
+    fn new(server: &Server, certificate: Option<Arc<CertifiedKey>>) -> Self {
+        let tls = server.tls.with_certificate(certificate.clone());
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        tcp.set_keepalive(Some(KEEPALIVE));
+        tcp.set_keepalive_interval(Some(KEEPALIVE));
+        tcp.set_keepalive_retries(Some(2));
+        let connector: Connector = match &server.proxy {
+            None => BoxCloneSyncService::new(tcp.map_response(Into::into).map_err(BoxError::from)),
+            Some(Proxy::Http(proxy)) => {
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), tls.wrap(tcp, &[]));
+                if let Some(login) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(login.clone());
+                }
+                let uri = proxy.uri().clone();
+                BoxCloneSyncService::new(tunnel.map_err(move |it| proxy_error(&uri, it.into())))
+            }
+            Some(Proxy::Socks(proxy)) => {
+                let mut socks = SocksV5::new(proxy.uri().clone(), tcp);
+                if let Some((user, password)) = proxy.raw_auth() {
+                    socks = socks.with_auth(user.to_owned(), password.to_owned());
+                }
+                let (socks, uri) = (socks.map_response(Into::into), proxy.uri().clone());
+                BoxCloneSyncService::new(socks.map_err(move |it| proxy_error(&uri, it.into())))
+            }
+        };
+        // A handshake goes on in the background if its request has found another connection.
+        let offer = |protocols| {
+            BoxCloneSyncService::new(Timeout::new(
+                tls.wrap(connector.clone(), protocols),
+                TIME_LIMIT,
+            ))
+        };
+        let mut builder = legacy::Client::builder(TokioExecutor::new());
+        builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
+        let http1 = builder.pool_idle_timeout(TIME_LIMIT).build(offer(&[]));
+        let http2 = builder
+            // To the pool, a connection with running watches is idle.
+            .pool_idle_timeout(None)
+            .http2_keep_alive_interval(PING_AFTER)
+            .http2_keep_alive_timeout(PING_TIMEOUT)
+            .http2_keep_alive_while_idle(true)
+            .http2_initial_stream_window_size(WINDOW)
+            .build(offer(&["h2", "http/1.1"]));
+        Self { certificate, http1, http2 }
+    }
+}
+
+fn proxy_error(proxy: &Uri, error: BoxError) -> BoxError {
+    ConnectError(format!("proxy {proxy}: {}", ConnectError::of(&*error))).into()
+}
+
+fn parameters(uri: &Uri) -> impl Iterator<Item = &str> {
+    uri.query().unwrap_or_default().split('&')
+}
+
+/// The same watch, which the server ends before its silence counts as a failure.
+fn shorten(uri: &Uri) -> Option<Uri> {
+    let is_long = |it: &str| {
+        it.strip_prefix("timeoutSeconds=").is_some_and(|it| !matches!(it.parse(), Ok(1..=35_u32)))
+    };
+    let query: Vec<_> =
+        parameters(uri).map(|it| if is_long(it) { SHORT_WATCH } else { it }).collect();
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(format!("{}?{}", uri.path(), query.join("&")).parse().ok()?);
+    Uri::from_parts(parts).ok()
+}
