@@ -7,7 +7,6 @@ use anyhow::Context;
 use csi_controllers::{ClusterOptions, Options, Settings};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
-use kube::config::{KubeConfigOptions, Kubeconfig};
 
 /// Which controllers run, and for which volumes.
 #[derive(Debug, Default, clap::Args)]
@@ -47,8 +46,7 @@ impl Controllers {
             options.cluster = Some(self.cluster);
         }
         if let Some(file) = self.kubeconfig {
-            let (file, choice) = (Kubeconfig::read_from(file)?, KubeConfigOptions::default());
-            options.api_server = Some(Config::from_custom_kubeconfig(file, &choice).await?);
+            options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
         if let Some(master) = self.master {
             let url = || master.parse().with_context(|| format!("invalid --master {master:?}"));

@@ -36,6 +36,8 @@ pub(crate) fn start_log(verbose: u8, quiet: bool, format: Format) {
         .with_target("grpc_socket", ours)
         // It repeats at each retry what the controllers say once.
         .with_target("kube_runtime", if verbose < 2 { Level::ERROR } else { others })
+        // With insecure-skip-tls-verify, it warns at each connection.
+        .with_target("kube_client::client::tls", if verbose < 2 { Level::ERROR } else { others })
         .with_default(others);
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let layer = match format {

@@ -11,8 +11,6 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use csi_controllers::status::{self, Report};
 use csi_identity::{PluginName, parse_duration};
-use kube::Config;
-use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde::Serialize;
 
 use self::summary::Summary;
@@ -38,7 +36,7 @@ pub(crate) struct Status {
     /// Use this context of the kubeconfig [default: the current one]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// Give up if a request takes longer than this
+    /// Give up if a request or the login takes longer than this
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
     timeout: Duration,
     /// Format of the result
@@ -71,28 +69,12 @@ impl Status {
     }
 
     async fn read(&self) -> anyhow::Result<Report> {
-        let config = self.config().await?;
+        let config =
+            csi_controllers::find_cluster(self.kubeconfig.as_deref(), self.context.as_deref())
+                .map_err(|error| anyhow!("{error}; check --kubeconfig and --context"))?;
         let server = format!("API server {}", config.cluster_url);
-        // The messages of kube contain their causes.
-        let client = csi_controllers::connect(config).map_err(|it| anyhow!("{server}: {it}"))?;
+        let client = csi_controllers::log_in(config, self.timeout).await.context(server.clone())?;
         status::read(client, self.driver.as_ref(), self.timeout).await.context(server)
-    }
-
-    async fn config(&self) -> anyhow::Result<Config> {
-        let choice = KubeConfigOptions { context: self.context.clone(), ..Default::default() };
-        let file = self.kubeconfig.as_ref().map_or_else(Kubeconfig::read, Kubeconfig::read_from);
-        let config = match file {
-            Ok(file) => Config::from_custom_kubeconfig(file, &choice).await,
-            Err(error) if self.is_chosen() => Err(error),
-            Err(error) => Config::incluster().map_err(|_| error),
-        };
-        config.map_err(|error| anyhow!("{error}; check --kubeconfig and --context"))
-    }
-
-    /// Whether the user has named a cluster. Then the pod's own must not take its place.
-    fn is_chosen(&self) -> bool {
-        let has_variable = std::env::var_os("KUBECONFIG").is_some_and(|it| !it.is_empty());
-        self.kubeconfig.is_some() || self.context.is_some() || has_variable
     }
 
     /// The flags that lead kubectl to the same cluster.

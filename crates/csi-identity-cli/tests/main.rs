@@ -10,6 +10,8 @@ mod config;
 mod docs;
 mod doctor;
 mod health;
+#[cfg(feature = "kubernetes")]
+mod kubeconfig;
 mod node;
 mod peers;
 mod program;

@@ -9,7 +9,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass};
 use kube::api::{ApiResource, DynamicObject, ListParams};
-use kube::{Api, Client, Config, Resource, ResourceExt};
+use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
@@ -37,7 +37,7 @@ struct Server {
 
 /// Asks with the kubeconfig of the user, or with the service account of the pod.
 ///
-/// A kubeconfig can name a program that gets the credentials, and waiting for that stops a thread.
+/// A kubeconfig can name an `auth-provider` that runs a program, and waiting for that stops a thread.
 /// So this has its own, which may go on until the process ends.
 pub(super) async fn ask(node: String) -> Result<Cluster, String> {
     let (sender, answer) = oneshot::channel();
@@ -57,9 +57,9 @@ pub(super) async fn ask(node: String) -> Result<Cluster, String> {
 
 async fn ask_server(node: &str) -> Result<Cluster, String> {
     let deadline = Instant::now() + TIME_LIMIT;
-    let config = Config::infer().await;
-    let config = config.map_err(|_| "no kubeconfig or service account found")?;
-    let client = csi_controllers::connect(config).map_err(|error| error.to_string())?;
+    let config = csi_controllers::find_cluster(None, None).map_err(|error| error.to_string())?;
+    let client = csi_controllers::log_in(config, TIME_LIMIT).await;
+    let client = client.map_err(|error| error.to_string())?;
     let server = Server { client, deadline, unchecked: RefCell::default() };
     let (by_name, by_node) = (format!("metadata.name={node}"), format!("spec.nodeName={node}"));
     let (nodes, csi_nodes, drivers, classes, volumes, claims, daemon_sets, pods, events) = tokio::join!(
