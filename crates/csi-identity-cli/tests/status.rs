@@ -265,6 +265,20 @@ fn the_annotation_of_an_uninstalled_driver_is_ignored() {
 }
 
 #[test]
+fn a_leader_whose_driver_is_not_ready_is_a_problem() {
+    let mut cluster = Cluster::with_nodes(&["a"]);
+    cluster.add_lease("foreign", "9999-12-31T23:59:59.000000Z");
+    cluster.add_lease("disk-acme-io", NOW);
+    for (named, code, text) in
+        [("earlier_77c1", 0, "ctl-0"), ("ctl-0_f3a9", 1, "not ready in the leader ctl-0")]
+    {
+        cluster.last("leases")["metadata"]["annotations"] =
+            json!({"csi-identity/holder-not-ready": named});
+        cluster.status("").expect(code, &[text]);
+    }
+}
+
+#[test]
 fn what_waits_has_its_reason() {
     let mut cluster = Cluster::with_nodes(&["a"]);
     cluster.add("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": DRIVER}));

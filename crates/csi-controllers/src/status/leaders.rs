@@ -1,16 +1,17 @@
 //! Finds the replicas that hold the Leases of a driver, ours or those of the Go sidecars.
 
 use clap::ValueEnum;
-use k8s_openapi::api::coordination::v1::LeaseSpec;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::reader::{List, Metadata, ReadError, Reader};
+use super::reader::{List, Metadata, ReadError, Reader, Time};
 use crate::Controller;
 use crate::api::names::object_name;
 
 /// A holder writes the time of its own clock, which may differ from the API server's.
 const CLOCK_SLACK_SECONDS: i64 = 30;
+/// Names the holder of a Lease while its driver is not ready.
+const NOT_READY: &str = "csi-identity/holder-not-ready";
 
 /// The Lease of a controller.
 #[derive(Debug, Serialize)]
@@ -22,6 +23,8 @@ pub struct Leader {
     pub lease: String,
     /// None if the Lease was released or has expired.
     pub holder: Option<String>,
+    /// Whether the holder says that its driver is not ready. It does so with `--gate-on-readiness`.
+    pub not_ready: bool,
 }
 
 pub(super) struct Leases {
@@ -33,7 +36,15 @@ pub(super) struct Leases {
 struct Lease {
     metadata: Metadata,
     #[serde(default)]
-    spec: LeaseSpec,
+    spec: Spec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    holder_identity: Option<String>,
+    lease_duration_seconds: Option<i32>,
+    renew_time: Time,
 }
 
 impl Leases {
@@ -53,10 +64,13 @@ impl Leases {
             let leases = self.all.iter().filter(|it| it.metadata.name == name);
             let lease = leases.max_by_key(|it| it.expiry())?;
             let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
+            let holder = lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty());
+            let named = lease.metadata.annotations.get(NOT_READY);
             Some(Leader {
                 controller: controller.to_possible_value()?.get_name().to_owned(),
                 lease: format!("{}/{name}", lease.metadata.namespace),
-                holder: lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty()),
+                not_ready: holder.is_some() && named == holder.as_ref(),
+                holder,
             })
         };
         Controller::value_variants().iter().filter_map(leader).collect()
@@ -65,7 +79,7 @@ impl Leases {
 
 impl Lease {
     fn expiry(&self) -> i64 {
-        let renewed = self.spec.renew_time.as_ref().map_or(0, |it| it.0.as_second());
+        let renewed = self.spec.renew_time.0.map_or(0, |it| it.as_second());
         renewed + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))
     }
 }

@@ -15,8 +15,8 @@ use kube::Client;
 use kube::api::ListParams;
 use kube::client::Body;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tokio::time::timeout;
 use tower::BoxError;
@@ -58,6 +58,10 @@ pub(super) struct Metadata {
     pub(super) deletion_timestamp: Option<Timestamp>,
 }
 
+/// A time that any program may have written. None if it is missing or out of range, as 9999-12-31 is.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Time(pub(super) Option<Timestamp>);
+
 /// Its methods return whether the list was allowed.
 pub(super) struct Reader {
     client: Client,
@@ -85,6 +89,12 @@ struct Page<T> {
 #[derive(Deserialize)]
 struct Row {
     cells: Vec<Value>,
+}
+
+impl<'de> Deserialize<'de> for Time {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Ok(Self(Option::<String>::deserialize(input)?.and_then(|it| it.parse().ok())))
+    }
 }
 
 impl<'a> List<'a> {

@@ -45,6 +45,7 @@ impl<'a> Summary<'a> {
         }
         problems.extend(node_problems(driver));
         problems.extend(missing_leaders(driver));
+        problems.extend(unready_leaders(driver));
         problems.extend(waits(driver, true));
         Self {
             ready: driver.registered.and(Some(ready)).filter(|_| ready > 0 || unknown.is_empty()),
@@ -80,6 +81,11 @@ pub(super) fn group<T: Copy, K: Ord>(
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(_, items)| Reverse(items.len()));
     groups
+}
+
+/// The pod or host in the identity of a Lease's holder, without the random suffix.
+pub(super) fn replica(holder: &str) -> &str {
+    holder.split_once('_').map_or(holder, |(name, _)| name)
 }
 
 pub(super) fn count(number: usize, noun: &str) -> String {
@@ -144,6 +150,15 @@ fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
     let free = driver.leaders.iter().flatten().filter(|it| it.holder.is_none());
     free.filter(|it| ["provisioner", "attacher"].contains(&it.controller.as_str()))
         .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
+}
+
+fn unready_leaders(driver: &Driver) -> impl Iterator<Item = String> {
+    let unready = driver.leaders.iter().flatten().filter(|it| it.not_ready);
+    let holders = group(unready, |it| it.holder.as_deref().map_or("", replica));
+    holders.into_iter().map(|(holder, leases)| {
+        let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
+        format!("not ready in the leader {holder} ({}); see its log", controllers.join(", "))
+    })
 }
 
 fn waits(driver: &Driver, stuck: bool) -> Vec<String> {

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use csi_controllers::status::{Driver, NodeState, Waiting};
 
-use super::summary::{Summary, capabilities, count, group, some_of, versions};
+use super::summary::{Summary, capabilities, count, group, replica, some_of, versions};
 use crate::output::printable;
 
 const UNKNOWN: &str = "?";
@@ -109,11 +109,6 @@ fn leader_list(driver: &Driver) -> String {
         format!("{holder} ({})", controllers.join(", "))
     });
     holders.collect::<Vec<_>>().join(", ")
-}
-
-/// The pod or host in the identity of a Lease's holder, without the random suffix.
-fn replica(holder: &str) -> &str {
-    holder.split_once('_').map_or(holder, |(name, _)| name)
 }
 
 fn waiting(driver: &Driver) -> String {
