@@ -175,9 +175,9 @@ fn each_driver_has_one_line() {
     cluster.add_lease("disk-acme-io", NOW);
     cluster.add_claim("new", &[]);
     let expected = "\
-DRIVER        VERSIONS              READY  LEADER  WAITING
-disk.acme.io  1.2.3 (2), 1.3.0 (1)  3/3    ctl-0   1 claim
-nfs.io        ?                     ?/1    -       -
+DRIVER        VERSIONS                         READY  LEADER  WAITING
+disk.acme.io  1.2.3 (2 nodes), 1.3.0 (1 node)  3/3    ctl-0   1 claim
+nfs.io        ?                                ?/1    -       -
 
 Unknown:
 - nfs.io: version and readiness on 1 node: it runs without --publish-identity
@@ -195,7 +195,7 @@ fn details_name_nodes_and_reasons() {
     cluster.add_lease("external-attacher-leader-disk-acme-io", EARLIER);
     let expected = "\
 Driver:        disk.acme.io
-Versions:      1.2.3 (2), 1.3.0 (1)
+Versions:      1.2.3 (2 nodes), 1.3.0 (1 node)
 Capabilities:  CONTROLLER_SERVICE
 Nodes:         2 ready of 3 registered
 Leaders:       ctl-0 (provisioner), none (attacher)
@@ -216,6 +216,13 @@ To examine a node:
     expect_exactly(&output, 1, expected);
     output.expect(1, &["-- doctor disk.acme.io"]);
     cluster.status("typo.acme.io").expect(1, &["not registered on any node"]);
+}
+
+#[test]
+fn a_healthy_driver_is_examined_where_it_runs() {
+    let mut cluster = Cluster::with_nodes(&["b"]);
+    cluster.add("csinodes", json!({"metadata": {"name": "a"}, "spec": {}}));
+    cluster.status(DRIVER).expect(0, &["absent from a", "debug node/b"]);
 }
 
 #[test]

@@ -32,8 +32,10 @@ pub(super) fn write_table(
         let ready = format!("{}/{}", number(summary.ready), number(driver.registered));
         rows.push([name.clone(), version_list(driver), ready, leader(driver), waiting(driver)]);
         let line = |text: &String| format!("{name}: {}", shorten(text));
-        problems.extend(summary.problems.iter().take(share).map(line));
-        if let more @ 1.. = summary.problems.len().saturating_sub(share) {
+        // A last problem takes no more room than the line that would count it.
+        let shown = if summary.problems.len() == share + 1 { share + 1 } else { share };
+        problems.extend(summary.problems.iter().take(shown).map(line));
+        if let more @ 1.. = summary.problems.len().saturating_sub(shown) {
             problems.push(format!("{name}: {more} more; see `csi-identity status {name}`"));
         }
         unknown.extend(summary.unknown.iter().map(line));
@@ -78,15 +80,16 @@ pub(super) fn write_details(
 fn node_to_examine(driver: &Driver) -> Option<&str> {
     let running = driver.nodes.iter().filter(|it| it.state != NodeState::NodeDown);
     let worst = running.min_by_key(|it| it.state);
-    let troubled = worst.filter(|it| it.state < NodeState::Unknown).map(|it| &it.name);
-    troubled.or(driver.absent_from.first()).or(worst.map(|it| &it.name)).map(String::as_str)
+    worst.map(|it| &it.name).or(driver.absent_from.first()).map(String::as_str)
 }
 
 fn version_list(driver: &Driver) -> String {
     match &versions(driver)[..] {
         [] => UNKNOWN.to_owned(),
         [(version, nodes)] if nodes.len() == driver.nodes.len() => (*version).to_owned(),
-        all => some_of(all.iter().map(|(version, nodes)| format!("{version} ({})", nodes.len()))),
+        all => {
+            some_of(all.iter().map(|(it, nodes)| format!("{it} ({})", count(nodes.len(), "node"))))
+        }
     }
 }
 
