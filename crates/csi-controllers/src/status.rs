@@ -11,25 +11,36 @@
 //! # }
 //! ```
 
+mod claims;
+mod events;
 mod leaders;
+mod lifecycle;
 mod nodes;
+mod objects;
 mod pods;
 mod reader;
+mod topology;
+mod volumes;
 mod waiting;
+mod workloads;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use csi_identity::PluginName;
 use kube::Client;
 use serde::{Deserialize, Serialize};
 
+use self::claims::{Class, Classes};
 pub use self::leaders::Leader;
 use self::leaders::Leases;
+use self::lifecycle::{ByDriver, Lifecycle};
 use self::nodes::Nodes;
 pub use self::nodes::{Node, NodeState};
+use self::objects::Metadata;
 pub use self::reader::ReadError;
-use self::reader::{List, Metadata, Reader, STORAGE};
+use self::reader::{List, Reader, STORAGE};
+use self::topology::Topology;
 pub use self::waiting::{Operation, Waiting};
 pub use crate::identity::annotation::{Condition, Identity};
 
@@ -59,6 +70,12 @@ pub struct Driver {
     pub claims: Option<Vec<Waiting>>,
     /// VolumeAttachments that wait, oldest first.
     pub attachments: Option<Vec<Waiting>>,
+    /// Volumes that pods wait for on their nodes, oldest first.
+    pub mounts: Option<Vec<Waiting>>,
+    /// PersistentVolumes that wait for their deletion or their node, oldest first.
+    pub volumes: Option<Vec<Waiting>>,
+    /// Snapshots and group snapshots that wait, oldest first.
+    pub snapshots: Option<Vec<Waiting>>,
     /// The nodes where it is registered, or tries to register.
     pub nodes: Vec<Node>,
     /// The other nodes. Only filled if this driver was asked for by name.
@@ -80,20 +97,18 @@ pub async fn read(
         // Provisioners that are not CSI drivers usually have a slash in their names.
         None => name.parse::<PluginName>().is_ok(),
     };
-    let classes_and_claims = async {
-        let classes = provisioners(&reader).await?;
-        let claims = waiting::claims(&reader, &classes, &is_wanted).await?;
-        Ok((classes, claims))
-    };
-    let (mut names, mut nodes, leases, (classes, mut claims), mut attachments) = tokio::try_join!(
-        declared_drivers(&reader),
-        Nodes::read(&reader, &is_wanted),
+    let (mut names, classes, topology) =
+        tokio::try_join!(declared_drivers(&reader), classes(&reader), Topology::read(&reader))?;
+    let (mut nodes, leases, mut waits) = tokio::try_join!(
+        Nodes::read(&reader, &topology, &is_wanted),
         Leases::read(&reader),
-        classes_and_claims,
-        waiting::attachments(&reader),
+        Lifecycle::read(&reader, &classes, &topology, &is_wanted),
     )?;
     names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
-    names.extend(claims.iter().chain(&attachments).flat_map(BTreeMap::keys).cloned());
+    // Nothing says whether a provisioner is a CSI driver. Others often have names such as nfs-client.
+    let is_csi = |name: &&String| name.contains('.') && !waits.other_provisioners.contains(*name);
+    names.extend(classes.values().map(|it| &it.provisioner).filter(is_csi).cloned());
+    names.extend(waits.drivers().cloned());
     names.extend(driver.map(PluginName::to_string));
 
     let describe = |name: String| {
@@ -101,13 +116,17 @@ pub async fn read(
         let registered = own.as_ref().map(|own| own.iter().filter(|it| it.registered).count());
         let own = own.unwrap_or_default();
         let absent_from = driver.and(nodes.as_ref()).map(|it| it.other_than(&own));
-        let classes = classes.iter().filter(|(_, provisioner)| **provisioner == name);
+        let classes = classes.iter().filter(|(_, class)| class.provisioner == name);
+        let take = |all: &mut ByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
         Driver {
             registered,
             storage_classes: classes.map(|(class, _)| class.clone()).collect(),
             leaders: leases.as_ref().map(|it| it.leaders(&name)),
-            claims: claims.as_mut().map(|it| it.remove(&name).unwrap_or_default()),
-            attachments: attachments.as_mut().map(|it| it.remove(&name).unwrap_or_default()),
+            claims: take(&mut waits.claims),
+            attachments: take(&mut waits.attachments),
+            mounts: take(&mut waits.mounts),
+            volumes: take(&mut waits.volumes),
+            snapshots: take(&mut waits.snapshots),
             nodes: own,
             absent_from: absent_from.unwrap_or_default(),
             name,
@@ -128,15 +147,9 @@ async fn declared_drivers(reader: &Reader) -> Result<BTreeSet<String>, ReadError
     Ok(names)
 }
 
-/// The provisioner of each StorageClass.
-async fn provisioners(reader: &Reader) -> Result<BTreeMap<String, String>, ReadError> {
-    #[derive(Deserialize)]
-    struct Class {
-        metadata: Metadata,
-        provisioner: String,
-    }
-    let mut classes = BTreeMap::new();
-    let add = |it: Class| _ = classes.insert(it.metadata.name, it.provisioner);
+async fn classes(reader: &Reader) -> Result<Classes, ReadError> {
+    let mut classes = Classes::new();
+    let add = |it: Class| _ = classes.insert(it.metadata.name.clone(), it);
     reader.objects(List::new(STORAGE, "storageclasses"), add).await?;
     Ok(classes)
 }

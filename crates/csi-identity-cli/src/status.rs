@@ -19,8 +19,8 @@ use crate::output::{Format, printable, write_json};
 /// Show the versions and the readiness of the drivers in a cluster
 ///
 /// Finds the cluster as kubectl does, and only reads. Versions and readiness come from drivers that
-/// run with --publish-identity. Nodes, leaders, and claims and attachments that wait are shown for
-/// every driver.
+/// run with --publish-identity. Nodes, leaders, and the pods, volumes and snapshots that wait are shown
+/// for every driver.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Exit codes:

@@ -14,6 +14,9 @@ const DRIVER: &str = "disk.acme.io";
 const DATE: &str = "Thu, 02 Jan 2020 12:00:00 GMT";
 const NOW: &str = "2020-01-02T12:00:00Z";
 const EARLIER: &str = "2020-01-02T10:00:00Z";
+const CLAIMS: &str = "persistentvolumeclaims";
+const VOLUMES: &str = "persistentvolumes";
+const CONTENTS: &str = "volumesnapshotcontents";
 const READY: &str = "\
 version: 1.2.3
 capabilities: CONTROLLER_SERVICE
@@ -45,7 +48,8 @@ impl Cluster {
             "csinodes",
             json!({"metadata": metadata, "spec": {"drivers": [{"name": DRIVER}]}}),
         );
-        self.add("nodes", json!({"cells": [name, "Ready,SchedulingDisabled"]}));
+        let object = json!({"metadata": {"labels": {"host": name}}});
+        self.add("nodes", json!({"cells": [name, "Ready,SchedulingDisabled"], "object": object}));
         let state = json!({"running": {"startedAt": EARLIER}});
         let running = |name| json!({"name": name, "ready": true, "state": state});
         let pod = json!({
@@ -59,9 +63,7 @@ impl Cluster {
 
     fn add_claim(&mut self, name: &str, events: &[[&str; 3]]) -> &mut Value {
         for [kind, reason, message] in events {
-            let about = json!({"uid": name});
-            let event = json!({"involvedObject": about, "type": kind, "reason": reason, "message": message});
-            self.add("events", event);
+            self.add_event(name, [kind, reason, message], NOW);
         }
         let metadata = json!({
             "namespace": "shop",
@@ -72,8 +74,62 @@ impl Cluster {
         });
         let spec =
             json!({"storageClassName": "disk", "resources": {"requests": {"storage": "2Gi"}}});
-        self.add("persistentvolumeclaims", json!({"metadata": metadata, "spec": spec}));
-        self.last("persistentvolumeclaims")
+        self.add(CLAIMS, json!({"metadata": metadata, "spec": spec}));
+        self.last(CLAIMS)
+    }
+
+    /// A bound claim with its volume, which is returned.
+    fn add_volume(&mut self, name: &str) -> &mut Value {
+        let claim = self.add_claim(name, &[]);
+        claim["spec"]["volumeName"] = json!(format!("pv-{name}"));
+        claim["status"] = json!({"capacity": {"storage": "2Gi"}});
+        let spec = json!({
+            "csi": {"driver": DRIVER},
+            "claimRef": {"namespace": "shop", "name": name},
+            "persistentVolumeReclaimPolicy": "Delete",
+        });
+        let metadata = json!({"name": format!("pv-{name}"), "uid": format!("pv-{name}")});
+        let status = json!({"phase": "Bound", "lastPhaseTransitionTime": EARLIER});
+        self.add(VOLUMES, json!({"metadata": metadata, "spec": spec, "status": status}));
+        self.last(VOLUMES)
+    }
+
+    /// The pod `web`, which has not started.
+    fn add_pod(&mut self, claim: &str, node: Option<&str>) -> &mut Value {
+        let metadata =
+            json!({"namespace": "shop", "name": "web", "uid": "web", "creationTimestamp": EARLIER});
+        let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]);
+        let spec = json!({"nodeName": node, "volumes": volumes});
+        let status = json!({"phase": "Pending"});
+        self.add(
+            "pods",
+            json!({"cells": [], "metadata": metadata, "spec": spec, "status": status}),
+        );
+        self.last("pods")
+    }
+
+    fn add_event(
+        &mut self,
+        uid: &str,
+        [kind, reason, message]: [&str; 3],
+        time: &str,
+    ) -> &mut Value {
+        let event = json!({
+            "involvedObject": {"uid": uid},
+            "type": kind,
+            "reason": reason,
+            "message": message,
+            "firstTimestamp": time,
+            "lastTimestamp": time,
+        });
+        self.add("events", event);
+        self.last("events")
+    }
+
+    fn add_class(&mut self, name: &str, provisioner: &str) {
+        let mut class = json!({"metadata": {"name": name}, "provisioner": provisioner});
+        class["volumeBindingMode"] = json!("WaitForFirstConsumer");
+        self.add("storageclasses", class);
     }
 
     fn add_lease(&mut self, name: &str, renewed: &str) {
@@ -141,7 +197,13 @@ impl Cluster {
         else {
             return;
         };
-        let all = self.objects.get(path.rsplit('/').next().unwrap()).map_or(&[][..], Vec::as_slice);
+        let plural = path.rsplit('/').next().unwrap();
+        let mut all = self.objects.get(plural).cloned().unwrap_or_default();
+        for (selector, runs) in [("phase%3DRunning", true), ("phase%21%3DRunning", false)] {
+            all.retain(|it| {
+                !query.contains(selector) || (it["status"]["phase"] == "Running") == runs
+            });
+        }
         let token = query.split(['&', ' ']).find_map(|it| it.strip_prefix("continue="));
         let first = token.map_or(0, |it| it.parse().unwrap());
         let end = all.len().min(first + 2);
@@ -154,6 +216,7 @@ impl Cluster {
         let code = match self.forbidden.iter().any(|end| path.ends_with(end)) {
             _ if !head.contains("Bearer fresh") => 401,
             true => 403,
+            false if path.contains("snapshot") && all.is_empty() => 404,
             false => 200,
         };
         let answer = format!("HTTP/1.1 {code} \r\ndate: {DATE}\r\nconnection: close\r\n\r\n{body}");
@@ -317,16 +380,315 @@ fn what_waits_has_its_reason() {
     let expected = "4 claims, 2 attachments
 
 Problems:
-- claim shop/failed waits for a volume: pool is full
-- claim shop/old waits for a volume: waiting
-- claim shop/small waits for expansion: too large
+- claim shop/failed waits for a volume since 2020-01-02T12:00:00Z: pool is full
+- claim shop/old waits for a volume since 2020-01-02T10:00:00Z: waiting
+- claim shop/small waits for expansion since 2020-01-02T12:00:00Z: too large
 - volume in on a waits for attachment: no slot
-- volume out on a waits for detachment: busy
+- volume out on a waits for detachment since 2020-01-02T12:00:00Z: busy
 
 Good to know:
-- claim shop/used waits for a node: pod
+- claim shop/used waits for a node since 2020-01-02T12:00:00Z: pod
 ";
     expect_exactly(&cluster.status(DRIVER), 1, expected);
+}
+
+/// A change to a healthy cluster with the volume `data`, the exit code, and a part of the details.
+type Case = (fn(&mut Cluster), i32, &'static str);
+
+const NOTHING: &str = "Waiting:       -\n";
+
+#[track_caller]
+fn check(prepare: fn(&mut Cluster), cases: &[Case]) {
+    for (index, (change, code, text)) in cases.iter().enumerate() {
+        let mut cluster = Cluster::with_nodes(&["a"]);
+        cluster.add_class("disk", DRIVER);
+        cluster.add_volume("data");
+        prepare(&mut cluster);
+        change(&mut cluster);
+        println!("case {index}");
+        expect_exactly(&cluster.status(DRIVER), *code, text);
+    }
+}
+
+fn written(time: &str, fields: Value) -> Value {
+    json!([{"time": time, "fieldsV1": fields}, {"time": NOW, "fieldsV1": {"f:status": {}}}])
+}
+
+#[test]
+fn creation_counts_from_when_the_driver_is_asked() {
+    const NODE: &str = "volume.kubernetes.io/selected-node";
+    fn select(cluster: &mut Cluster, node: &str, time: &str) {
+        let metadata = &mut cluster.last(CLAIMS)["metadata"];
+        metadata["annotations"][NODE] = json!(node);
+        let fields = json!({"f:metadata": {"f:annotations": {format!("f:{NODE}"): {}}}});
+        metadata["managedFields"] = written(time, fields);
+    }
+    fn refuse(cluster: &mut Cluster, message: &str) {
+        let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
+        cluster.last("pods")["status"]["conditions"] = json!([condition]);
+    }
+    let prepare = |it: &mut Cluster| {
+        it.add_claim("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
+        it.add_pod("new", None);
+    };
+    let cases: [Case; 7] = [
+        (
+            |it| select(it, "a", NOW),
+            0,
+            "shop/new of pod shop/web on a waits for a volume since 2020-01-02T12",
+        ),
+        (|it| select(it, "a", EARLIER), 1, "waits for a volume since 2020-01-02T10"),
+        (|it| select(it, "b", EARLIER), 1, ": the Node is gone"),
+        (
+            |it| refuse(it, "Insufficient cpu"),
+            0,
+            "waits for a node since 2020-01-02T10:00:00Z: Insufficient cpu",
+        ),
+        (|it| refuse(it, "1 node(s) did not have enough free storage"), 1, "free storage"),
+        (
+            |it| {
+                it.add_event("new", ["Warning", "ProvisioningFailed", "full"], EARLIER);
+                it.objects.get_mut("pods").unwrap().pop();
+            },
+            0,
+            NOTHING,
+        ),
+        (
+            |it| {
+                select(it, "a", EARLIER);
+                let source = json!({"apiGroup": "import.io", "kind": "Image", "name": "large"});
+                it.last(CLAIMS)["spec"]["dataSourceRef"] = source;
+            },
+            0,
+            "another program fills it from Image large",
+        ),
+    ];
+    check(prepare, &cases);
+}
+
+#[test]
+fn changes_count_from_the_request() {
+    fn grow(cluster: &mut Cluster, time: &str, conditions: Value) {
+        let claim = cluster.last(CLAIMS);
+        claim["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
+        let fields = json!({"f:spec": {"f:resources": {"f:requests": {"f:storage": {}}}}});
+        claim["metadata"]["managedFields"] = written(time, fields);
+        claim["status"]["conditions"] = conditions;
+    }
+    fn pending() -> Value {
+        json!({"type": "FileSystemResizePending", "lastTransitionTime": EARLIER})
+    }
+    let cases: [Case; 6] = [
+        (|_| {}, 0, NOTHING),
+        (|it| grow(it, NOW, json!([])), 0, "waits for expansion"),
+        (
+            |it| grow(it, EARLIER, json!([])),
+            1,
+            "shop/data of pod shop/web on a waits for expansion",
+        ),
+        (|it| grow(it, EARLIER, json!([pending()])), 0, "the kubelet finishes it"),
+        (
+            |it| grow(it, NOW, json!([pending(), {"type": "NodeResizeError", "message": "EIO"}])),
+            1,
+            "EIO",
+        ),
+        (
+            |it| {
+                let claim = it.last(CLAIMS);
+                claim["spec"]["volumeAttributesClassName"] = json!("fast");
+                let fields = json!({"f:spec": {"f:volumeAttributesClassName": {}}});
+                claim["metadata"]["managedFields"] = written(EARLIER, fields);
+            },
+            1,
+            "waits for modification since 2020-01-02T10",
+        ),
+    ];
+    check(|it| it.add_pod("data", Some("a"))["status"]["phase"] = json!("Running"), &cases);
+}
+
+#[test]
+fn a_pod_that_cannot_mount_its_volume_is_named() {
+    fn fail<'a>(cluster: &'a mut Cluster, volume: &str, time: &str) -> &'a mut Value {
+        let message =
+            format!("MountVolume.SetUp failed for volume \"{volume}\" : rpc error: bad disk");
+        cluster.add_event("web", ["Warning", "FailedMount", &message], time)
+    }
+    const LINE: &str = "- volume shop/data of pod shop/web on a waits for mounting since \
+        2020-01-02T10:00:00Z: MountVolume.SetUp failed: rpc error: bad disk\n";
+    let cases: [Case; 13] = [
+        (|_| {}, 0, NOTHING),
+        (|it| _ = fail(it, "pv-data", EARLIER), 1, LINE),
+        (|it| _ = fail(it, "pv-data", NOW), 0, "bad disk"),
+        (|it| fail(it, "pv-data", NOW)["count"] = json!(3), 1, "bad disk"),
+        (|it| _ = fail(it, "config", EARLIER), 0, NOTHING),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER);
+                it.forbidden = vec![VOLUMES, "v1/pods", "v1/events", "v1/persistentvolumeclaims"];
+            },
+            1,
+            LINE,
+        ),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER);
+                it.last(VOLUMES)["spec"]["csi"]["driver"] = json!("other.io");
+            },
+            0,
+            NOTHING,
+        ),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER);
+                it.add_event("web", ["Normal", "Pulling", "image"], NOW);
+            },
+            0,
+            NOTHING,
+        ),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER);
+                let condition = json!({"type": "PodReadyToStartContainers", "status": "True"});
+                it.last("pods")["status"]["conditions"] = json!([condition]);
+            },
+            0,
+            NOTHING,
+        ),
+        (
+            |it| {
+                fail(it, "keys", EARLIER);
+                it.last("pods")["spec"]["volumes"] =
+                    json!([{"name": "keys", "csi": {"driver": DRIVER}}]);
+            },
+            1,
+            "volume keys of pod shop/web",
+        ),
+        (
+            |it| {
+                let text =
+                    "Waiting for detach for volume \"pv-data\" Volume is already used by pod(s) b";
+                it.add_event("web", ["Warning", "FailedAttachVolume", text], EARLIER);
+            },
+            0,
+            "already used by pod(s) b",
+        ),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER);
+                let source = json!({"persistentVolumeName": "pv-data"});
+                let spec = json!({"attacher": DRIVER, "nodeName": "a", "source": source});
+                let status = json!({"attachError": {"message": "no slot"}});
+                it.add("volumeattachments", json!({"spec": spec, "status": status}));
+            },
+            1,
+            "1 attachment\n\nProblems:\n- volume pv-data of pod shop/web on a waits for attachment: no slot",
+        ),
+        (
+            |it| {
+                it.last("pods")["metadata"]["deletionTimestamp"] = json!(EARLIER);
+                it.last("pods")["status"]["phase"] = json!("Failed");
+            },
+            1,
+            "shop/data of pod shop/web on a waits for unmounting",
+        ),
+    ];
+    check(|it| _ = it.add_pod("data", Some("a")), &cases);
+}
+
+#[test]
+fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
+    let prepare = |it: &mut Cluster| {
+        let term =
+            json!({"matchExpressions": [{"key": "host", "operator": "In", "values": ["b"]}]});
+        it.last(VOLUMES)["spec"]["nodeAffinity"] =
+            json!({"required": {"nodeSelectorTerms": [term]}});
+    };
+    let cases: [Case; 4] = [
+        (|_| {}, 0, "volume pv-data waits for a node: its node is gone: no node has host=b"),
+        (
+            |it| _ = it.add_pod("data", None),
+            1,
+            "pv-data of pod shop/web waits for a node since 2020",
+        ),
+        (|it| it.add_node("b"), 0, NOTHING),
+        (
+            |it| it.last(VOLUMES)["status"]["phase"] = json!("Released"),
+            1,
+            "deletion since 2020-01-02T10:00:00Z: its node is gone",
+        ),
+    ];
+    check(prepare, &cases);
+}
+
+#[test]
+fn a_released_volume_waits_for_its_deletion() {
+    let cases: [Case; 4] = [
+        (|_| {}, 0, "volume pv-data waits for deletion"),
+        (
+            |it| it.last(VOLUMES)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
+            1,
+            "1 volume",
+        ),
+        (
+            |it| _ = it.add_event("pv-data", ["Warning", "VolumeFailedDelete", "busy"], NOW),
+            1,
+            ": busy",
+        ),
+        (
+            |it| it.last(VOLUMES)["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain"),
+            0,
+            NOTHING,
+        ),
+    ];
+    let prepare = |it: &mut Cluster| {
+        it.last(VOLUMES)["status"] = json!({"phase": "Released", "lastPhaseTransitionTime": NOW});
+    };
+    check(prepare, &cases);
+}
+
+#[test]
+fn a_snapshot_may_take_long_after_it_is_cut() {
+    fn delete(cluster: &mut Cluster, annotation: &str) {
+        cluster.last(CONTENTS)["metadata"] = json!({
+            "deletionTimestamp": EARLIER,
+            "annotations": {format!("snapshot.storage.kubernetes.io/{annotation}"): "yes"},
+            "finalizers": ["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"],
+        });
+    }
+    let prepare = |it: &mut Cluster| {
+        let user = json!({"namespace": "shop", "name": "monday"});
+        let spec = json!({"driver": DRIVER, "volumeSnapshotRef": user});
+        it.add(CONTENTS, json!({"metadata": {"creationTimestamp": EARLIER}, "spec": spec}));
+    };
+    let cases: [Case; 6] = [
+        (|_| {}, 1, "snapshot shop/monday waits for completion since 2020-01-02T10"),
+        (|it| it.last(CONTENTS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
+        (|it| it.last(CONTENTS)["status"] = json!({"creationTime": 1}), 0, "it is cut"),
+        (
+            |it| {
+                it.last(CONTENTS)["status"] =
+                    json!({"creationTime": 1, "error": {"message": "lost"}});
+            },
+            1,
+            "lost",
+        ),
+        (|it| delete(it, "volumesnapshot-being-deleted"), 1, "waits for deletion"),
+        (|it| delete(it, "other"), 0, NOTHING),
+    ];
+    check(prepare, &cases);
+}
+
+#[test]
+fn a_class_whose_driver_is_missing_is_a_problem() {
+    let mut cluster = Cluster::default();
+    for provisioner in ["nfs-client", "rancher.io/local-path", "nfs.acme.io"] {
+        cluster.add_class(provisioner, provisioner);
+    }
+    let annotations = json!({"pv.kubernetes.io/provisioned-by": "nfs.acme.io"});
+    cluster.add(VOLUMES, json!({"metadata": {"annotations": annotations}}));
+    cluster.status("").expect(0, &["No CSI driver found."]);
+    cluster.add_class("disk", DRIVER);
+    cluster.status("").expect(1, &["disk.acme.io: not registered on any node"]);
 }
 
 #[test]
@@ -351,6 +713,9 @@ fn few_rights_show_what_they_may() {
         ("/nodes", 0, ["1.2.3 ?/1", "the Node cannot be read"]),
         ("/csinodes", 0, ["?/?", "1 claim"]),
         ("/volumeattachments", 0, ["1/1", "1 claim, ? attachments"]),
+        ("/pods", 0, ["1 claim, ? mounts", "- pods: not allowed"]),
+        ("/persistentvolumes", 0, ["1 claim, ? volumes", "persistentvolumes: not allowed"]),
+        ("contents", 0, ["1 claim, ? snapshots", "volumesnapshotcontents: not allowed"]),
         ("v1/persistentvolumeclaims", 0, ["1 claim", "claims outside namespace shop"]),
         ("", 2, ["API server", "RBAC forbids all lists"]),
     ] {

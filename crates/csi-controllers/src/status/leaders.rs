@@ -4,7 +4,8 @@ use clap::ValueEnum;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::reader::{List, Metadata, ReadError, Reader, Time};
+use super::objects::{Metadata, Time};
+use super::reader::{List, ReadError, Reader};
 use crate::Controller;
 use crate::api::names::object_name;
 

@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use csi_identity::State;
 use serde::{Deserialize, Serialize};
 
+use super::objects::Metadata;
 use super::pods::{Pods, Writer};
-use super::reader::{CORE, List, Metadata, ReadError, Reader, STORAGE};
+use super::reader::{List, ReadError, Reader, STORAGE};
+use super::topology::{Health, Topology};
 use crate::identity::annotation::{Identity, PREFIX};
 
 /// A driver on a node.
@@ -56,13 +58,6 @@ struct Entry {
     annotation: Option<Result<Identity, String>>,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Health {
-    Ready,
-    Down(&'static str),
-    Unknown,
-}
-
 #[derive(Deserialize)]
 struct CsiNode {
     metadata: Metadata,
@@ -83,38 +78,31 @@ impl Nodes {
     /// None if CSINodes are forbidden.
     pub(super) async fn read(
         reader: &Reader,
+        topology: &Topology,
         is_wanted: &impl Fn(&str) -> bool,
     ) -> Result<Option<Self>, ReadError> {
         let (mut names, mut entries) = (Vec::new(), Vec::new());
-        let csi_nodes_and_pods = async {
-            let add = |it: CsiNode| {
-                let wanted = it.entries().into_iter().filter(|(driver, _)| is_wanted(driver));
-                let node = &it.metadata.name;
-                entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
-                names.push(it.metadata.name);
-            };
-            if !reader.objects(List::new(STORAGE, "csinodes"), add).await? {
-                return Ok(None);
-            }
-            let pods = entries.iter().filter_map(|(.., entry)| entry.identity()?.pod.as_deref());
-            let pods = pods.collect();
-            Pods::read(reader, pods).await.map(Some)
+        let add = |it: CsiNode| {
+            let wanted = it.entries().into_iter().filter(|(driver, _)| is_wanted(driver));
+            let node = &it.metadata.name;
+            entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
+            names.push(it.metadata.name);
         };
-        let (pods, health) = tokio::try_join!(csi_nodes_and_pods, read_health(reader))?;
-        let Some(pods) = pods else { return Ok(None) };
+        if !reader.objects(List::new(STORAGE, "csinodes"), add).await? {
+            return Ok(None);
+        }
+        let pods = entries.iter().filter_map(|(.., entry)| entry.identity()?.pod.as_deref());
+        let pods = Pods::read(reader, pods.collect()).await?;
 
         let mut by_driver = BTreeMap::<_, Vec<_>>::new();
         for (driver, name, entry) in entries {
-            let health = health.as_ref().map_or(Health::Unknown, |all| {
-                all.get(&name).copied().unwrap_or(Health::Down("the Node is gone"))
-            });
             let writer =
                 entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change()));
             // Uninstalling a chart takes the driver's rights away before it can clean up.
             if !entry.is_listed && writer == Some(Writer::PodGone) {
                 continue;
             }
-            let (state, reason) = entry.judge(health, writer);
+            let (state, reason) = entry.judge(topology.health(&name), writer);
             let is_current = !matches!(state, NodeState::Stale | NodeState::NodeDown);
             let identity = entry.annotation.and_then(Result::ok).filter(|_| is_current);
             let node = Node { name, registered: entry.is_listed, state, reason, identity };
@@ -153,7 +141,8 @@ impl Entry {
     fn judge(&self, health: Health, writer: Option<Writer>) -> (NodeState, String) {
         use NodeState::*;
         let (identity, writer) = match (health, &self.annotation, writer) {
-            (Health::Down(reason), ..) => return (NodeDown, reason.to_owned()),
+            (Health::Gone, ..) => return (NodeDown, "the Node is gone".to_owned()),
+            (Health::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
             (_, Some(Ok(identity)), Some(writer)) => (identity, writer),
             (_, Some(Err(error)), _) => return (Unknown, format!("invalid annotation: {error}")),
             _ => return (Unknown, "it runs without --publish-identity".to_owned()),
@@ -176,19 +165,4 @@ impl Entry {
             (Writer::Running, _) => (Ready, String::new()),
         }
     }
-}
-
-async fn read_health(reader: &Reader) -> Result<Option<BTreeMap<String, Health>>, ReadError> {
-    let mut nodes = BTreeMap::new();
-    let add = |[name, status]: [&str; 2]| {
-        // Such as Ready,SchedulingDisabled
-        let health = match status.split(',').next() {
-            Some("Ready") => Health::Ready,
-            Some("") => Health::Unknown,
-            _ => Health::Down("the Node is not ready"),
-        };
-        nodes.insert(name.to_owned(), health);
-    };
-    let is_allowed = reader.rows(List::new(CORE, "nodes"), ["Name", "Status"], add).await?;
-    Ok(is_allowed.then_some(nodes))
 }

@@ -9,7 +9,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::reader::{CORE, List, Metadata, ReadError, Reader};
+use super::objects::Metadata;
+use super::reader::{CORE, List, ReadError, Reader};
 
 /// For more pods than this, one list of their namespace is faster than a request for each.
 const MAX_SINGLE_PODS: usize = 200;
@@ -169,7 +170,7 @@ async fn read_namespace(
 ) -> Result<Option<BTreeMap<String, Seen>>, ReadError> {
     let list = List::new(CORE, "pods").namespace(namespace);
     let (mut pods, mut doubtful) = (BTreeMap::new(), BTreeSet::new());
-    let sort = |[name, ready, status, restarts]: [&str; 4]| {
+    let sort = |[name, ready, status, restarts]: [&str; 4], _: &_| {
         if !names.contains(name) {
             return;
         }

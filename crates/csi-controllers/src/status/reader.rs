@@ -15,8 +15,8 @@ use kube::Client;
 use kube::api::ListParams;
 use kube::client::Body;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tokio::time::timeout;
 use tower::BoxError;
@@ -32,6 +32,7 @@ const TABLE: Format = Format {
     query: "&includeObject=None",
     page_size: 5000,
 };
+const LABELED_TABLE: Format = Format { query: "&includeObject=Metadata", page_size: 500, ..TABLE };
 
 /// Error returned when the API server cannot be reached, fails, or allows nothing.
 #[derive(Debug, thiserror::Error)]
@@ -45,22 +46,10 @@ pub(super) struct List<'a> {
     plural: &'static str,
     namespace: Option<&'a str>,
     fields: Option<&'a str>,
+    or_own: bool,
+    with_labels: bool,
+    is_custom: bool,
 }
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Metadata {
-    pub(super) name: String,
-    pub(super) namespace: String,
-    pub(super) uid: String,
-    pub(super) annotations: BTreeMap<String, String>,
-    pub(super) creation_timestamp: Option<Timestamp>,
-    pub(super) deletion_timestamp: Option<Timestamp>,
-}
-
-/// A time that any program may have written. None if it is missing or out of range, as 9999-12-31 is.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Time(pub(super) Option<Timestamp>);
 
 /// Its methods return whether the list was allowed.
 pub(super) struct Reader {
@@ -69,6 +58,13 @@ pub(super) struct Reader {
     /// From the first answer with a list.
     server_time: OnceLock<Timestamp>,
     unchecked: Mutex<BTreeSet<String>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Access {
+    Allowed,
+    Forbidden,
+    NoResource,
 }
 
 struct Format {
@@ -89,17 +85,24 @@ struct Page<T> {
 #[derive(Deserialize)]
 struct Row {
     cells: Vec<Value>,
+    object: Option<RowObject>,
 }
 
-impl<'de> Deserialize<'de> for Time {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        Ok(Self(Option::<String>::deserialize(input)?.and_then(|it| it.parse().ok())))
-    }
+#[derive(Default, Deserialize)]
+struct RowObject {
+    metadata: Labels,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Labels {
+    labels: BTreeMap<String, String>,
 }
 
 impl<'a> List<'a> {
     pub(super) fn new(group: &'static str, plural: &'static str) -> Self {
-        Self { group, plural, namespace: None, fields: None }
+        let (or_own, with_labels, is_custom) = (false, false, false);
+        Self { group, plural, namespace: None, fields: None, or_own, with_labels, is_custom }
     }
 
     pub(super) fn namespace(self, namespace: &'a str) -> Self {
@@ -108,6 +111,16 @@ impl<'a> List<'a> {
 
     pub(super) fn fields(self, selector: &'a str) -> Self {
         Self { fields: Some(selector), ..self }
+    }
+
+    /// Falls back to the namespace of the user's context if all namespaces are forbidden.
+    pub(super) fn or_own(self) -> Self {
+        Self { or_own: true, ..self }
+    }
+
+    /// Fills the labels of each row.
+    pub(super) fn with_labels(self) -> Self {
+        Self { with_labels: true, ..self }
     }
 
     fn request(&self, format: &Format, token: Option<String>) -> Result<Request<Body>, BoxError> {
@@ -138,26 +151,33 @@ impl Reader {
         list: List<'_>,
         mut handle: impl FnMut(T),
     ) -> Result<bool, ReadError> {
-        let is_allowed = self.pages(list, &OBJECTS, |_, object| handle(object)).await?;
-        Ok(self.note(list, is_allowed))
+        let mut handle = |_: &[Value], object| handle(object);
+        let mut access = self.pages(list, &OBJECTS, &mut handle).await?;
+        if access == Access::Forbidden && list.or_own {
+            let namespace = self.client.default_namespace();
+            access = self.pages(list.namespace(namespace), &OBJECTS, &mut handle).await?;
+            if access == Access::Allowed {
+                self.forbidden(&format!("{} outside namespace {namespace}", list.plural));
+            }
+        }
+        Ok(self.note(list, access))
     }
 
-    /// Lists all namespaces, or else the one of the user's context.
-    pub(super) async fn visible_objects<T: DeserializeOwned>(
+    /// Lists a custom resource in the first of some versions that exists. Without its CRD it is empty.
+    pub(super) async fn custom<T: DeserializeOwned>(
         &self,
-        list: List<'_>,
+        groups: &[&'static str],
+        plural: &'static str,
         mut handle: impl FnMut(T),
     ) -> Result<bool, ReadError> {
-        let mut handle = |_: &[Value], object| handle(object);
-        if self.pages(list, &OBJECTS, &mut handle).await? {
-            return Ok(true);
+        for group in groups {
+            let list = List { is_custom: true, ..List::new(group, plural) };
+            match self.pages(list, &OBJECTS, |_, object| handle(object)).await? {
+                Access::NoResource => {}
+                access => return Ok(self.note(list, access)),
+            }
         }
-        let namespace = self.client.default_namespace();
-        let is_allowed = self.pages(list.namespace(namespace), &OBJECTS, &mut handle).await?;
-        if is_allowed {
-            self.forbidden(&format!("{} outside namespace {namespace}", list.plural));
-        }
-        Ok(self.note(list, is_allowed))
+        Ok(true)
     }
 
     /// Hands over some columns of each row. A column that the server does not have is empty.
@@ -165,17 +185,18 @@ impl Reader {
         &self,
         list: List<'_>,
         names: [&str; N],
-        mut handle: impl FnMut([&str; N]),
+        mut handle: impl FnMut([&str; N], &BTreeMap<String, String>),
     ) -> Result<bool, ReadError> {
         let mut indices = None;
         let handle = |columns: &[Value], row: Row| {
             let find = |name| columns.iter().position(|it| it["name"] == name);
             let indices = indices.get_or_insert_with(|| names.map(find));
             let cell = |index: Option<usize>| row.cells.get(index?)?.as_str();
-            handle(indices.map(|index| cell(index).unwrap_or_default()));
+            let labels = row.object.unwrap_or_default().metadata.labels;
+            handle(indices.map(|index| cell(index).unwrap_or_default()), &labels);
         };
-        let is_allowed = self.pages(list, &TABLE, handle).await?;
-        Ok(self.note(list, is_allowed))
+        let format = if list.with_labels { &LABELED_TABLE } else { &TABLE };
+        Ok(self.note(list, self.pages(list, format, handle).await?))
     }
 
     /// Returns what was forbidden, or an error if everything was.
@@ -187,7 +208,8 @@ impl Reader {
         Ok(Vec::from_iter(self.unchecked.into_inner()))
     }
 
-    fn note(&self, list: List<'_>, is_allowed: bool) -> bool {
+    fn note(&self, list: List<'_>, access: Access) -> bool {
+        let is_allowed = access == Access::Allowed;
         match list.namespace {
             _ if is_allowed => {}
             Some(namespace) => self.forbidden(&format!("{} in namespace {namespace}", list.plural)),
@@ -205,13 +227,13 @@ impl Reader {
         list: List<'_>,
         format: &Format,
         mut handle: impl FnMut(&[Value], T),
-    ) -> Result<bool, ReadError> {
+    ) -> Result<Access, ReadError> {
         let failed = |error| ReadError(format!("cannot list {}: {error}", list.plural));
         let mut token = None;
         loop {
             let body = match timeout(self.limit, self.get(list, format, token)).await {
-                Ok(Ok(Some(body))) => body,
-                Ok(Ok(None)) => return Ok(false),
+                Ok(Ok(Ok(body))) => body,
+                Ok(Ok(Err(access))) => return Ok(access),
                 Ok(Err(error)) => return Err(failed(with_causes(&*error))),
                 Err(_) => return Err(failed(format!("no answer within {:?}", self.limit))),
             };
@@ -220,19 +242,19 @@ impl Reader {
             let columns = page.column_definitions.unwrap_or_default();
             page.items.into_iter().flatten().for_each(|item| handle(&columns, item));
             match page.metadata["continue"].as_str() {
-                None | Some("") => return Ok(true),
+                None | Some("") => return Ok(Access::Allowed),
                 Some(next) => token = Some(next.to_owned()),
             }
         }
     }
 
-    /// The body of a page, or None if it is forbidden.
+    /// The body of a page, or why there is none.
     async fn get(
         &self,
         list: List<'_>,
         format: &Format,
         token: Option<String>,
-    ) -> Result<Option<Vec<u8>>, BoxError> {
+    ) -> Result<Result<Vec<u8>, Access>, BoxError> {
         let request = list.request(format, token)?;
         let (head, body) = self.client.send(request).await?.into_parts();
         let body = body.collect_bytes().await?;
@@ -241,9 +263,10 @@ impl Reader {
                 let date = head.headers.get(DATE);
                 let date = date.and_then(|it| DateTimeParser::new().parse_timestamp(it).ok());
                 self.server_time.get_or_init(|| date.unwrap_or_else(Timestamp::now));
-                Ok(Some(body.into()))
+                Ok(Ok(body.into()))
             }
-            StatusCode::FORBIDDEN => Ok(None),
+            StatusCode::FORBIDDEN => Ok(Err(Access::Forbidden)),
+            StatusCode::NOT_FOUND if list.is_custom => Ok(Err(Access::NoResource)),
             StatusCode::UNAUTHORIZED => Err("the credentials were refused; log in again".into()),
             code => {
                 let status: Value = serde_json::from_slice(&body).unwrap_or_default();

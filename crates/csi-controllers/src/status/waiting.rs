@@ -1,30 +1,37 @@
-//! Finds the claims and VolumeAttachments that wait for a driver, and why.
+//! Decides whether something that waits for a driver is stuck, and why. No I/O and no clock.
 
-use std::collections::BTreeMap;
-
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Serialize;
 
-use super::reader::{CORE, List, Metadata, ReadError, Reader, STORAGE};
-use crate::api::names::{PROVISIONERS, SELECTED_NODE, STORAGE_CLASS};
-use crate::api::quantity;
+use super::events::Event;
 
 /// Without an error, a wait up to this long is ordinary work.
 const PATIENCE_SECONDS: i64 = 60;
+/// Parts of errors that healthy drivers cause too. They count only when the wait gets long.
+const PASSING_ERRORS: [&str; 6] = [
+    "the object has been modified",
+    "is still attached to node",
+    "code = DeadlineExceeded",
+    "DEADLINE_EXCEEDED",
+    "code = Aborted",
+    "ABORTED",
+];
+/// "Still in use": the claim of a pod that was deleted by force can go before the volume is unmounted.
+const PASSING_DELETION_ERRORS: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
 
-/// A claim or VolumeAttachment that waits.
+/// An object that waits.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Waiting {
-    /// `namespace/name` of a claim, or the name of the PersistentVolume of an attachment.
+    /// `namespace/name` of a claim or snapshot, or the name of a PersistentVolume or inline volume.
     pub name: String,
     /// What it waits for.
     pub operation: Operation,
+    /// `namespace/name` of a pod that needs it. The first one, if there are several.
+    pub pod: Option<String>,
     /// The node, if one is chosen.
     pub node: Option<String>,
-    /// When the wait began, if the object says so.
+    /// When the wait began, if the object or its events say so.
     pub since: Option<Timestamp>,
     /// The latest error, or else the latest event. Empty if there is neither.
     pub reason: String,
@@ -47,147 +54,170 @@ pub enum Operation {
     Detach,
     /// A node for the claim's pod. A driver that reports no free capacity is one of many causes.
     Schedule,
+    /// A volume populator, which is not part of the driver.
+    Populate,
+    /// The attributes of another VolumeAttributesClass.
+    Modify,
+    /// NodeStageVolume or NodePublishVolume.
+    Mount,
+    /// NodeUnpublishVolume, for a pod that is deleted.
+    Unmount,
+    /// DeleteVolume, or a finalizer of the driver's controllers.
+    Delete,
+    /// The only node that can reach the volume, which is gone or not ready.
+    Node,
+    /// A snapshot or group snapshot that is ready to use.
+    Snapshot,
+    /// DeleteSnapshot or DeleteVolumeGroupSnapshot.
+    DeleteSnapshot,
 }
 
-/// None if the objects are forbidden.
-type ByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Object {
-    metadata: Metadata,
-    spec: Value,
-    status: Value,
+/// A wait before the verdict.
+pub(super) struct Wait {
+    pub(super) driver: String,
+    /// Of the object whose events explain it.
+    pub(super) uid: String,
+    pub(super) limit: Limit,
+    pub(super) waiting: Waiting,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Event {
-    metadata: Metadata,
-    involved_object: Metadata,
-    r#type: String,
-    reason: String,
-    message: String,
-    last_timestamp: Option<Timestamp>,
+/// When a wait is too long.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Limit {
+    /// It is not the driver's turn, or the work takes as long as the data needs.
+    Never,
+    AfterPatience,
+    /// There is an error.
+    Now,
 }
 
-/// `classes` has the provisioner of each StorageClass.
-pub(super) async fn claims(
-    reader: &Reader,
-    classes: &BTreeMap<String, String>,
-    is_wanted: &impl Fn(&str) -> bool,
-) -> Result<ByDriver, ReadError> {
-    let mut by_uid = BTreeMap::new();
-    let add = |claim: Object| {
-        if let Some((driver, waiting)) = of_claim(&claim, classes).filter(|it| is_wanted(&it.0)) {
-            by_uid.insert(claim.metadata.uid, (driver, waiting, None::<Event>));
-        }
-    };
-    if !reader.visible_objects(List::new(CORE, "persistentvolumeclaims"), add).await? {
-        return Ok(None);
+impl Wait {
+    pub(super) fn new(driver: &str, operation: Operation, name: String, uid: &str) -> Self {
+        let (pod, node, since, reason) = (None, None, None, String::new());
+        let waiting = Waiting { name, operation, pod, node, since, reason, stuck: false };
+        Self { driver: driver.into(), uid: uid.into(), limit: Limit::AfterPatience, waiting }
     }
-    if !by_uid.is_empty() {
-        let keep_best = |event: Event| {
-            if let Some((_, waiting, best)) = by_uid.get_mut(&event.involved_object.uid)
-                && event.is_about(waiting.operation)
-                && best.as_ref().is_none_or(|best| best.rank() <= event.rank())
-            {
-                *best = Some(event);
+
+    pub(super) fn since(mut self, time: Option<Timestamp>) -> Self {
+        self.waiting.since = time;
+        self
+    }
+
+    pub(super) fn because(mut self, limit: Limit, reason: &str) -> Self {
+        self.limit = limit;
+        reason.clone_into(&mut self.waiting.reason);
+        self
+    }
+
+    pub(super) fn with_error(self, error: Option<&str>) -> Self {
+        let Some(error) = error else { return self };
+        let is_deletion = self.waiting.operation == Operation::Delete;
+        let more = PASSING_DELETION_ERRORS.iter().filter(|_| is_deletion);
+        let is_passing = PASSING_ERRORS.iter().chain(more).any(|it| error.contains(it));
+        let limit = if is_passing { self.limit } else { Limit::Now };
+        self.because(limit, error)
+    }
+
+    /// Adds what the events of its object say. An error in the object itself comes first.
+    pub(super) fn explained(mut self, events: &[Event]) -> Self {
+        use Operation::*;
+        let Waiting { operation, since, .. } = self.waiting;
+        // These happen more than once in the life of a claim.
+        let start = since.filter(|_| matches!(operation, Expand | Modify | Schedule));
+        let own = || {
+            let is_current = |it: &&Event| start.is_none() || it.last >= start;
+            events.iter().filter(|it| reasons(operation).contains(&&*it.reason)).filter(is_current)
+        };
+        self.waiting.since = since.or_else(|| own().filter_map(|it| it.first).min());
+        // Kubernetes repeats that it waits for the driver, so a warning says more than a newer event.
+        match own().max_by_key(|it| (it.is_warning, it.last)) {
+            _ if self.limit == Limit::Now => self,
+            Some(event) if event.is_warning => self.with_error(Some(&event.message)),
+            Some(event) if self.waiting.reason.is_empty() => {
+                let limit = self.limit;
+                self.because(limit, &event.message)
             }
-        };
-        let list = List::new(CORE, "events").fields("involvedObject.kind=PersistentVolumeClaim");
-        reader.visible_objects(list, keep_best).await?;
-    }
-    let explained = by_uid.into_values().filter_map(|(driver, waiting, event)| match event {
-        Some(event) => {
-            Some((driver, Waiting { stuck: event.is_warning(), reason: event.message, ..waiting }))
+            _ => self,
         }
-        // No pod uses the claim yet.
-        None if waiting.operation == Operation::Schedule => None,
-        None => Some((driver, waiting)),
-    });
-    Ok(by_driver(explained.collect(), reader.now()))
-}
-
-pub(super) async fn attachments(reader: &Reader) -> Result<ByDriver, ReadError> {
-    let mut all = Vec::new();
-    let add = |attachment: Object| all.extend(of_attachment(attachment));
-    let is_allowed = reader.objects(List::new(STORAGE, "volumeattachments"), add).await?;
-    Ok(by_driver(all, reader.now()).filter(|_| is_allowed))
-}
-
-impl Event {
-    fn is_warning(&self) -> bool {
-        self.r#type == "Warning"
     }
 
-    /// Kubernetes repeats that it waits for the driver, so a warning says more than a newer event.
-    fn rank(&self) -> (bool, Option<Timestamp>) {
-        (self.is_warning(), self.last_timestamp.or(self.metadata.creation_timestamp))
-    }
-
-    fn is_about(&self, operation: Operation) -> bool {
-        let reasons: &[&str] = match operation {
-            Operation::Schedule => &["WaitForPodScheduled", "ProvisioningFailed"],
-            Operation::Expand => &["Resizing", "VolumeResizeFailed"],
-            _ => &["ExternalProvisioning", "Provisioning", "ProvisioningFailed"],
-        };
-        reasons.contains(&self.reason.as_str())
-    }
-}
-
-fn of_claim(claim: &Object, classes: &BTreeMap<String, String>) -> Option<(String, Waiting)> {
-    let Object { metadata, spec, status } = claim;
-    let annotation = |key: &str| metadata.annotations.get(key).cloned();
-    let provisioner = PROVISIONERS.into_iter().find_map(annotation);
-    let (operation, since) = match text(&spec["volumeName"]) {
-        _ if metadata.deletion_timestamp.is_some() => return None,
-        None if provisioner.is_some() => (Operation::Provision, metadata.creation_timestamp),
-        None => (Operation::Schedule, metadata.creation_timestamp),
-        Some(_) => {
-            let bytes = |sizes: &Value| quantity::to_bytes(&Quantity(text(&sizes["storage"])?));
-            let mut conditions = status["conditions"].as_array().into_iter().flatten();
-            // That step waits for a pod, however long it takes.
-            let is_for_kubelet = conditions.any(|it| it["type"] == "FileSystemResizePending");
-            let is_small = bytes(&status["capacity"])? < bytes(&spec["resources"]["requests"])?;
-            (is_small && !is_for_kubelet).then_some((Operation::Expand, None))?
+    pub(super) fn is_stuck(&self, now: Timestamp) -> bool {
+        let seconds = self.waiting.since.map_or(0, |since| now.as_second() - since.as_second());
+        match self.limit {
+            Limit::Never => false,
+            Limit::AfterPatience => seconds > PATIENCE_SECONDS,
+            Limit::Now => true,
         }
-    };
-    let class = annotation(STORAGE_CLASS).or_else(|| text(&spec["storageClassName"]));
-    let driver = provisioner.or_else(|| classes.get(&class?).cloned())?;
-    let name = format!("{}/{}", metadata.namespace, metadata.name);
-    let node = annotation(SELECTED_NODE);
-    Some((driver, Waiting { name, operation, node, since, reason: String::new(), stuck: false }))
-}
-
-fn of_attachment(Object { metadata, spec, status }: Object) -> Option<(String, Waiting)> {
-    let (operation, since, error) = match metadata.deletion_timestamp {
-        Some(since) => (Operation::Detach, Some(since), "detachError"),
-        None if status["attached"] == true => return None,
-        None => (Operation::Attach, metadata.creation_timestamp, "attachError"),
-    };
-    let waiting = Waiting {
-        name: text(&spec["source"]["persistentVolumeName"]).unwrap_or(metadata.name),
-        operation,
-        node: text(&spec["nodeName"]),
-        since,
-        reason: text(&status[error]["message"]).unwrap_or_default(),
-        stuck: status[error].is_object(),
-    };
-    Some((text(&spec["attacher"])?, waiting))
-}
-
-fn by_driver(mut all: Vec<(String, Waiting)>, now: Timestamp) -> ByDriver {
-    all.sort_by_key(|(_, waiting)| waiting.since);
-    let mut drivers = BTreeMap::<_, Vec<_>>::new();
-    for (driver, mut waiting) in all {
-        let seconds = waiting.since.map_or(0, |since| now.as_second() - since.as_second());
-        waiting.stuck |= seconds > PATIENCE_SECONDS && waiting.operation != Operation::Schedule;
-        drivers.entry(driver).or_default().push(waiting);
     }
-    Some(drivers)
 }
 
-fn text(value: &Value) -> Option<String> {
-    value.as_str().filter(|it| !it.is_empty()).map(str::to_owned)
+/// The reasons of the events about an operation.
+pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
+    use Operation::*;
+    match operation {
+        Schedule => &["WaitForPodScheduled", "ProvisioningFailed"],
+        Provision => &["ExternalProvisioning", "Provisioning", "ProvisioningFailed"],
+        Expand => {
+            &["ExternalExpanding", "Resizing", "VolumeResizeFailed", "FileSystemResizeFailed"]
+        }
+        Modify => &["VolumeModify", "VolumeModifyFailed"],
+        Delete => &["VolumeDelete", "VolumeFailedDelete", "VolumeFailedUpdate"],
+        Snapshot => &["SnapshotCreationFailed", "GroupSnapshotCreationFailed"],
+        DeleteSnapshot => &["SnapshotDeleteError", "GroupSnapshotDeleteError"],
+        Attach | Detach | Populate | Mount | Unmount | Node => &[],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Operation::*;
+    use super::*;
+
+    fn at(second: i64) -> Option<Timestamp> {
+        Timestamp::from_second(second).ok()
+    }
+
+    fn event(reason: &str, message: &str, second: i64) -> Event {
+        let (first, last, is_warning) = (at(second), at(second), reason.contains("Failed"));
+        let (reason, message) = (reason.to_owned(), message.to_owned());
+        Event { reason, message, is_warning, first, last, ..Event::default() }
+    }
+
+    /// The first second at which it is stuck, and the reason.
+    fn verdict(operation: Operation, since: Option<i64>, events: &[Event]) -> (i64, String) {
+        let wait = Wait::new("disk", operation, String::new(), "").since(since.and_then(at));
+        let wait = wait.explained(events);
+        let second = (100..1000).find(|it| wait.is_stuck(at(*it).unwrap()));
+        (second.unwrap(), wait.waiting.reason)
+    }
+
+    #[test]
+    fn an_error_counts_at_once_and_other_waits_after_a_minute() {
+        let routine = || event("ExternalProvisioning", "waiting", 102);
+        assert_eq!(verdict(Provision, Some(100), &[routine()]), (161, "waiting".into()));
+        let events = [event("ProvisioningFailed", "full", 101), routine()];
+        assert_eq!(verdict(Provision, Some(100), &events), (100, "full".into()));
+    }
+
+    #[test]
+    fn errors_of_healthy_drivers_count_after_a_minute() {
+        for text in
+            ["persistentvolume a is still attached to node b", "FAILED_PRECONDITION: in use"]
+        {
+            let events = [event("VolumeFailedDelete", text, 101)];
+            assert_eq!(verdict(Delete, Some(100), &events), (161, text.into()));
+        }
+    }
+
+    #[test]
+    fn errors_of_earlier_operations_do_not_count() {
+        let events = [event("VolumeResizeFailed", "old", 99), event("ProvisioningFailed", "", 100)];
+        assert_eq!(verdict(Expand, Some(100), &events), (161, String::new()));
+    }
+
+    #[test]
+    fn the_first_event_stands_in_for_a_missing_time() {
+        let events = [event("ExternalExpanding", "a", 200), event("Resizing", "b", 230)];
+        assert_eq!(verdict(Expand, None, &events), (261, "b".into()));
+    }
 }

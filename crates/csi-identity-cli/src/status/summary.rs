@@ -58,6 +58,17 @@ impl<'a> Summary<'a> {
     }
 }
 
+/// Each kind of object that can wait. None if they cannot be read.
+pub(super) fn waiting(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5] {
+    [
+        ("claim", driver.claims.as_deref()),
+        ("attachment", driver.attachments.as_deref()),
+        ("mount", driver.mounts.as_deref()),
+        ("volume", driver.volumes.as_deref()),
+        ("snapshot", driver.snapshots.as_deref()),
+    ]
+}
+
 /// The nodes with each version, the most common one first.
 pub(super) fn versions(driver: &Driver) -> Vec<(&str, Vec<&Node>)> {
     by_fact(driver, |identity| Some(identity.version.as_str()))
@@ -162,24 +173,35 @@ fn unready_leaders(driver: &Driver) -> impl Iterator<Item = String> {
 }
 
 fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
-    let all = driver.claims.iter().chain(&driver.attachments).flatten();
+    let all = waiting(driver).into_iter().flat_map(|(_, all)| all.unwrap_or_default());
     let mut sentences = Vec::new();
     for (operation, all) in group(all.filter(|it| it.stuck == stuck), |it| it.operation) {
         let (noun, goal) = match operation {
             Operation::Schedule => ("claim", "a node"),
+            Operation::Populate => ("claim", "data"),
             Operation::Expand => ("claim", "expansion"),
+            Operation::Modify => ("claim", "modification"),
             Operation::Attach => ("volume", "attachment"),
             Operation::Detach => ("volume", "detachment"),
+            Operation::Mount => ("volume", "mounting"),
+            Operation::Unmount => ("volume", "unmounting"),
+            Operation::Delete => ("volume", "deletion"),
+            Operation::Node => ("volume", "a node"),
+            Operation::Snapshot => ("snapshot", "completion"),
+            Operation::DeleteSnapshot => ("snapshot", "deletion"),
             _ => ("claim", "a volume"),
         };
-        let name = |it: &&Waiting| match &it.node {
-            Some(node) => format!("{} on {node}", it.name),
-            None => it.name.clone(),
+        let name = |it: &&Waiting| {
+            let pod = it.pod.as_ref().map(|pod| format!(" of pod {pod}")).unwrap_or_default();
+            let node = it.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+            format!("{}{pod}{node}", it.name)
         };
         for (reason, all) in by_reason(all, |it| &it.reason) {
             let (plural, verb) = if all.len() == 1 { ("", "waits") } else { ("s", "wait") };
             let names = some_of(all.iter().map(name));
-            sentences.push(format!("{noun}{plural} {names} {verb} for {goal}: {reason}"));
+            let since = all.iter().filter_map(|it| it.since).min();
+            let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
+            sentences.push(format!("{noun}{plural} {names} {verb} for {goal}{since}: {reason}"));
         }
     }
     sentences

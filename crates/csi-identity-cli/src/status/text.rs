@@ -1,16 +1,17 @@
 //! Writes the status for people, with what is wrong on the first screen.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use csi_controllers::status::{Driver, NodeState, Waiting};
 
-use super::summary::{Summary, capabilities, count, group, replica, some_of, versions};
+use super::summary::{Summary, capabilities, count, group, replica, some_of, versions, waiting};
 use crate::output::printable;
 
 const UNKNOWN: &str = "?";
-/// Problems of all drivers below the table, and the characters of each.
+/// Problems of all drivers below the table, and the characters of each. The reason comes last.
 const MAX_PROBLEMS: usize = 10;
-const MAX_LENGTH: usize = 240;
+const MAX_LENGTH: usize = 480;
 const IMAGE: &str = concat!("ghcr.io/csi-identity/csi-identity:", env!("CARGO_PKG_VERSION"));
 
 /// Writes one line for each driver, and their problems.
@@ -30,7 +31,13 @@ pub(super) fn write_table(
     for summary @ Summary { driver, .. } in drivers {
         let name = &driver.name;
         let ready = format!("{}/{}", number(summary.ready), number(driver.registered));
-        rows.push([name.clone(), version_list(driver), ready, leader(driver), waiting(driver)]);
+        rows.push([
+            name.clone(),
+            version_list(driver),
+            ready,
+            leader(driver),
+            waiting_list(driver),
+        ]);
         let line = |text: &String| format!("{name}: {}", shorten(text));
         // A last problem takes no more room than the line that would count it.
         let shown = if summary.problems.len() == share + 1 { share + 1 } else { share };
@@ -61,7 +68,7 @@ pub(super) fn write_details(
         ("Capabilities:", capabilities.unwrap_or_else(|| UNKNOWN.to_owned())),
         ("Nodes:", format!("{ready} ready of {registered} registered")),
         ("Leaders:", leader_list(driver)),
-        ("Waiting:", waiting(driver)),
+        ("Waiting:", waiting_list(driver)),
     ];
     write_columns(out, &rows.map(|(title, value)| [title.to_owned(), value]))?;
     write_section(out, "Problems", &summary.problems)?;
@@ -76,10 +83,12 @@ pub(super) fn write_details(
     writeln!(out, "\nTo examine a node:\n  {}", printable(&command))
 }
 
-/// The node in the worst state that can still start a pod.
+/// The node in the worst state that can still start a pod. A failing mount decides between equals.
 fn node_to_examine(driver: &Driver) -> Option<&str> {
     let running = driver.nodes.iter().filter(|it| it.state != NodeState::NodeDown);
-    let worst = running.min_by_key(|it| it.state);
+    let stuck = driver.mounts.iter().flatten().filter(|it| it.stuck);
+    let failing: BTreeSet<_> = stuck.filter_map(|it| it.node.as_ref()).collect();
+    let worst = running.min_by_key(|it| (it.state, !failing.contains(&it.name)));
     worst.map(|it| &it.name).or(driver.absent_from.first()).map(String::as_str)
 }
 
@@ -114,14 +123,13 @@ fn leader_list(driver: &Driver) -> String {
     holders.collect::<Vec<_>>().join(", ")
 }
 
-fn waiting(driver: &Driver) -> String {
-    let part = |all: &Option<Vec<Waiting>>, noun| match all.as_deref() {
+fn waiting_list(driver: &Driver) -> String {
+    let part = |(noun, all): (_, Option<&[Waiting]>)| match all {
         None => Some(format!("{UNKNOWN} {noun}s")),
         Some([]) => None,
         Some(all) => Some(count(all.len(), noun)),
     };
-    let parts = [part(&driver.claims, "claim"), part(&driver.attachments, "attachment")];
-    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    let parts: Vec<_> = waiting(driver).into_iter().filter_map(part).collect();
     if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
 }
 

@@ -1,0 +1,193 @@
+//! What a claim waits for.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::jiff::Timestamp;
+use serde::Deserialize;
+
+use super::objects::{Condition, Metadata, Owned};
+use super::waiting::{Limit, Operation, Wait};
+use super::workloads::{Stage, Volume, Workload};
+use crate::api::names::{MIGRATED_TO, PROVISIONERS, SELECTED_NODE, STORAGE_CLASS};
+use crate::api::{quantity, snapshots};
+
+/// Kubernetes writes the driver here when a claim grows.
+const RESIZER: &str = "volume.kubernetes.io/storage-resizer";
+/// The scheduler looks at the free capacity only on nodes that fit the pod otherwise.
+const NO_CAPACITY: &str = "did not have enough free storage";
+
+/// StorageClasses by name.
+pub(super) type Classes = BTreeMap<String, Class>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Class {
+    pub(super) metadata: Metadata,
+    pub(super) provisioner: String,
+    volume_binding_mode: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Claim {
+    metadata: Metadata,
+    spec: Spec,
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    volume_name: String,
+    storage_class_name: Option<String>,
+    volume_attributes_class_name: String,
+    data_source_ref: Option<DataSource>,
+    resources: Resources,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct DataSource {
+    api_group: Option<String>,
+    kind: String,
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Resources {
+    requests: Size,
+}
+
+#[derive(Default, Deserialize)]
+struct Size {
+    storage: Option<Quantity>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    capacity: Size,
+    current_volume_attributes_class_name: String,
+    conditions: Vec<Condition>,
+}
+
+impl Claim {
+    /// As `namespace/name`.
+    pub(super) fn name(&self) -> String {
+        format!("{}/{}", self.metadata.namespace, self.metadata.name)
+    }
+
+    /// Its volume as far as the claim tells, for users who may not list PersistentVolumes.
+    pub(super) fn volume(&self, classes: &Classes) -> Option<Volume> {
+        let name = Some(&self.spec.volume_name).filter(|it| !it.is_empty())?.clone();
+        Some(Volume { driver: self.driver(classes)?.to_owned(), name })
+    }
+
+    /// `pod` is one that uses the claim and does not run.
+    pub(super) fn wait(&self, classes: &Classes, pod: Option<&Workload>) -> Option<Wait> {
+        let driver =
+            self.driver(classes).filter(|_| self.metadata.deletion_timestamp.0.is_none())?;
+        let new = |operation| Wait::new(driver, operation, self.name(), &self.metadata.uid);
+        let mut wait = match self.spec.volume_name.is_empty() {
+            true => self.creation(new, classes, pod),
+            false => self.expansion(new).or_else(|| self.modification(new))?,
+        };
+        wait.waiting.pod = pod.map(|it| it.name.clone());
+        wait.waiting.node = self.annotation(SELECTED_NODE).map(str::to_owned);
+        Some(wait)
+    }
+
+    fn creation(
+        &self,
+        new: impl Fn(Operation) -> Wait,
+        classes: &Classes,
+        pod: Option<&Workload>,
+    ) -> Wait {
+        let created = self.metadata.creation_timestamp.0;
+        // A claim that went back to the scheduler keeps the name of its provisioner.
+        let needs_node = self.annotation(SELECTED_NODE).is_none()
+            && self
+                .class(classes)
+                .is_some_and(|it| it.volume_binding_mode == "WaitForFirstConsumer");
+        if needs_node || PROVISIONERS.iter().all(|it| self.annotation(it).is_none()) {
+            let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
+            return match pod.map(|it| &it.stage) {
+                Some(Stage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
+                    wait.because(Limit::AfterPatience, reason)
+                }
+                Some(Stage::Unscheduled(reason)) => wait.because(Limit::Never, reason),
+                _ => wait.because(Limit::Never, ""),
+            };
+        }
+        // The claim may be much older than its first pod.
+        let keys = [SELECTED_NODE, PROVISIONERS[0]];
+        let asked = self.written(|it| keys.iter().any(|key| it.has_annotation(key))).or(created);
+        let is_foreign = |it: &&DataSource| {
+            it.api_group.as_deref().is_some_and(|group| !["", snapshots::GROUP].contains(&group))
+        };
+        match self.spec.data_source_ref.as_ref().filter(is_foreign) {
+            Some(DataSource { kind, name, .. }) => {
+                let reason = format!("another program fills it from {kind} {name}");
+                new(Operation::Populate).since(asked).because(Limit::Never, &reason)
+            }
+            None => new(Operation::Provision).since(asked),
+        }
+    }
+
+    fn expansion(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
+        let bytes = |size: &Size| quantity::to_bytes(size.storage.as_ref()?);
+        if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
+            return None;
+        }
+        let began = |name| self.condition(name)?.last_transition_time.0;
+        let wait = match self.condition("FileSystemResizePending") {
+            Some(it) => new(Operation::Expand)
+                .since(it.last_transition_time.0)
+                .because(Limit::Never, "the kubelet finishes it when a pod uses the claim"),
+            None => new(Operation::Expand)
+                .since(self.written(Owned::has_size).or_else(|| began("Resizing"))),
+        };
+        Some(wait.with_error(self.error("ControllerResizeError").or(self.error("NodeResizeError"))))
+    }
+
+    fn modification(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
+        let wanted = &self.spec.volume_attributes_class_name;
+        let is_bound = self.status.capacity.storage.is_some();
+        let differs =
+            !wanted.is_empty() && *wanted != self.status.current_volume_attributes_class_name;
+        (is_bound && differs).then(|| {
+            let wait = new(Operation::Modify).since(self.written(Owned::has_attributes));
+            wait.with_error(self.error("ModifyVolumeError"))
+        })
+    }
+
+    fn driver<'a>(&'a self, classes: &'a Classes) -> Option<&'a str> {
+        let mut keys = [MIGRATED_TO, RESIZER].into_iter().chain(PROVISIONERS);
+        keys.find_map(|key| self.annotation(key))
+            .or_else(|| Some(&self.class(classes)?.provisioner))
+    }
+
+    fn class<'a>(&self, classes: &'a Classes) -> Option<&'a Class> {
+        classes.get(self.annotation(STORAGE_CLASS).or(self.spec.storage_class_name.as_deref())?)
+    }
+
+    /// When some fields were written, at the latest. Only `managedFields` records that.
+    fn written(&self, is_meant: impl Fn(&Owned) -> bool) -> Option<Timestamp> {
+        let managers = self.metadata.managed_fields.iter().filter(|it| is_meant(&it.fields_v1));
+        managers.filter_map(|it| it.time.0).max()
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.metadata.annotations.get(key).map(String::as_str)
+    }
+
+    fn condition(&self, name: &str) -> Option<&Condition> {
+        self.status.conditions.iter().find(|it| it.r#type == name)
+    }
+
+    fn error(&self, condition: &str) -> Option<&str> {
+        Some(&self.condition(condition)?.message)
+    }
+}

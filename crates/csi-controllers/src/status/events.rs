@@ -1,0 +1,102 @@
+//! Reads the events of the objects that wait.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::jiff::Timestamp;
+use serde::Deserialize;
+
+use super::objects::{Metadata, Time};
+use super::reader::{CORE, List, ReadError, Reader};
+
+/// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
+const NOT_ROUTINE: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
+    reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
+
+/// All events of an object that have the same reason and volume.
+#[derive(Clone, Default)]
+pub(super) struct Event {
+    pub(super) reason: String,
+    /// The volume that the message has named. That part is cut out, so that equal causes look equal.
+    pub(super) volume: Option<String>,
+    /// The latest one.
+    pub(super) message: String,
+    pub(super) is_warning: bool,
+    pub(super) count: u32,
+    pub(super) first: Option<Timestamp>,
+    pub(super) last: Option<Timestamp>,
+}
+
+/// By the UID of their object.
+pub(super) struct Events(BTreeMap<String, Vec<Event>>);
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Object {
+    metadata: Metadata,
+    involved_object: Metadata,
+    r#type: String,
+    reason: String,
+    message: String,
+    count: Option<i32>,
+    first_timestamp: Time,
+    last_timestamp: Time,
+}
+
+impl Events {
+    /// Keeps those whose reason is listed for the UID of their object.
+    pub(super) async fn read(
+        reader: &Reader,
+        wanted: &BTreeMap<&str, Vec<&str>>,
+    ) -> Result<Self, ReadError> {
+        let mut events = Self(BTreeMap::new());
+        let add = |it: Object| {
+            if wanted.get(&*it.involved_object.uid).is_some_and(|all| all.contains(&&*it.reason)) {
+                events.add(it);
+            }
+        };
+        if !wanted.is_empty() {
+            reader.objects(List::new(CORE, "events").or_own().fields(NOT_ROUTINE), add).await?;
+        }
+        Ok(events)
+    }
+
+    pub(super) fn of(&self, uid: &str) -> &[Event] {
+        self.0.get(uid).map_or(&[], Vec::as_slice)
+    }
+
+    fn add(&mut self, object: Object) {
+        let created = object.metadata.creation_timestamp.0;
+        let (volume, message) = match split_volume(&object.message) {
+            Some((volume, rest)) => (Some(volume.to_owned()), rest),
+            None => (None, object.message),
+        };
+        let new = Event {
+            reason: object.reason,
+            volume,
+            message,
+            is_warning: object.r#type == "Warning",
+            count: object.count.map_or(1, i32::unsigned_abs),
+            first: object.first_timestamp.0.or(created),
+            last: object.last_timestamp.0.or(created),
+        };
+        let all = self.0.entry(object.involved_object.uid).or_default();
+        let Some(old) =
+            all.iter_mut().find(|it| it.reason == new.reason && it.volume == new.volume)
+        else {
+            all.reserve_exact(1);
+            return all.push(new);
+        };
+        old.count = old.count.saturating_add(new.count);
+        old.first = old.first.into_iter().chain(new.first).min();
+        if old.last <= new.last {
+            *old = Event { count: old.count, first: old.first, ..new };
+        }
+    }
+}
+
+/// Takes the name out of `MountVolume.SetUp failed for volume "name" : cause`.
+fn split_volume(message: &str) -> Option<(&str, String)> {
+    let (step, rest) = message.split_once(" for volume \"")?;
+    let (volume, cause) = rest.split_once("\" ")?;
+    Some((volume, format!("{step}: {}", cause.trim_start_matches([':', ' ']))))
+}

@@ -1,0 +1,241 @@
+//! Reads all that can wait for a driver, from the claim to the deletion of its volume.
+//!
+//! Each list is judged page by page, and only what waits is kept. So the pods that do not run come
+//! first: they tell which claims and volumes are needed later. Events are read only if something waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+
+use super::claims::{Claim, Classes};
+use super::events::Events;
+use super::reader::{CORE, List, ReadError, Reader, STORAGE};
+use super::topology::{Health, Topology};
+use super::volumes::{Attachment, Content, PersistentVolume};
+use super::waiting::{Limit, Operation, Wait, Waiting, reasons};
+use super::workloads::{Pod, Source, Stage, Volume, Workload};
+
+const SNAPSHOTS: [&str; 1] = ["/apis/snapshot.storage.k8s.io/v1"];
+const GROUPS: [&str; 2] =
+    ["/apis/groupsnapshot.storage.k8s.io/v1", "/apis/groupsnapshot.storage.k8s.io/v1beta2"];
+
+/// What waits, by driver and oldest first. None if the objects are forbidden.
+pub(super) type ByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
+
+pub(super) struct Lifecycle {
+    pub(super) claims: ByDriver,
+    pub(super) attachments: ByDriver,
+    pub(super) mounts: ByDriver,
+    pub(super) volumes: ByDriver,
+    pub(super) snapshots: ByDriver,
+    /// Provisioners that have made volumes of another kind than CSI.
+    pub(super) other_provisioners: BTreeSet<String>,
+}
+
+/// None if the objects are forbidden.
+type Waits = Option<Vec<Wait>>;
+
+/// Something for each claim, by `namespace/name`.
+type ByClaim<'a, T> = BTreeMap<&'a str, T>;
+
+impl Lifecycle {
+    pub(super) async fn read(
+        reader: &Reader,
+        classes: &Classes,
+        topology: &Topology,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Self, ReadError> {
+        let wanted = |wait: Option<Wait>| wait.filter(|it| is_wanted(&it.driver));
+        let mut pods = Vec::new();
+        let add = |pod: Pod| pods.extend(pod.into_workload());
+        let list = List::new(CORE, "pods").or_own().fields("status.phase!=Running");
+        let has_pods = reader.objects(list, add).await?;
+        let users = users(&pods);
+
+        // The volumes that those pods use, according to the claim and to the PersistentVolume
+        let (mut presumed, mut known) = (ByClaim::new(), ByClaim::new());
+        let mut other_provisioners = BTreeSet::new();
+        let claims =
+            waits(reader, List::new(CORE, "persistentvolumeclaims").or_own(), |it: Claim| {
+                let user = users.get_key_value(&*it.name());
+                presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
+                wanted(it.wait(classes, user.map(|(_, pod)| *pod)))
+            });
+        let volumes =
+            waits(reader, List::new(CORE, "persistentvolumes"), |it: PersistentVolume| {
+                let user = it.claim().and_then(|claim| users.get_key_value(&*claim));
+                known.extend(user.map(|(claim, _)| (*claim, it.volume())));
+                if it.volume().is_none() {
+                    other_provisioners.extend(it.provisioner().map(str::to_owned));
+                }
+                wanted(it.wait(topology, user.map(|(_, pod)| *pod)))
+            });
+        let list = List::new(STORAGE, "volumeattachments");
+        let attachments = waits(reader, list, |it: Attachment| wanted(it.wait()));
+        let snapshots = async {
+            let mut all = Vec::new();
+            let mut add = |it: Content| all.extend(wanted(it.wait()));
+            let is_allowed = reader.custom(&SNAPSHOTS, "volumesnapshotcontents", &mut add).await?;
+            reader.custom(&GROUPS, "volumegroupsnapshotcontents", &mut add).await?;
+            Ok((is_allowed || !all.is_empty()).then_some(all))
+        };
+        let (mut claims, volumes, mut attachments, snapshots) =
+            tokio::try_join!(claims, volumes, attachments, snapshots)?;
+        presumed.append(&mut known);
+        let used = used_volumes(&pods, &presumed, is_wanted);
+
+        let mut needed = BTreeMap::new();
+        for wait in [&claims, &volumes, &snapshots].into_iter().flatten().flatten() {
+            needed.insert(&*wait.uid, reasons(wait.waiting.operation).to_vec());
+        }
+        for (pod, ..) in used.iter().filter(|(pod, ..)| pod.stage == Stage::Mounting) {
+            needed.insert(&pod.uid, Workload::reasons());
+        }
+        needed.retain(|uid, reasons| !uid.is_empty() && !reasons.is_empty());
+        let events = Events::read(reader, &needed).await?;
+
+        let now = reader.now();
+        let mut mounts = mounts(&used, attachments.as_deref_mut().unwrap_or_default(), &events);
+        // Each pod is seen like this for a moment, and nothing says which of its volumes is left.
+        mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
+        if let Some(claims) = &mut claims {
+            claims.retain_mut(|it| is_in_demand(it, &events));
+        }
+        let judge = |waits: Waits| {
+            let judged = waits?.into_iter().map(|wait| {
+                let own = events.of(&wait.uid);
+                with_lost_node(wait, topology).explained(own)
+            });
+            let mut drivers = BTreeMap::<_, Vec<_>>::new();
+            for mut wait in judged {
+                wait.waiting.stuck = wait.is_stuck(now);
+                drivers.entry(wait.driver).or_default().push(wait.waiting);
+            }
+            drivers.values_mut().for_each(|all| all.sort_by_key(|it| it.since));
+            Some(drivers)
+        };
+        let mut claims = judge(claims);
+        name_running_pods(reader, claims.iter_mut().flat_map(|it| it.values_mut().flatten()))
+            .await?;
+        Ok(Self {
+            claims,
+            attachments: judge(attachments),
+            mounts: judge(has_pods.then_some(mounts)),
+            volumes: judge(volumes),
+            snapshots: judge(snapshots),
+            other_provisioners,
+        })
+    }
+
+    /// The drivers for which something waits.
+    pub(super) fn drivers(&self) -> impl Iterator<Item = &String> {
+        let all = [&self.claims, &self.attachments, &self.mounts, &self.volumes, &self.snapshots];
+        all.into_iter().flatten().flat_map(BTreeMap::keys)
+    }
+}
+
+async fn waits<T: DeserializeOwned>(
+    reader: &Reader,
+    list: List<'_>,
+    mut judge: impl FnMut(T) -> Option<Wait>,
+) -> Result<Waits, ReadError> {
+    let mut all = Vec::new();
+    let is_allowed = reader.objects(list, |it| all.extend(judge(it))).await?;
+    Ok(is_allowed.then_some(all))
+}
+
+/// The first pod of each claim. One that wants to start comes before one that is deleted.
+fn users(pods: &[Workload]) -> ByClaim<'_, &Workload> {
+    let mut users = ByClaim::new();
+    for (claim, pod) in pods.iter().flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
+        let user = users.entry(claim).or_insert(pod);
+        if user.stage == Stage::Unmounting {
+            *user = pod;
+        }
+    }
+    users
+}
+
+/// A pod, one of its volumes, and the name by which its user knows that volume.
+type Use<'a> = (&'a Workload, &'a Volume, &'a str);
+
+fn used_volumes<'a>(
+    pods: &'a [Workload],
+    volumes: &'a ByClaim<Option<Volume>>,
+    is_wanted: &impl Fn(&str) -> bool,
+) -> Vec<Use<'a>> {
+    let sources = pods.iter().flat_map(|pod| pod.volumes.iter().map(move |it| (pod, it)));
+    let all = sources.filter_map(|(pod, source)| match source {
+        Source::Claim(name) => Some((pod, volumes.get(&**name)?.as_ref()?, &**name)),
+        Source::Inline(volume) => Some((pod, volume, &*volume.name)),
+    });
+    all.filter(|(_, volume, _)| is_wanted(&volume.driver)).collect()
+}
+
+/// What pods wait for on their nodes. An attachment that waits gets the name of the pod instead.
+fn mounts(used: &[Use], attachments: &mut [Wait], events: &Events) -> Vec<Wait> {
+    let mut by_volume = BTreeMap::<_, Vec<_>>::new();
+    for Wait { waiting, .. } in attachments {
+        by_volume.entry(waiting.name.clone()).or_default().push(waiting);
+    }
+    let wait = |(pod, volume, name): &Use| {
+        let mut is_explained = false;
+        if pod.stage == Stage::Mounting {
+            for attachment in by_volume.get_mut(&volume.name).into_iter().flatten() {
+                // A detachment from another node holds the pod back too.
+                if attachment.node == pod.node || attachment.operation == Operation::Detach {
+                    attachment.pod.get_or_insert_with(|| pod.name.clone());
+                    is_explained = true;
+                }
+            }
+        }
+        pod.wait(name, volume, events.of(&pod.uid)).filter(|_| !is_explained)
+    };
+    used.iter().filter_map(wait).collect()
+}
+
+/// A claim that no pod wants waits for nothing. If pods cannot be read, an event tells of one.
+fn is_in_demand(wait: &mut Wait, events: &Events) -> bool {
+    if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
+        return true;
+    }
+    // Its errors may be those of a pod that is gone.
+    let own = events.of(&std::mem::take(&mut wait.uid));
+    let event = own.iter().find(|it| it.reason == "WaitForPodScheduled");
+    event.inspect(|it| wait.waiting.reason.clone_from(&it.message)).is_some()
+}
+
+/// Gives the state of its node as the reason, if a wait has no better one.
+fn with_lost_node(wait: Wait, topology: &Topology) -> Wait {
+    let is_silent = wait.limit == Limit::AfterPatience && wait.waiting.reason.is_empty();
+    // A bound claim keeps the node that was chosen for its first pod.
+    let is_current = !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
+    let node = wait.waiting.node.as_deref().filter(|_| is_silent && is_current);
+    match node.map(|it| topology.health(it)) {
+        Some(Health::Gone) => wait.because(Limit::AfterPatience, "the Node is gone"),
+        Some(Health::NotReady) => wait.because(Limit::AfterPatience, "the Node is not ready"),
+        _ => wait,
+    }
+}
+
+/// A claim can change while its pod runs. Those pods are many, so they are read only for stuck claims.
+async fn name_running_pods(
+    reader: &Reader,
+    claims: impl Iterator<Item = &mut Waiting>,
+) -> Result<(), ReadError> {
+    let is_change = |it: &Waiting| matches!(it.operation, Operation::Expand | Operation::Modify);
+    let claims = claims.filter(|it| it.stuck && it.pod.is_none() && is_change(it));
+    let mut claims: BTreeMap<_, _> = claims.map(|it| (it.name.clone(), it)).collect();
+    let namespaces = claims.keys().filter_map(|it| Some(it.split_once('/')?.0.to_owned()));
+    for namespace in namespaces.collect::<BTreeSet<_>>() {
+        let name = |pod: Pod| {
+            let Some(pod) = pod.into_workload() else { return };
+            for claim in pod.claims().filter_map(|it| claims.remove(it)) {
+                (claim.pod, claim.node) = (Some(pod.name.clone()), pod.node.clone());
+            }
+        };
+        let list = List::new(CORE, "pods").namespace(&namespace).fields("status.phase=Running");
+        reader.objects(list, name).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! The parts that objects of many kinds have, with only the fields that are needed here.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::jiff::Timestamp;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
+
+/// Also stands for a reference to an object.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Metadata {
+    pub(super) name: String,
+    pub(super) namespace: String,
+    pub(super) uid: String,
+    pub(super) annotations: BTreeMap<String, String>,
+    pub(super) finalizers: Vec<String>,
+    pub(super) creation_timestamp: Time,
+    pub(super) deletion_timestamp: Time,
+    pub(super) managed_fields: Vec<Manager>,
+}
+
+/// A time that any program may have written. None if it is missing or out of range, as 9999-12-31 is.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Time(pub(super) Option<Timestamp>);
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Condition {
+    pub(super) r#type: String,
+    pub(super) status: String,
+    pub(super) reason: String,
+    pub(super) message: String,
+    pub(super) last_transition_time: Time,
+}
+
+/// A program that has written to an object, and when it last changed something.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Manager {
+    pub(super) time: Time,
+    pub(super) fields_v1: Owned,
+}
+
+/// Which fields that start the wait of a claim a manager has written.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Owned {
+    #[serde(rename = "f:metadata")]
+    metadata: OwnedMetadata,
+    #[serde(rename = "f:spec")]
+    spec: OwnedSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OwnedMetadata {
+    #[serde(rename = "f:annotations")]
+    annotations: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OwnedSpec {
+    #[serde(rename = "f:resources")]
+    resources: BTreeMap<String, IgnoredAny>,
+    #[serde(rename = "f:volumeAttributesClassName")]
+    attributes: Option<IgnoredAny>,
+}
+
+impl<'de> Deserialize<'de> for Time {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Ok(Self(Option::<String>::deserialize(input)?.and_then(|it| it.parse().ok())))
+    }
+}
+
+impl Owned {
+    pub(super) fn has_annotation(&self, key: &str) -> bool {
+        self.metadata.annotations.keys().any(|it| it.strip_prefix("f:") == Some(key))
+    }
+
+    pub(super) fn has_size(&self) -> bool {
+        self.spec.resources.contains_key("f:requests")
+    }
+
+    pub(super) fn has_attributes(&self) -> bool {
+        self.spec.attributes.is_some()
+    }
+}
+
+impl Condition {
+    pub(super) fn is_true(&self) -> bool {
+        self.status == "True"
+    }
+}
