@@ -270,8 +270,8 @@ def status(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
-def wait_for_report(driver: Driver, what: str, condition: Callable[[Json], bool]) -> Json:
-    deadline = time.monotonic() + 60
+def wait_for_report(driver: Driver, what: str, condition: Callable[[Json], bool], seconds: int = 60) -> Json:
+    deadline = time.monotonic() + seconds
     while True:
         ended = status(driver.name, "--output=json")
         expect(ended.returncode < 2, ended.stderr)
@@ -279,7 +279,7 @@ def wait_for_report(driver: Driver, what: str, condition: Callable[[Json], bool]
         if condition(report):
             return report
         if time.monotonic() > deadline:
-            raise Failure(f"{what}: not within 60 s\n{status(driver.name).stdout}")
+            raise Failure(f"{what}: not within {seconds} s\n{status(driver.name).stdout}")
         time.sleep(0.1)
 
 
