@@ -103,7 +103,8 @@ impl Worker for Attachments {
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let known = self.latest.lock().take(&id.key.name);
         let attachment = match known {
-            Known::Needs(attachment) => *attachment,
+            // A late version of one that is gone would detach the volume again, so that step reads.
+            Known::Needs(attachment) if self.next_step(&attachment) == Step::Attach => *attachment,
             Known::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
             _ => self.attachments().get_opt(&id.key.name).await?.ok_or_else(|| {
                 self.latest.lock().forget_unknown(&id.key.name);

@@ -183,7 +183,7 @@ async fn a_node_is_not_read_for_each_attachment() {
 }
 
 #[tokio::test]
-async fn an_attachment_costs_as_many_requests_as_with_the_original() {
+async fn an_attachment_is_read_only_to_detach_it() {
     let cluster = start_with_attachment().await;
     cluster.run_controllers();
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
@@ -192,7 +192,7 @@ async fn an_attachment_costs_as_many_requests_as_with_the_original() {
     let counts =
         |plural| ["GET", "PATCH"].map(|verb| cluster.api.count(&format!("{verb} {plural}")));
     // One read of each is the first list.
-    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [2, 1]]);
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[2, 3], [2, 1]]);
 }
 
 #[tokio::test]
@@ -205,6 +205,7 @@ async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
     cluster.driver.open();
     eventually("it is gone", || attachment(&cluster).is_null()).await;
     assert!(!cluster.driver.is_attached("data"));
+    assert_eq!(cluster.driver.count("ControllerUnpublishVolume"), 1);
 }
 
 /// As when an admission webhook is down.
