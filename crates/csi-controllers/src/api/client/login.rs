@@ -56,7 +56,7 @@ impl Login {
         // As in client-go, other credentials win over a plugin.
         let has_others = given.token.is_some()
             || given.certificate.is_some()
-            || user.password.is_some()
+            || user.username.as_ref().is_some_and(|name| !name.is_empty())
             || user.auth_provider.is_some();
         let user = AuthInfo { exec: user.exec.filter(|_| !has_others), ..user };
         let first = user.exec.is_none().then(|| Attempt::new(Ok(Arc::new(given))));

@@ -39,6 +39,12 @@ impl Proxy {
     }
 
     fn parse(url: String, origin: &str, server: &Uri) -> Result<Self, ConnectError> {
+        // A part of such a password would be taken for the address, which errors show.
+        let address = url.split_once("://").map_or(&*url, |(_, rest)| rest);
+        if address.rsplit_once('@').is_some_and(|(login, _)| login.contains(['/', '?', '#', '@'])) {
+            let advice = "write /, ?, # and @ in its user and password as %2F, %3F, %23 and %40";
+            return Err(ConnectError(format!("invalid {origin}: {advice}")));
+        }
         let proxy = Matcher::builder().all(url).build().intercept(server);
         let proxy = proxy.and_then(|it| match it.uri().scheme_str() {
             Some("http" | "https") => Some(Self::Http(it)),
@@ -97,6 +103,20 @@ mod tests {
         let environment = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
         let proxy = Proxy::choose(config, environment).map_err(|it| it.to_string())?;
         Ok(proxy.map(|(Proxy::Http(it) | Proxy::Socks(it))| it.uri().to_string()))
+    }
+
+    #[test]
+    fn a_password_that_would_end_in_an_error_is_refused() {
+        let server = Uri::from_static("https://api.example.org");
+        for url in ["http://u:secret/x@proxy:1", "u:secret#x@proxy:1", "http://u:x@secret@proxy:1"]
+        {
+            let error = Proxy::parse(url.into(), "HTTPS_PROXY", &server).err().unwrap().to_string();
+            assert!(
+                error.starts_with("invalid HTTPS_PROXY") && !error.contains("secret"),
+                "{error}"
+            );
+        }
+        assert!(Proxy::parse("http://u:x%40y@proxy:1/".into(), "HTTPS_PROXY", &server).is_ok());
     }
 
     #[test]
