@@ -128,8 +128,8 @@ async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
 
     cluster.driver.close();
     cluster.run_controllers();
-    eventually("the member has a status", || is_ready().is_some()).await;
-    assert_eq!(is_ready(), Some(false));
+    eventually("a second attempt", || cluster.api.count("GET volumesnapshotcontents") >= 4).await;
+    assert_eq!(is_ready(), None);
     cluster.driver.open();
     eventually("the member is ready", || is_ready() == Some(true)).await;
 }

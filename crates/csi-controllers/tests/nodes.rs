@@ -63,7 +63,9 @@ async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
 async fn a_clone_does_not_go_where_it_must_not_be() {
     let only_first =
         json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
+    let unreachable = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
     for (plural, name, change, text) in [
+        ("nodes", "node-2", json!({"status": unreachable}), "node node-2 is not ready"),
         ("nodes", "node-2", json!({"spec": {"unschedulable": true}}), "node node-2 is cordoned"),
         (
             "storageclasses",

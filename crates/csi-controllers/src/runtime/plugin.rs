@@ -114,6 +114,8 @@ impl Plugin {
 
     /// Replaces a connection that does not answer while a new one does: the socket leads to another
     /// process by now. Pings would be simpler, but drivers in Go hang up on them.
+    ///
+    /// Running calls keep the old one until their time limit, because it may only have no stream left.
     pub(crate) async fn keep_connected(&self) -> Infallible {
         let ask = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
@@ -128,7 +130,7 @@ impl Plugin {
                 && matches!(ask(&new).await, Ok(Ok(_)))
                 && ask(&old).await.is_err()
             {
-                tracing::warn!("the connection to the driver is dead; using a new one");
+                tracing::warn!("the connection to the driver does not answer; using a new one");
                 self.channel.send_replace(new);
             }
         }
@@ -140,7 +142,6 @@ impl Plugin {
         answer: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Error> {
         let (start, limit) = (Instant::now(), self.time_limit);
-        let mut replaced = self.channel.subscribe();
         // tonic panics if the details of an error are not what they should be.
         let mut answer =
             pin!(timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()));
@@ -148,9 +149,6 @@ impl Plugin {
             tokio::select! {
                 biased;
                 answer = &mut answer => break answer,
-                _ = replaced.changed() => {
-                    return Err(Error::Driver(Code::Unavailable, "the connection is dead".to_owned()));
-                }
                 () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
             }
         };
@@ -279,7 +277,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
         let hung = UnixListener::bind(endpoint.path()).unwrap();
-        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
+        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(1), Metrics::default());
         let probe = async || {
             plugin.call(IdentityClient::new(plugin.connection()).probe(ProbeRequest {})).await
         };
@@ -293,13 +291,15 @@ mod tests {
             let driver = csi_identity::Plugin::new("disk.acme.io", "1").unwrap();
             driver.run_until(options, std::future::pending()).await
         };
-        let calls = async { (probe().await.unwrap_err().to_string(), probe().await.is_ok()) };
+        let calls = async {
+            assert_eq!(probe().await.unwrap_err().code(), Some(Code::DeadlineExceeded));
+            plugin.closed().await;
+            probe().await
+        };
         tokio::select! {
             ended = replace => panic!("{ended:?}"),
             never = plugin.keep_connected() => match never {},
-            answers = timeout(Duration::from_secs(45), calls) => {
-                assert_eq!(answers.unwrap(), ("UNAVAILABLE: the connection is dead".to_owned(), true));
-            }
+            answer = timeout(Duration::from_secs(45), calls) => assert!(answer.unwrap().is_ok()),
         }
     }
 }

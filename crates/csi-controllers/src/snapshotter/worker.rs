@@ -169,11 +169,13 @@ impl Snapshots {
         let mut answer =
             self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
         answer.snapshot.snapshot_id = id;
-        // Such a driver cannot be asked, and says it only with the group.
+        // Such a driver cannot be asked, and says it only with the group. Writing that it is not ready
+        // could undo what the snapshot-controller has just written.
         if content.is_made_with_group()
             && !self.context.driver.can(ControllerCapability::ListSnapshots)
+            && group::is_waiting(&self.context, content).await?
         {
-            answer.snapshot.ready_to_use = !group::is_waiting(&self.context, content).await?;
+            return Err(Error::Pending("its group is not ready yet"));
         }
         if !answer.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
             let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});

@@ -180,7 +180,7 @@ fn check(order: &Order, created: &Volume) -> Result<(), String> {
 /// that node, so an error that may pass is not enough.
 fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
     match code {
-        Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => true,
+        Code::NotFound | Code::InvalidArgument => true,
         // For a driver that manages all nodes, the selected one may just be full.
         Code::ResourceExhausted => is_on_node,
         _ => false,

@@ -42,6 +42,10 @@ pub(super) async fn find(
         if found.spec.is_some_and(|spec| spec.unschedulable == Some(true)) {
             return Err(format!("node {node} is cordoned").into());
         }
+        let mut conditions = found.status.and_then(|it| it.conditions).into_iter().flatten();
+        if conditions.any(|it| it.type_ == "Ready" && it.status != "True") {
+            return Err(format!("node {node} is not ready").into());
+        }
     }
     Ok(Some(node))
 }
