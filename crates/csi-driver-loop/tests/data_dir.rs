@@ -168,9 +168,10 @@ async fn many_volumes_do_not_delay_the_start() {
         File::create(file("img")).unwrap().set_len(1 << 20).unwrap();
         fs::write(file("json"), r#"{"fs": "ext4", "thin": true}"#).unwrap();
     }
-    let start = Instant::now();
+    node.replace_tool("losetup", &format!("echo >>{}", node.path("calls")));
     node.restart();
     node.until_ready().await;
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    // Other tests may have attached an image with one of these names.
+    assert!(fs::read(node.path("calls")).unwrap_or_default().len() < 50);
     assert_eq!(ids(&mut node).await.len(), 1000);
 }
