@@ -166,11 +166,17 @@ async fn a_volume_keeps_its_space_on_btrfs() {
     std::io::copy(&mut std::io::repeat(0), &mut other).unwrap_err();
     let _ = other.sync_all();
     write(2);
-    // Snapshots still share blocks.
-    drop(other);
-    fs::remove_file(node.data_dir.join("other")).unwrap();
-    run("sync", &["--file-system", path(&node.data_dir)]);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_snapshot_shares_blocks_on_btrfs() {
+    let mut node = Node::with_disk("btrfs", "1200M").await;
+    let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
+    node.stage(&volume, mounted("")).await.unwrap();
     node.snapshot(&volume, "snapshot-1").await.unwrap();
+    let image = node.data_dir.join("snapshots/snapshot-1.img");
+    assert!(run("filefrag", &["-v", path(&image)]).contains("shared"));
 }
 
 #[tokio::test]
