@@ -3,7 +3,7 @@ check: lint scripts api test
 
 lint:
     cargo fmt --all --check
-    interop/imports
+    scripts/imports
     cargo clippy --workspace --all-targets --locked -- --deny warnings
     cargo clippy --workspace --all-targets --features csi-identity-cli/kubernetes,csi-node/virtual-machine,csi-driver-loop/virtual-machine --locked -- --deny warnings
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
@@ -12,13 +12,13 @@ lint:
 
 # The newer scripts
 scripts:
-    ruff check interop interop/imports interop/kernels
+    ruff check interop scripts/imports interop/kernels
     pyright --project interop
-    pyright --project interop interop/imports interop/kernels
+    pyright --project interop scripts/imports interop/kernels
 
 # What was public in a release has to stay
 api:
-    interop/api
+    scripts/api
 
 # Tests that need root, another tool or some minutes run with `just test -- --include-ignored`
 test *OPTIONS:

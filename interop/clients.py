@@ -6,7 +6,7 @@ import tempfile
 from dataclasses import dataclass
 
 from authority import observe
-from processes import BUILT, INTEROP, Failure, accepts, agent, cargo, running, serve, wait_for
+from harness.processes import BUILT, INTEROP, Failure, accepts, agent, cargo, running, serve, wait_for
 
 INFO = "/csi.v1.Identity/GetPluginInfo"
 DIALLING = """\
@@ -15,7 +15,7 @@ DIALLING = """\
 The `:authority` of an HTTP/2 request names a host. A Unix socket has none, so many clients send its path instead, and
 so does every kubelet that registers a plugin. HTTP/2 servers in Rust reset such requests. csi-identity answers them:
 each client made 1,000 calls with changing metadata on one connection to the plugin, and as many to the registration
-socket. The last column is a tonic server without csi-identity (`interop/stock-tonic`).
+socket. The last column is a tonic server without csi-identity (`interop/programs/stock-tonic`).
 """
 
 
@@ -47,7 +47,7 @@ ALL = {
     "go": Client(
         "grpc-go",
         "go version",
-        'go build -o "$BUILT/grpc-go" .',
+        'go build -o "$BUILT/grpc-go" ./client',
         [f"{BUILT}/grpc-go"],
         ["kubelet, registration", "kubelet up to 1.28, registration", "kubelet, CSI"]
         + ["unix:///", "unix:/", "passthrough:///"],
@@ -63,14 +63,14 @@ ALL = {
         "grpc-js",
         "npm --version",
         "npm ci --silent --ignore-scripts",
-        ["node", f"{INTEROP}/node/client.js"],
+        ["node", f"{INTEROP}/programs/node/client.js"],
         ["unix:///", "unix:/", "grpc.default_authority"],
     ),
     "python": Client(
         "grpcio",
         "python3 -c 'import ensurepip, venv'",
         'python3 -m venv "$BUILT/python" && "$BUILT/python/bin/pip" install --quiet -r requirements.txt',
-        [f"{BUILT}/python/bin/python", f"{INTEROP}/python/client.py"],
+        [f"{BUILT}/python/bin/python", f"{INTEROP}/programs/python/client.py"],
         ["unix:///", "unix:/", "grpc.default_authority"],
     ),
 }
@@ -80,7 +80,7 @@ def build(clients):
     environment = os.environ | {"BUILT": str(BUILT), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
     for name, client in ALL.items():
         if client in clients:
-            subprocess.run(client.build, shell=True, cwd=INTEROP / name, env=environment, check=True)
+            subprocess.run(client.build, shell=True, cwd=INTEROP / "programs" / name, env=environment, check=True)
 
 
 def dial(clients, ours):

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from processes import BUILT, LOG, Failure, accepts, running, wait_for
+from harness.processes import BUILT, LOG, Failure, accepts, running, wait_for
 
 MOUNT_UTILS = BUILT / "mount-utils"
 SIZE = 300 << 20

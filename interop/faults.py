@@ -10,7 +10,7 @@ from pathlib import Path
 from threading import Timer
 
 from disk_node import SIZE, Node, output
-from processes import Failure, cargo, go, pinned
+from harness.processes import Failure, cargo, go, pinned
 
 PAGE = """\
 ## Disks that fail

@@ -9,7 +9,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from processes import Failure, accepts, agent, cargo, go, pinned, running, serve, wait_for
+from harness.processes import Failure, accepts, agent, cargo, go, pinned, running, serve, wait_for
 
 SIDECARS = """\
 ## Sidecars
@@ -89,7 +89,7 @@ def sidecar_reaction(program, socket):
 
 def register(_, ours):
     """Has the kubelet find, refuse and forget a plugin."""
-    program = go("csi-identity/interop/kubelet", "kubelet")
+    program = go("csi-identity/interop/programs/kubelet", "kubelet")
     rows = []
     with tempfile.TemporaryDirectory() as folder, open(f"{folder}/events", "a") as events, ExitStack() as stack:
         plugin, registry, refuse, state = (Path(folder, name) for name in ("csi.sock", "registry", "refuse", "state"))

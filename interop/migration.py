@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from processes import Failure, cargo, go, pinned
+from harness.processes import Failure, cargo, go, pinned
 
 TEXT = """\
 ## In-tree volumes

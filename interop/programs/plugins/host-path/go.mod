@@ -1,4 +1,4 @@
-module csi-identity/interop/plugins/host-path
+module csi-identity/interop/programs/plugins/host-path
 
 go 1.26.0
 

@@ -1,7 +1,7 @@
 //! Answers the requests of `interop/migration.py` with our translation of in-tree volumes, one JSON value per line.
 
 // Included by path, so that the module need not be public.
-#[path = "../../../crates/csi-controllers/src/volumes"]
+#[path = "../../../../crates/csi-controllers/src/volumes"]
 mod volumes {
     pub(crate) mod migration;
 }

@@ -1,4 +1,4 @@
-module csi-identity/interop
+module csi-identity/interop/programs/go
 
 go 1.26.0
 

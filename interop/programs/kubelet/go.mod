@@ -1,4 +1,4 @@
-module csi-identity/interop/kubelet
+module csi-identity/interop/programs/kubelet
 
 go 1.26.0
 

@@ -1,4 +1,4 @@
-module csi-identity/interop/plugins/csi-test
+module csi-identity/interop/programs/plugins/csi-test
 
 go 1.24.0
 

@@ -1,4 +1,4 @@
-module csi-identity/interop/plugins/gocsi
+module csi-identity/interop/programs/plugins/gocsi
 
 go 1.25
 

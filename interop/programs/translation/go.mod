@@ -1,4 +1,4 @@
-module csi-identity/interop/translation
+module csi-identity/interop/programs/translation
 
 go 1.26.0
 
