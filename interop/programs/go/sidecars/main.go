@@ -1,5 +1,4 @@
-// Does what the Kubernetes sidecars do with a plugin, with the library that they use. The sidecars themselves have more
-// flags, metrics and logging, and so need no less memory and time than this.
+// Stand-ins that make the calls of the Kubernetes sidecars, with the library that those use.
 //
 // usage: sidecars registrar SOCKET PLUGINS_REGISTRY   node-driver-registrar
 //
@@ -26,6 +25,9 @@ import (
 	registration "k8s.io/kubelet/pkg/apis/pluginregistration/v1"
 )
 
+// The default of livenessprobe's --probe-timeout
+const probeTimeout = 3 * time.Second
+
 func main() {
 	role, socket := os.Args[1], os.Args[2]
 	if role == "plugin" {
@@ -39,7 +41,13 @@ func main() {
 		register(os.Args[4], socket)
 	}
 	ctx := context.Background()
-	plugin, err := connect(ctx, socket)
+	// One for the process, as in livenessprobe: component-base keeps each registry of metrics until the process ends.
+	// node-driver-registrar has none.
+	var manager metrics.CSIMetricsManager
+	if role != "registrar" {
+		manager = metrics.NewCSIMetricsManagerForSidecar("")
+	}
+	plugin, err := connection.Connect(ctx, socket, manager, connection.WithTimeout(0))
 	check(err)
 	if role == "wait" {
 		check(rpc.ProbeForever(ctx, plugin, time.Second))
@@ -51,12 +59,8 @@ func main() {
 		register(driver, socket)
 	}
 	check(plugin.Close())
-	http.HandleFunc("/healthz", func(w http.ResponseWriter, request *http.Request) { healthz(w, request, socket) })
+	http.HandleFunc("/healthz", func(w http.ResponseWriter, request *http.Request) { healthz(w, request, socket, manager) })
 	check(http.ListenAndServe(os.Args[3], nil))
-}
-
-func connect(ctx context.Context, socket string) (*grpc.ClientConn, error) {
-	return connection.Connect(ctx, socket, metrics.NewCSIMetricsManagerForSidecar(""), connection.WithTimeout(0))
 }
 
 func register(driver, socket string) {
@@ -102,10 +106,10 @@ func (registrar) NotifyRegistrationStatus(_ context.Context, status *registratio
 }
 
 // Opens a connection for each request, as livenessprobe does.
-func healthz(w http.ResponseWriter, request *http.Request, socket string) {
-	ctx, cancel := context.WithTimeout(request.Context(), 3*time.Second)
+func healthz(w http.ResponseWriter, request *http.Request, socket string, manager metrics.CSIMetricsManager) {
+	ctx, cancel := context.WithTimeout(request.Context(), probeTimeout)
 	defer cancel()
-	plugin, err := connect(ctx, socket)
+	plugin, err := connection.Connect(ctx, socket, manager, connection.WithTimeout(probeTimeout))
 	if err == nil {
 		defer plugin.Close()
 		var ready bool
