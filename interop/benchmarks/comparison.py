@@ -1,0 +1,160 @@
+"""csi-driver-loop next to local-path-provisioner, the default storage of k3s and kind."""
+
+import json
+import os
+import time
+from statistics import median
+
+from harness import cluster, loop
+from harness.cluster import expect, kubectl, shell
+from harness.measure import REST, SHORT_REST, delete_pods, resident_bytes, seconds_until
+from harness.objects import PODS
+from harness.workloads import create, execute, wait_until_ready
+
+MODULE = "github.com/rancher/local-path-provisioner"
+# As csi-driver-loop has them. With the defaults, 20 claims would measure its limit of 5 requests a second.
+FLAGS = ["--worker-threads=100", "--kube-client-qps=100000", "--kube-client-burst=100000"]
+CLASSES = {"local-path-provisioner": "local-path", "csi-driver-loop": "loop"}
+PROCESSES = {
+    "local-path-provisioner": ["local-path-provisioner"],
+    "csi-driver-loop": ["csi-driver-loop"],
+}
+COUNT = 20
+PATTERNS = {
+    "sequential reads": "read",
+    "sequential writes": "write",
+    "random reads": "randread",
+    "random writes": "randwrite",
+}
+PAGE = """\
+## csi-driver-loop
+
+Measured against local-path-provisioner {version}, built from its source, in one run on a cluster with one node and
+{cores} cores:
+
+| | local-path-provisioner | csi-driver-loop |
+| --- | --- | --- |
+{rows}
+local-path-provisioner runs from its own manifest, but without `--debug`, and like csi-driver-loop with 100 workers and no
+limit on requests. Its defaults are 4 workers and 5 requests a second. It starts a helper pod for each volume.
+
+Both times include the scheduler, which looks once a second whether a claim is bound. The node has {short_rest} s to clear up before
+each single pod, and {rest} s before many at once. Memory is the `VmRSS` of the one process of each after all these pods, without
+helper pods. The claims of other drivers wait for a class that does not exist.
+
+`fio` in a volume of csi-driver-loop, measured against a directory on the same disk, which is what
+local-path-provisioner gives a pod:
+
+| | host's directory | volume | share |
+| --- | --- | --- | --- |
+{disk}
+Medians of {rounds} alternating runs, with direct I/O: 1 MiB at a time for sequential access, 4 KiB for random access. A loop
+device hands each request to another thread of the kernel, which costs most where requests are small and the disk is fast.
+
+`interop/cluster/run comparison --write` repeats this and writes this section.
+"""
+ROUNDS = 3
+FOREIGN_CLAIMS = 10_000
+
+
+def measure() -> str:
+    """Measures both. Returns a section for docs/benchmarks.md."""
+    loop.install()
+    manifest = local_path_manifest()
+    cluster.import_images(manifest)
+    kubectl("apply -f -", input=manifest)
+    kubectl("rollout status deployment/local-path-provisioner --namespace=local-path-storage --timeout=60s")
+    alone = medians(["alone"], COUNT)
+    at_once = medians([f"at-once-{number}" for number in range(COUNT)], ROUNDS)
+    columns = [describe(*column) for column in zip(CLASSES, alone, at_once)]
+    disk = "".join(f"| {' | '.join(row)} |\n" for row in measure_disk())
+    create_foreign_claims()
+    for provisioner, column in zip(CLASSES, columns):
+        column[f"the same with {FOREIGN_CLAIMS:,} claims of other drivers"] = memory(provisioner)
+    rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
+    setup = {"version": cluster.release(MODULE), "cores": os.cpu_count()}
+    return PAGE.format(rows=rows, disk=disk, rounds=ROUNDS, rest=REST, short_rest=SHORT_REST, **setup)
+
+
+def local_path_manifest() -> str:
+    manifest = (cluster.module(MODULE) / "deploy/local-path-storage.yaml").read_text()
+    item = "\n            - "
+    command = f"{item}--debug{item}start"
+    expect(command in manifest, "the manifest of local-path-provisioner has another command")
+    manifest = manifest.replace(command, "".join(item + word for word in ("start", *FLAGS)))
+    return manifest.replace("/opt/local-path-provisioner", str(cluster.LOCAL_PATH))
+
+
+def medians(names: list[str], rounds: int) -> list[float]:
+    """How long it takes with each provisioner until the last of these pods runs, in alternating runs."""
+    seconds = [
+        [seconds_until_running(storage_class, names) for storage_class in CLASSES.values()] for _ in range(rounds)
+    ]
+    return [median(column) for column in zip(*seconds)]
+
+
+def describe(provisioner: str, alone: float, at_once: float) -> dict[str, str]:
+    storage_class = CLASSES[provisioner]
+    create("greedy", storage_class, "50Mi")
+    wait_until_ready("greedy")
+    message = execute("greedy", "dd if=/dev/zero of=/data/file bs=1M count=200 2>&1; true")
+    used = memory(provisioner)
+    delete_pods()
+    return {
+        f"claim created until its pod runs, median of {COUNT} alternating runs": f"{alone:.2f} s",
+        f"the same for the last of {COUNT} at once, median of {ROUNDS} alternating runs": f"{at_once:.1f} s",
+        "a pod writes 200 MB to a claim of 50 MiB": "no space left" if "No space left" in message else "succeeds",
+        "memory": used,
+    }
+
+
+def seconds_until_running(storage_class, names):
+    """How long it takes until the last of these pods runs."""
+    return seconds_until(PODS, lambda pod: pod["status"]["phase"] == "Running", storage_class, names)
+
+
+def create_foreign_claims() -> None:
+    """Creates claims that no driver here is responsible for."""
+    kubectl("create namespace foreign")
+    claim = {
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": "foreign",
+        "resources": {"requests": {"storage": "1Gi"}},
+    }
+    path = "/api/v1/namespaces/foreign/persistentvolumeclaims"
+    ask = cluster.connect()
+    for number in range(FOREIGN_CLAIMS):
+        ask(path, {"metadata": {"name": f"claim-{number}"}, "spec": claim})
+    # Everybody has seen the last ones.
+    time.sleep(5)
+
+
+def memory(provisioner: str) -> str:
+    return f"{sum(map(resident_bytes, PROCESSES[provisioner])) / 1e6:.0f} MB"
+
+
+def measure_disk():
+    """Compares the speed of a volume with that of the disk below it."""
+    create("disk", "loop", "1Gi")
+    wait_until_ready("disk")
+    volume = next(path for path in cluster.mounts() if "kubernetes.io~csi" in path)
+    host = cluster.WORK / "fio"
+    host.mkdir()
+    rows = []
+    for name, pattern in PATTERNS.items():
+        is_random = pattern.startswith("rand")
+        rounds = [[fio(folder, pattern, is_random) for folder in (host, volume)] for _ in range(ROUNDS)]
+        ours = [median(values) for values in zip(*rounds)]
+        formats = "{:,.0f} IOPS" if is_random else "{:,.0f} MB/s"
+        rows.append([name, *map(formats.format, ours), f"{ours[1] / ours[0]:.0%}"])
+    delete_pods()
+    return rows
+
+
+def fio(folder, pattern, is_random):
+    """Requests a second for random access, otherwise MB a second."""
+    size = f"--bs={'4k' if is_random else '1M'} --size=500M --runtime=5 --time_based"
+    mode = "--direct=1 --ioengine=libaio --iodepth=16 --output-format=json"
+    report = json.loads(shell(f"fio --name=test --directory={folder} --rw={pattern} {size} {mode}"))["jobs"][0]
+    result = report["read" if "read" in pattern else "write"]
+    return result["iops"] if is_random else result["bw_bytes"] / 1e6

@@ -1,0 +1,154 @@
+"""Many volumes with all controllers in one process, and with the four sidecars of Kubernetes."""
+
+import itertools
+import os
+import time
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from statistics import median
+
+from harness import cluster, loop
+from harness.cluster import api, kubectl
+from harness.measure import resident_bytes, seconds_until, sidecar_versions
+from harness.objects import ATTACHMENTS, CLAIMS, VOLUMES
+from harness.processes import BUILT, Failure, wait_for
+from harness.scripted import SIDECARS, NetworkDriver
+
+PROGRAMS = {False: [f"csi-{name}" for name in SIDECARS], True: ["csi-identity"]}
+# One round can take much longer than the next, so each is first as often as last.
+TURNS = [False, True, True, False] * 2
+ROUNDS, ALONE, AT_ONCE = len(TURNS) // 2, 4, 100
+COUNTS = [1_000, 10_000]
+WRITERS = 4
+# Until a program has read all objects, and Go has collected the garbage of that, which it does every two minutes
+PAUSE = 150
+PAGE = """\
+## Controllers
+
+`csi-identity agent` with all controllers, for a driver that attaches its volumes to nodes. Measured in one run on {cores} cores
+against the originals, built from their source:
+{versions}.
+
+| | sidecars | csi-identity |
+| --- | --- | --- |
+{rows}
+A pod can start up to 10 s after its volume is attached, with either: the kubelet first has to report that it uses the volume.
+The times include the scheduler, the controller manager and the kubelet, which share the cores. Both have their defaults,
+except for `--strict-topology` and that neither has a limit on requests. Memory is the `VmRSS` of all processes at rest,
+{pause} s after their start. For that, both run at once without leader election, and see the same bound volumes, none attached.
+
+`interop/cluster/run many --write` repeats this and writes this section.
+"""
+
+
+class Driver(NetworkDriver):
+    # The tests make the attacher compare its volumes with the driver's far more often than it does by default.
+    options = SIDECARS | {"attacher": []}
+
+
+class IdleDriver(Driver):
+    election = ()
+
+
+def measure() -> str:
+    """Measures both. Returns a section for docs/benchmarks.md."""
+    loop.start_snapshot_controller()
+    rounds = [(ours, measure_times(ours)) for ours in TURNS]
+    columns = [summarize([times for whose, times in rounds if whose == ours]) for ours in PROGRAMS]
+    first = 0
+    # Kubernetes would look at each volume while it is not complete.
+    cluster.stop_part("controllers")
+    for count in COUNTS:
+        add_volumes(first, count)
+        first = count
+        for used, column in zip(memory(), columns):
+            column[f"memory at rest with {count:,} volumes"] = f"{used:.0f} MB"
+    for ours, column in zip(PROGRAMS, columns):
+        column["programs, stripped"] = f"{sum((BUILT / name).stat().st_size for name in PROGRAMS[ours]) / 1e6:.0f} MB"
+    rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
+    return PAGE.format(rows=rows, pause=PAUSE, cores=os.cpu_count(), versions=sidecar_versions(*SIDECARS))
+
+
+def start(ours: bool) -> NetworkDriver:
+    # Otherwise the new replica would wait until the old lease expires.
+    kubectl("delete lease --all")
+    driver = Driver(ours)
+    driver.start()
+    return driver
+
+
+def measure_times(ours: bool) -> tuple[list[float], float]:
+    """The seconds of each claim alone, and those of many at once."""
+    driver = start(ours)
+    seconds_until_attached(["first"])
+    alone = [seconds_until_attached([f"alone-{number}"]) for number in range(ALONE)]
+    at_once = seconds_until_attached([f"at-once-{number}" for number in range(AT_ONCE)])
+    driver.stop()
+    return alone, at_once
+
+
+def summarize(times: Iterable[tuple[list[float], float]]) -> dict[str, str]:
+    alone, at_once = zip(*times)
+    return {
+        f"claim created until its volume is attached, median of {ROUNDS * ALONE} in {ROUNDS} alternating runs": f"{median(itertools.chain(*alone)):.1f} s",
+        f"the same for the last of {AT_ONCE} at once, median of {ROUNDS} alternating runs": f"{median(at_once):.1f} s",
+    }
+
+
+def seconds_until_attached(names: list[str]) -> float:
+    return seconds_until(ATTACHMENTS, lambda it: it.get("status", {}).get("attached", False), "scripted", names)
+
+
+def memory() -> list[float]:
+    """The megabytes of the sidecars and of csi-identity."""
+    driver = IdleDriver(ours=False)
+    driver.start()
+    driver.ours = True
+    driver.start_controllers()
+    time.sleep(PAUSE)
+    if any(it.poll() is not None for it in driver.processes):
+        raise Failure("a controller has ended")
+    used = [sum(map(resident_bytes, programs)) / 1e6 for programs in PROGRAMS.values()]
+    driver.stop()
+    return used
+
+
+def add_volumes(first: int, end: int) -> None:
+    """Creates claims with volumes, as they are after the work of all controllers."""
+    with ThreadPoolExecutor(WRITERS) as writers:
+        list(writers.map(add_every_nth, range(first, first + WRITERS), [end] * WRITERS))
+    wait_for(
+        "all volumes are there", lambda: api(f"{VOLUMES}?limit=1")["metadata"].get("remainingItemCount", 0) >= end - 1
+    )
+
+
+def add_every_nth(first: int, end: int) -> None:
+    ask = cluster.connect()
+    size = {"storage": "1Gi"}
+    common = {"accessModes": ["ReadWriteOnce"], "storageClassName": "scripted", "volumeMode": "Filesystem"}
+    done = {"pv.kubernetes.io/bind-completed": "yes", "pv.kubernetes.io/bound-by-controller": "yes"}
+    driver = "scripted.example.org"
+    for number in range(first, end, WRITERS):
+        name = f"volume-{number}"
+        annotations = {**done, "volume.kubernetes.io/storage-provisioner": driver}
+        claim = {"metadata": {"name": name, "annotations": annotations}}
+        claim |= {"spec": {**common, "volumeName": name, "resources": {"requests": size}}}
+        uid = ask(CLAIMS, claim)["metadata"]["uid"]
+        status = {"phase": "Bound", "capacity": size, "accessModes": common["accessModes"]}
+        ask(f"{CLAIMS}/{name}/status", claim | {"status": status}, "PUT")
+        annotations = {"pv.kubernetes.io/provisioned-by": driver}
+        finalizers = ["external-provisioner.volume.kubernetes.io/finalizer", "external-attacher/scripted-example-org"]
+        reference = {
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "namespace": "default",
+            "name": name,
+            "uid": uid,
+        }
+        volume = {"metadata": {"name": name, "annotations": annotations, "finalizers": finalizers}}
+        volume |= {
+            "spec": {**common, "capacity": size, "claimRef": reference, "csi": {"driver": driver, "volumeHandle": name}}
+        }
+        volume["spec"]["persistentVolumeReclaimPolicy"] = "Delete"
+        ask(VOLUMES, volume)
+        ask(f"{VOLUMES}/{name}/status", volume | {"status": {"phase": "Bound"}}, "PUT")

@@ -1,0 +1,262 @@
+"""How fast the controllers are when thousands of objects wait, next to the originals."""
+
+import os
+import subprocess
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import cycle, islice, permutations
+from multiprocessing import Process
+from pathlib import Path
+from statistics import mean, stdev
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from harness import cluster, load
+from harness.cluster import api
+from harness.measure import sidecar_versions
+from harness.objects import ATTACHMENTS, CLAIMS, EVENTS, VOLUMES
+from harness.processes import BUILT, Failure, accepts, wait_for
+from harness.scripted import UNLIMITED
+
+DRIVER, NODE, WORKERS = "scripted.example.org", "throughput", 100
+DIR = cluster.WORK / "throughput"
+# Creating 1,000 takes a second, and one garbage collection in the API server is a large part of that.
+RACE_SIZE, RACES = 1_000, 30
+ORIGINAL, OURS, WRITER = (
+    "external-provisioner",
+    "csi-identity",
+    "a Python script that only writes the same PersistentVolumes",
+)
+# For each number of objects, whether ours are the next
+TURNS = {1_000: [False, True, True, False, False, True], 10_000: [False, True]}
+STEPS = ["created", "attached", "detached", "deleted"]
+PAGE = """\
+## Thousands of objects at once
+
+Measured in one run against the originals, built from their source: {versions}.
+
+Volumes for 1,000 waiting claims, as means of {races} alternating runs with their standard error:
+
+| | seconds | requests | CPU seconds | CPU seconds of API server and etcd | peak memory, MB |
+| --- | --- | --- | --- | --- | --- |
+{race}
+All share {cores} cores with the API server and etcd. The script shows how fast those two can be: it has 16 connections, as
+csi-identity has, but reads no claims and calls no driver.
+
+{sizes}
+
+The other steps and sizes, with external-provisioner and external-attacher first in each cell and csi-identity second:
+
+| volumes | seconds | requests | CPU seconds | peak memory, MB |
+| --- | --- | --- | --- | --- |
+{rows}
+These are means of 3 alternating runs for 1,000, and one run for 10,000, the originals first. Deleting needs both programs, and has their sum. Our
+attacher sends more requests, because it reads the attachment and the volume afresh where the original keeps all in memory.
+
+The objects wait before the programs start. The time is from the first call to the driver until the API server has the last
+result; requests and CPU seconds include the start.
+Both have {workers} workers and no limit on requests, and both drop events that they cannot write in time. The driver
+answers at once, and the rest of Kubernetes is stopped. Memory is `VmHWM`, the peak under this load, not memory at rest.
+
+`interop/cluster/run throughput --write` repeats this and writes this section.
+"""
+
+
+class Result(NamedTuple):
+    seconds: float
+    requests: float
+    cpu: float
+    memory: float
+    server_cpu: float
+
+
+def measure() -> str:
+    """Returns a section for docs/benchmarks.md."""
+    load.isolate()
+    load.add_node(NODE, DRIVER)
+    load.add_class(NODE, DRIVER)
+    DIR.mkdir()
+    cluster.shell(f"mount -t tmpfs tmpfs {DIR}")
+    # As in a pod, the server's certificate is checked.
+    kubeconfig = (cluster.WORK / "admin.kubeconfig").read_text()
+    (DIR / "kubeconfig").write_text(
+        kubeconfig.replace("insecure-skip-tls-verify: true", f"certificate-authority: {cluster.WORK}/apiserver.crt")
+    )
+    for name in ("csi-provisioner", "csi-attacher"):
+        (DIR / name).symlink_to(BUILT / "csi-identity")
+    flags = ["--network", "--bare", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
+    driver = cluster.run(BUILT / "scripted-driver", *flags, log="throughput-driver")
+    wait_for("the driver", lambda: accepts(DIR / "csi.sock"))
+    first, sizes = race(), growth()
+    rows = "".join(compare_lives(count, turns) for count, turns in TURNS.items())
+    driver.terminate()
+    versions = sidecar_versions("provisioner", "attacher")
+    return PAGE.format(
+        versions=versions, race=first, sizes=sizes, rows=rows, races=RACES, workers=WORKERS, cores=os.cpu_count()
+    )
+
+
+def race() -> str:
+    """Each of the three creates the volumes of the same claims, again and again."""
+    add_claims(RACE_SIZE)
+    results: dict[str, list[Result]] = {ORIGINAL: [], OURS: [], WRITER: []}
+    example: dict[str, Any] = {}
+    for order in islice(cycle(permutations(results)), RACES):
+        for name in order:
+            results[name].append(
+                only_write(example, RACE_SIZE) if name == WRITER else provision(name == OURS, RACE_SIZE)
+            )
+            volume = remove_volumes()
+            example = volume if name == OURS else example
+    load.send([("DELETE", CLAIMS, {})])
+    rows = ""
+    for name, runs in results.items():
+        it, error = average(runs), stdev(run.seconds for run in runs) / RACES**0.5
+        cells = f"{it.seconds:.2f} ± {error:.2f} | {it.requests:,.0f} | {it.cpu:.2f} | {it.server_cpu:.2f}"
+        rows += f"| {name} | {cells} | {round(it.memory) or ''} |\n"
+    return rows
+
+
+def growth() -> str:
+    """The sizes alternate, because the speed of a machine drifts."""
+    seconds: dict[int, list[float]] = {1_000: [], 10_000: []}
+    for count in [1_000, 1_000, 10_000, 1_000] * 4:
+        add_claims(count)
+        seconds[count].append(provision(True, count).seconds)
+        load.send([("DELETE", CLAIMS, {})])
+        remove_volumes()
+    few, many = map(mean, seconds.values())
+    runs = " and ".join(str(len(it)) for it in seconds.values())
+    return f"When the sizes alternate, csi-identity takes {few:.2f} s for 1,000 claims and {many:.1f} s for 10,000 (means of {runs} runs;\nthe original was not run this way)."
+
+
+def remove_volumes() -> dict[str, Any]:
+    """Returns one of the PersistentVolumes."""
+    volumes = api(VOLUMES)["items"]
+    load.send([("DELETE", VOLUMES, {}), ("DELETE", EVENTS, {})])
+    load.send([("PATCH", f"{VOLUMES}/{it['metadata']['name']}", {"metadata": {"finalizers": None}}) for it in volumes])
+    for volume in (DIR / "volumes").iterdir():
+        volume.unlink()
+    # The API server is still busy with the deletions.
+    time.sleep(2)
+    return volumes[0]
+
+
+def compare_lives(count: int, turns: list[bool]) -> str:
+    results: dict[tuple[str, bool], list[Result]] = defaultdict(list)
+    for ours in turns:
+        for step, result in zip(STEPS, life(count, ours)):
+            results[step, ours].append(result)
+    rows = ""
+    for step in STEPS[1:] if count == RACE_SIZE else STEPS:
+        means = [average(results[step, ours]) for ours in (False, True)]
+        cells = [f"{theirs:,.{digits}f} / {ours:,.{digits}f}" for digits, theirs, ours in zip((1, 0, 1, 0), *means)]
+        rows += f"| {count:,} {step} | {' | '.join(cells)} |\n"
+    return rows
+
+
+def average(results: list[Result]) -> Result:
+    return Result(*map(mean, zip(*results)))
+
+
+def add_claims(count: int) -> None:
+    load.send([("POST", CLAIMS, load.claim(f"data-{number}", NODE, DRIVER)) for number in range(count)])
+
+
+def provision(ours: bool, count: int) -> Result:
+    return run_until(ours, ["provisioner"], VOLUMES, b'{"type":"ADDED"', count)
+
+
+def life(count: int, ours: bool) -> list[Result]:
+    """Takes volumes through all steps. Between them, this does what Kubernetes would."""
+    add_claims(count)
+    created = provision(ours, count)
+    names = [volume.name for volume in (DIR / "volumes").iterdir()]
+    spec = {"attacher": DRIVER, "nodeName": NODE}
+    bodies = [{"metadata": {"name": name}, "spec": spec | {"source": {"persistentVolumeName": name}}} for name in names]
+    load.send([("POST", ATTACHMENTS, body) for body in bodies])
+    attached = run_until(ours, ["attacher"], ATTACHMENTS, b'"attached":true', count)
+    load.send([("DELETE", ATTACHMENTS, {}), ("DELETE", CLAIMS, {})])
+    detached = run_until(ours, ["attacher"], ATTACHMENTS, b'{"type":"DELETED"', count)
+    load.send([("PATCH", f"{VOLUMES}/{name}/status", {"status": {"phase": "Released"}}) for name in names])
+    deleted = run_until(ours, ["provisioner", "attacher"], VOLUMES, b'{"type":"DELETED"', count)
+    if len(names) != count or any((DIR / "volumes").iterdir()):
+        raise Failure("the driver has other volumes than the cluster")
+    return [created, attached, detached, deleted]
+
+
+def only_write(volume: dict[str, Any], count: int) -> Result:
+    """Creates copies of a PersistentVolume, under the same watch."""
+    metadata = {key: volume["metadata"][key] for key in ("annotations", "finalizers")}
+    names = [f"pvc-{uuid4()}" for _ in range(count)]
+    requests = [("POST", VOLUMES, {"metadata": metadata | {"name": name}, "spec": volume["spec"]}) for name in names]
+    writer = Process(target=load.send, args=[requests])
+    version = api(f"{VOLUMES}?limit=1")["metadata"]["resourceVersion"]
+    before, server = sum(os.times()[2:4]), server_cpu()
+    writer.start()
+    times = [time.monotonic() for _ in islice(changes(VOLUMES, version), count)]
+    writer.join()
+    return Result(times[-1] - times[0], count, sum(os.times()[2:4]) - before, 0, server_cpu() - server)
+
+
+def run_until(ours: bool, roles: list[str], objects: str, sign: bytes, count: int) -> Result:
+    """Runs sidecars until a watch has shown a sign on `count` objects."""
+    (DIR / "calls").unlink(missing_ok=True)
+    version = api(f"{objects}?limit=1")["metadata"]["resourceVersion"]
+    requests = load.count()
+    processes = [start(ours, role) for role in roles]
+    wait_for("the first call", (DIR / "calls").exists, 120)
+    began, server, done = time.monotonic(), server_cpu(), set[str]()
+    for line in changes(objects, version):
+        if sign in line:
+            done.add(field(line, "uid"))
+        if len(done) == count:
+            break
+    seconds, server = time.monotonic() - began, server_cpu() - server
+    cpu, memory = map(sum, zip(*map(stop, processes)))
+    return Result(seconds, load.count() - requests, cpu, memory, server)
+
+
+def changes(objects: str, version: str) -> Iterator[bytes]:
+    """The lines of a watch. Parsing them would take CPU time from what is measured."""
+    # A busy server ends watches early.
+    while True:
+        with closing(cluster.open_connection(120)) as connection:
+            connection.request("GET", f"{objects}?watch=true&resourceVersion={version}", headers=cluster.HEADERS)
+            for line in connection.getresponse():
+                if not (version := field(line, "resourceVersion")):
+                    raise Failure(f"cannot watch {objects}: {line.decode()}")
+                yield line
+
+
+def field(line: bytes, name: str) -> str:
+    """The first text with this name in some JSON."""
+    return line.partition(f'"{name}":"'.encode())[2].partition(b'"')[0].decode()
+
+
+def start(ours: bool, role: str) -> "subprocess.Popen[str]":
+    flags = [f"--csi-address={DIR}/csi.sock", f"--kubeconfig={DIR}/kubeconfig", f"--worker-threads={WORKERS}"]
+    flags += [] if ours else UNLIMITED
+    # The attacher's comparison with ListVolumes is not measured.
+    flags += ["--reconcile-sync=1h"] if role == "attacher" else []
+    return cluster.run((DIR if ours else BUILT) / f"csi-{role}", *flags, log="throughput")
+
+
+def stop(process: "subprocess.Popen[str]") -> tuple[float, float]:
+    """Returns its CPU seconds and its peak memory in MB."""
+    cpu = cpu_seconds(process.pid)
+    kibibytes = int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0])
+    process.kill()
+    process.wait()
+    return cpu, kibibytes * 1024 / 1e6
+
+
+def server_cpu() -> float:
+    return sum(cpu_seconds(cluster.parts[part].pid) for part in ("apiserver", "etcd"))
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,202 @@
+"""What a real kubelet does with plugins and agents, and whether the simulated one does the same."""
+
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from harness import cluster
+from harness.build import CERT_MANAGER, EBS, SECRETS_STORE
+from harness.cluster import kubectl, terminate, until
+from harness.kubelets import RealKubelet, SimulatedKubelet
+from harness.objects import is_registered
+from harness.processes import BUILT, INTEROP, Failure
+
+pytestmark = pytest.mark.usefixtures("no_driver")
+
+OURS = BUILT / "csi-identity"
+NAME = "disk.example.org"
+
+# What a plugin says of itself: name, node ID and topology; and whether a kubelet accepts it.
+ANSWERS = [
+    ("name with capitals", "Disk.example.org node-a example.org/zone a", True),
+    ("node ID of 256 bytes", f"{NAME} {'n' * 256} example.org/zone a", True),
+    ("node ID of 257 bytes", f"{NAME} {'n' * 257} example.org/zone a", False),
+    ("topology key topology.kubernetes.io/zone", f"{NAME} node-a topology.kubernetes.io/zone a", True),
+    ("topology key node.kubernetes.io/rack", f"{NAME} node-a node.kubernetes.io/rack a", True),
+    ("topology key kubelet.kubernetes.io/rack", f"{NAME} node-a kubelet.kubernetes.io/rack a", True),
+    ("topology key example.k8s.io/zone", f"{NAME} node-a example.k8s.io/zone a", False),
+    ("topology key example.kubernetes.io/zone", f"{NAME} node-a example.kubernetes.io/zone a", False),
+    ("topology key node-restriction.kubernetes.io/x", f"{NAME} node-a node-restriction.kubernetes.io/x a", False),
+    ("host name of another node", f"{NAME} node-a kubernetes.io/hostname other", False),
+]
+# Other drivers whose charts bring both sidecars: the chart in its Go module, its templates for nodes, and the socket.
+CHARTS = {
+    "secrets-store.csi.k8s.io": (
+        (SECRETS_STORE, "charts/secrets-store-csi-driver"),
+        ["secrets-store-csi-driver", "serviceaccount"],
+        "/csi/csi.sock",
+    ),
+    "csi.cert-manager.io": (
+        (CERT_MANAGER, "deploy/charts/csi-driver"),
+        ["daemonset", "serviceaccount"],
+        "/plugin/csi.sock",
+    ),
+    "ebs.csi.aws.com": (
+        (EBS, "charts/aws-ebs-csi-driver"),
+        ["node", "serviceaccount-csi-node"],
+        "/csi/csi.sock",
+    ),
+}
+
+
+@pytest.fixture(params=["real", "simulated"])
+def kubelet(request, afterwards):
+    if request.param == "real":
+        return RealKubelet()
+    simulated = SimulatedKubelet()
+    simulated.start()
+    afterwards.callback(simulated.stop)
+    return simulated
+
+
+@pytest.mark.parametrize(
+    ("answers", "is_accepted"), [pytest.param(*it, id=name.replace(" ", "_")) for name, *it in ANSWERS]
+)
+def test_kubelet_accepts_or_refuses(kubelet, answers, is_accepted):
+    socket, registry = kubelet.folder / "plugins/csi.sock", kubelet.folder / "plugins_registry"
+    plugin = cluster.run(BUILT / "sidecars", "plugin", socket, registry, *answers.split(), stdout=subprocess.PIPE)
+    assert plugin.stdout
+    verdict = plugin.stdout.readline()
+    assert (verdict == "registered\n") == is_accepted, verdict
+    terminate(plugin)
+    for file in (socket, *registry.iterdir()):
+        file.unlink()
+
+
+def test_verify_finds_a_name_that_no_csidriver_can_have():
+    """A kubelet accepts it, and the API server does not."""
+    name = NAME.capitalize()
+    with pytest.raises(Failure):
+        cluster.api("/apis/storage.k8s.io/v1/csidrivers", {"metadata": {"name": name}})
+    report = cluster.output([OURS, "verify", "--command", f"{OURS} serve --name {name} --vendor-version 1.2.3"], False)
+    assert "No CSIDriver object can have this name" in report
+
+
+def test_plugin_is_registered_again_after_each_restart(kubelet):
+    socket, registry = kubelet.folder / "plugins/csi.sock", kubelet.folder / "plugins_registry"
+
+    def start_plugin(name, node_id, max_volumes):
+        identity = ["--name", name, "--vendor-version", "1", "--node-id", node_id, "--max-volumes", str(max_volumes)]
+        return cluster.run(OURS, "serve", "--endpoint", socket, *identity)
+
+    def start_agent():
+        return cluster.run(OURS, "agent", "--endpoint", socket, "--register", "--plugin-registration-path", registry)
+
+    def expect(event, *drivers, seconds=15):
+        begin = time.monotonic()
+        until(event, lambda: kubelet.drivers() == list(drivers), seconds)
+        print(f"{event}: {time.monotonic() - begin:.1f} s")
+
+    driver = (NAME, "node-a", 16)
+    plugin, agent = start_plugin(*driver), start_agent()
+    expect("plugin and agent start", driver)
+    for change, driver in {
+        "node ID": (NAME, "node-b", 16),
+        "volume limit": (NAME, "node-b", 32),
+        "name": ("other.example.org", "node-b", 32),
+    }.items():
+        terminate(plugin)
+        plugin = start_plugin(*driver)
+        expect(f"the plugin restarts with another {change}", driver)
+    kubelet.delete_csinode()
+    next(registry.glob("*.sock")).unlink()
+    expect("CSINode and registration socket are deleted", driver)
+    kubelet.stop()
+    kubelet.delete_csinode()
+    kubelet.start()
+    expect("the kubelet restarts without a CSINode", driver)
+
+    terminate(plugin)
+    kubelet.stop()
+    kubelet.delete_csinode()
+    kubelet.start()
+    # The kubelet's pauses between attempts get longer in the meantime.
+    time.sleep(10)
+    plugin = start_plugin(*driver)
+    expect("the plugin returns after a restart of the kubelet", driver, seconds=3)
+
+    second = start_agent()
+    time.sleep(1)
+    agent.kill()
+    kubelet.delete_csinode()
+    expect("the first of two agents is killed", driver)
+    second.kill()
+    kubelet.delete_csinode()
+    agent = start_agent()
+    expect("the agent is killed and starts again", driver)
+    terminate(agent)
+    expect("the agent stops")
+    terminate(plugin)
+
+
+def test_driver_and_agent_in_a_daemonset():
+    manifest = (INTEROP.parent / "deploy/daemonset.yaml").read_text()
+    kubelet = RealKubelet()
+
+    def expect(event):
+        begin = time.monotonic()
+        until(event, lambda: is_registered(NAME), 60)
+        print(f"{event}: {time.monotonic() - begin:.1f} s")
+
+    cluster.import_images(manifest)
+    kubectl("apply -f -", input=manifest)
+    expect("`kubectl apply -f deploy/daemonset.yaml`")
+    kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=60s")
+    kubectl("rollout restart daemonset/csi-driver --namespace kube-system")
+    until("the old pod goes", lambda: not is_registered(NAME))
+    expect("`kubectl rollout restart`")
+    kubelet.stop()
+    kubelet.delete_csinode()
+    cluster.stop_part("apiserver")
+    kubelet.start()
+    time.sleep(10)
+    cluster.start_part("apiserver")
+    expect("the API server returns after a restart of the kubelet")
+    # The container still has the old folder.
+    kubelet.stop()
+    shutil.rmtree(cluster.KUBELET / "plugins_registry")
+    kubelet.delete_csinode()
+    kubelet.start()
+    expect("`plugins_registry` is removed, and the kubelet restarts")
+    # Two drivers cannot have the same socket. The first one has to keep it, as long as it is ready.
+    kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=60s")
+    surge = '{"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}}'
+    kubectl(f"patch daemonset/csi-driver --namespace kube-system --patch '{surge}'")
+    kubectl("rollout restart daemonset/csi-driver --namespace kube-system")
+    status = kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=15s", check=False)
+    assert "successfully" not in status
+    assert is_registered(NAME)
+    kubectl("delete -f -", input=manifest)
+    until("the driver is gone", lambda: not kubelet.drivers(), 60)
+
+
+@pytest.mark.parametrize("name", CHARTS)
+def test_in_place_of_the_sidecars_of_another_chart(name):
+    """csi-identity also takes the place of the driver itself."""
+    (module, chart), templates, socket = CHARTS[name]
+    only = [f"--show-only=templates/{template}.yaml" for template in templates]
+    manifest = cluster.helm("template", "chart", cluster.module(module) / chart, *only)
+    plugin = f"exec csi-identity serve --name {name} --vendor-version 1 --node-id node-a --endpoint {socket}"
+    for image in re.findall(r'image: "?([^\s"]+)', manifest):
+        if re.search("registrar|livenessprobe", image):
+            cluster.import_image(image)
+        else:
+            cluster.import_image(image, ["busybox", "csi-identity"], ["sh", "-c", plugin])
+    kubectl("apply -f -", input=manifest)
+    until(f"{name} is registered", lambda: is_registered(name), 60)
+    # Some charts ask livenessprobe whether the pod is ready.
+    kubectl("wait --for=condition=Ready pod --all --timeout=60s")
+    kubectl("delete -f -", input=manifest)

@@ -1,0 +1,111 @@
+"""Replicas that share the work, of `csi-identity agent` and of the sidecars of Kubernetes."""
+
+import time
+
+import pytest
+
+from harness.cluster import api, kubectl, until
+from harness.objects import LEASES, get, volume_of
+from harness.scripted import NetworkDriver
+from harness.workloads import create, wait_until_ready
+
+pytestmark = pytest.mark.usefixtures("loop_driver")
+
+# How long volumes may have to wait for the next replica
+AFTER_CRASH, AFTER_STOP = 20, 2
+
+
+class Replica(NetworkDriver):
+    """Controllers beside a driver that runs already."""
+
+    def __init__(self, name: str, ours: bool) -> None:
+        super().__init__(ours)
+        self.name = name
+
+    def start(self) -> None:
+        # Replicas tell each other apart by the names of their pods, which are the host names there.
+        self.start_controllers("unshare", "--uts", "sh", "-c", f'hostname {self.name}; exec "$@"', "sh")
+
+    def stop(self) -> None:
+        for process in self.processes:
+            process.terminate()
+        for process in self.processes:
+            process.wait()
+        self.processes.clear()
+
+
+@pytest.mark.timeout(600)
+def test_replicas_of_both_kinds_take_over():
+    """Both kinds work with the volumes of the other, and never at the same time."""
+    driver = NetworkDriver(True)
+    driver.run_driver("--network")
+    theirs, ours, other = Replica("go", False), Replica("rust-1", True), Replica("rust-2", True)
+    theirs.start()
+    wait_for_leader("go")
+    create("first", "scripted", "1Gi")
+    wait_until_ready("first")
+    ours.start()
+    time.sleep(5)
+    expect_leader("go")
+    theirs.stop()
+    # It keeps its Leases until they end.
+    wait_for_leader("rust-1", AFTER_CRASH)
+    use("first")
+    create("second", "scripted", "1Gi")
+    wait_until_ready("second")
+    theirs.start()
+    time.sleep(5)
+    expect_leader("rust-1")
+    ours.stop()
+    wait_for_leader("go", AFTER_CRASH)
+    use("second")
+    theirs.stop()
+
+    ours.start()
+    wait_for_leader("rust-1", AFTER_CRASH)
+    other.start()
+    time.sleep(5)
+    expect_leader("rust-1")
+    times = []
+    for replica, successor, end, limit in (
+        (ours, "rust-2", ours.kill, AFTER_CRASH),
+        (other, "rust-1", other.stop, AFTER_STOP),
+    ):
+        end()
+        began = time.monotonic()
+        wait_for_leader(successor, limit)
+        times.append(time.monotonic() - began)
+        replica.start()
+    create("third", "scripted", "1Gi")
+    wait_until_ready("third")
+    driver.forget("third")
+    ours.stop()
+    other.stop()
+    driver.stop()
+    print(f"the next replica works {times[0]:.1f} s after a crash and {times[1]:.1f} s after a stop")
+
+
+def use(claim: str) -> None:
+    """Expands and deletes a volume that another replica has created."""
+    kubectl(f"""patch pvc {claim} --patch '{{"spec": {{"resources": {{"requests": {{"storage": "2Gi"}}}}}}}}'""")
+    until("the volume grows", lambda: get(claim)["status"]["capacity"]["storage"] == "2Gi", 30)
+    name = volume_of(claim)["metadata"]["name"]
+    kubectl(f"delete pod,pvc {claim} --timeout=60s")
+    kubectl(f"wait --for=delete pv/{name} --timeout=60s")
+
+
+def leaders() -> set[str]:
+    """Who holds the Leases. Those of Go add a UID to the host name."""
+    return {(lease["spec"].get("holderIdentity") or "none") for lease in api(LEASES)["items"]}
+
+
+def wait_for_leader(name: str, seconds: int = 60) -> None:
+    until(f"{name} has all Leases", lambda: len(api(LEASES)["items"]) == 4 and are_held_by(name), seconds)
+
+
+def are_held_by(name: str) -> bool:
+    return all(leader.startswith(name) for leader in leaders())
+
+
+def expect_leader(name: str) -> None:
+    assert are_held_by(name), f"{name} should have all Leases: {sorted(leaders())}"

@@ -1,0 +1,124 @@
+"""Builds the programs of the cluster. Cargo and Go skip what has not changed."""
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from harness import cluster, ginkgo
+from harness.pages import ROOT, blocks
+from harness.processes import BUILT, INTEROP, TARGET, Argument, Failure, cargo, go, install
+
+# Programs that are not built here, and the Debian packages that have them
+NEEDED = {
+    "go": "golang",
+    "containerd": "containerd",
+    "runc": "runc",
+    "/usr/lib/cni/bridge": "containernetworking-plugins",
+    "busybox": "busybox-static",
+    "mkfs.xfs": "xfsprogs",
+    "fio": "fio",
+    "/usr/bin/time": "time",
+    "pgrep": "procps",
+    "musl-gcc": "musl-tools",
+}
+# What the images of csi-identity are built for
+MUSL = f"{os.uname().machine}-unknown-linux-musl"
+# Go modules of other drivers, whose manifests the tests use
+EBS = "github.com/kubernetes-sigs/aws-ebs-csi-driver@v1.63.0"
+AZURE = "sigs.k8s.io/azuredisk-csi-driver@v1.34.11"
+GCE = "sigs.k8s.io/gcp-compute-persistent-disk-csi-driver@v1.28.1"
+SECRETS_STORE = "sigs.k8s.io/secrets-store-csi-driver@v1.5.5"
+CERT_MANAGER = "github.com/cert-manager/csi-driver@v0.16.1"
+# Each release of csi-driver-loop, and the programs that only it needs in its image
+RELEASES = {"c74a3ae": [], "4d1b82d": ["blkid"], "eb26483": []}
+# The page on writing a driver, and where that driver is built
+DRIVER_PAGE, NEWCOMER = ROOT / "docs/driver.md", BUILT / "newcomer"
+
+
+def common() -> None:
+    """What most tests and benchmarks need."""
+    if missing := [package for program, package in NEEDED.items() if not shutil.which(program)]:
+        raise Failure(f"programs are missing; try: apt-get install {' '.join(missing)}")
+    go("./sidecars")
+    go("./backend-driver")
+    go("github.com/kubernetes-csi/csi-test/v4/cmd/mock-driver", "plugins/csi-test")
+    if MUSL not in cluster.output(["rustup", "target", "list", "--installed"], cwd=ROOT):
+        subprocess.run(["rustup", "target", "add", MUSL], cwd=ROOT, check=True)
+    # As users install them
+    install(cargo("csi-identity-cli", "csi-identity", "dist", "--features=kubernetes", target=MUSL))
+    install(cargo("csi-driver-loop", "csi-driver-loop", "dist"))
+    install(cargo("scripted-driver", "scripted-driver", "release"))
+    install(cargo("stock-tonic", "registrar", "release"), "tonic-registrar")
+    with_kubernetes("build", "-o", f"{BUILT}/", "./programs/kubernetes", "tool")
+    if missing := [it for it in (EBS, AZURE, GCE, SECRETS_STORE, CERT_MANAGER) if not cluster.module(it).exists()]:
+        subprocess.run(["go", "mod", "download", *missing], cwd=BUILT, check=True)
+
+
+def storage_suite() -> None:
+    # Vet would take longer than the build.
+    with_kubernetes("test", "-c", "-vet=off", "-o", ginkgo.PROGRAM, "./programs/e2e")
+
+
+def sidecar_suite() -> None:
+    storage_suite()
+    with_kubernetes("build", "-o", f"{BUILT}/", "./programs/hostpathplugin")
+
+
+def newcomer() -> None:
+    """Builds the driver of the page with the libraries of this checkout. The cluster has no network for that."""
+    (NEWCOMER / "src").mkdir(parents=True, exist_ok=True)
+    library = re.compile('^(.*) = { git = ".*" }$', re.MULTILINE)
+    dependencies = library.sub(rf'\1 = {{ path = "{ROOT}/crates/\1" }}', "".join(blocks(DRIVER_PAGE, "toml")))
+    package = '[workspace]\n[package]\nname = "images"\nversion = "0.1.0"\nedition = "2024"\n'
+    update(NEWCOMER / "Cargo.toml", package + dependencies)
+    update(NEWCOMER / "src/main.rs", "".join(blocks(DRIVER_PAGE, "rust")))
+    # Without debug information, which would be most of the image
+    environment = os.environ | {"CARGO_TARGET_DIR": str(NEWCOMER / "target"), "CARGO_PROFILE_DEV_DEBUG": "0"}
+    subprocess.run(["cargo", "build", "--quiet"], cwd=NEWCOMER, env=environment, check=True)
+    install(NEWCOMER / "target/debug/images")
+    # The cluster hides the machine's list of packages.
+    update(NEWCOMER / "programs", "\n".join(programs_of_dockerfile()))
+
+
+def releases() -> None:
+    """Builds each release as its own users do."""
+    target = TARGET / "releases"
+    for release in RELEASES:
+        source = BUILT / release
+        if (source / "csi-driver-loop").exists():
+            continue
+        source.mkdir(exist_ok=True)
+        archive = subprocess.run(["git", "archive", release], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+        # With the old file times, cargo would take the build of one release for that of another.
+        subprocess.run(["tar", "--extract", "--touch"], cwd=source, input=archive.stdout, check=True)
+        command = ["cargo", "build", "--quiet", "--locked", "--release", "--package=csi-driver-loop"]
+        subprocess.run([*command, f"--target-dir={target}"], cwd=source, check=True)
+        shutil.copy(target / "release/csi-driver-loop", source)
+
+
+def with_kubernetes(command: str, *arguments: Argument) -> None:
+    """Runs Go in the module of the cluster."""
+    # Without it, the parts do not work with each other.
+    version = cluster.release("k8s.io/kubernetes")
+    variable = "-X k8s.io/component-base/version.git"
+    flags = f"-s -w {variable}Version={version} {variable}Major=1 {variable}Minor={version.split('.')[1]}"
+    # With the commit in it, a program would be linked again after each one.
+    options = ["-trimpath", "-buildvcs=false", f"-ldflags={flags}"]
+    environment = os.environ | {"CGO_ENABLED": "0"}
+    subprocess.run(["go", command, *options, *arguments], cwd=INTEROP, env=environment, check=True)
+
+
+def update(file: Path, text: str) -> None:
+    """Keeps the time of a file that has not changed, because cargo looks at it."""
+    if not file.exists() or file.read_text() != text:
+        file.write_text(text)
+
+
+def programs_of_dockerfile() -> list[str]:
+    """What the page's Dockerfile installs, and what Debian's images have that is used here."""
+    [dockerfile] = blocks(DRIVER_PAGE, "dockerfile")
+    [packages] = re.findall("apt-get install .*--no-install-recommends (.*)", dockerfile)
+    files = cluster.shell(f"dpkg --listfiles coreutils dash {packages}").splitlines()
+    return sorted({Path(file).name for file in files if re.match("(/usr)?/s?bin/.", file)})

@@ -1,0 +1,417 @@
+"""A Kubernetes cluster with one node, in separate namespaces for its network, mounts and processes.
+
+It ends with the process that started it.
+"""
+
+import hashlib
+import http.client
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import ssl
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from harness import host
+from harness.host import LOGS
+from harness.processes import BUILT, INTEROP, Argument, Failure, resident_bytes_of, wait_for
+
+Json = dict[str, Any]
+Process = subprocess.Popen[str]
+T = TypeVar("T")
+
+# Everything that the cluster writes. Each has its own folder mounted here, where the paths of sockets are short.
+WORK = Path("/var/lib/cluster")
+# The API server is where pods look for it: at the first address of the services. So it needs no kube-proxy.
+ADDRESS = "10.96.0.1"
+NODE = "node-1"
+# Those that machines.py can add
+MORE_NODES = ["node-2", "node-3"]
+KUBELET = Path("/var/lib/kubelet")
+# Where csi-driver-loop and local-path-provisioner have their volumes
+DATA, LOCAL_PATH = Path("/var/lib/csi-driver-loop"), Path("/var/lib/local-path-provisioner")
+
+HEADERS = {"Authorization": "Bearer admin", "Content-Type": "application/json"}
+
+KUBECONFIG = """\
+apiVersion: v1
+kind: Config
+clusters: [{{name: c, cluster: {{server: "https://{address}", insecure-skip-tls-verify: true}}}}]
+users: [{{name: u, user: {{token: {user}}}}}]
+contexts: [{{name: c, context: {{cluster: c, user: u}}}}]
+current-context: c
+"""
+TOKENS = """\
+admin,admin,admin,system:masters
+kubelet,system:node:{node},kubelet,system:nodes
+""" + "".join(f"{node},system:node:{node},{node},system:nodes\n" for node in MORE_NODES)
+KUBELET_CONFIG = """\
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {{anonymous: {{enabled: true}}, webhook: {{enabled: false}}}}
+authorization: {{mode: AlwaysAllow}}
+cgroupDriver: cgroupfs
+cgroupsPerQOS: false
+enforceNodeAllocatable: []
+failCgroupV1: false
+failSwapOn: false
+containerRuntimeEndpoint: unix://{work}/containerd.sock
+evictionHard: {{memory.available: 1Mi}}
+crashLoopBackOff: {{maxContainerRestartPeriod: 1s}}
+imageGCHighThresholdPercent: 100
+imageGCLowThresholdPercent: 99
+resolvConf: ""
+"""
+CONTAINERD_CONFIG = """\
+version = 2
+root = "{work}/containerd"
+state = "{work}/containerd-state"
+[grpc]
+  address = "{work}/containerd.sock"
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "docker.io/library/pause:1"
+  restrict_oom_score_adj = true
+  [plugins."io.containerd.grpc.v1.cri".cni]
+    bin_dir = "/usr/lib/cni"
+    conf_dir = "{work}/cni"
+"""
+AUDIT_POLICY = """\
+apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived]
+omitManagedFields: true
+rules: [{level: RequestResponse, verbs: [create], resources: [{resources: [persistentvolumeclaims]}]}]
+"""
+AUDIT = f"--audit-policy-file={WORK}/audit.yaml --audit-log-path={WORK}/{host.CLAIM_LOG}"
+# Pods are on a bridge, whose own address is that of the API server.
+NETWORK = {
+    "cniVersion": "0.4.0",
+    "name": "pods",
+    "plugins": [
+        {
+            "type": "bridge",
+            "bridge": "pods",
+            "isGateway": True,
+            "ipam": {
+                "type": "host-local",
+                "dataDir": str(WORK / "addresses"),
+                "ranges": [[{"subnet": "10.96.0.0/16", "rangeStart": "10.96.1.1", "gateway": ADDRESS}]],
+                "routes": [{"dst": "0.0.0.0/0"}],
+            },
+        }
+    ],
+}
+
+KUBERNETES = BUILT / "kubernetes"
+KUBECTL = [KUBERNETES, "kubectl", f"--kubeconfig={WORK}/admin.kubeconfig"]
+PARTS = {
+    "etcd": f"{KUBERNETES} etcd {WORK}/etcd",
+    "containerd": f"containerd --config {WORK}/containerd.toml",
+    "apiserver": f"""{KUBERNETES} apiserver --etcd-servers=http://127.0.0.1:2379 --endpoint-reconciler-type=none
+        --bind-address={ADDRESS} --secure-port=443 --cert-dir={WORK} --service-cluster-ip-range=10.96.0.0/24
+        --token-auth-file={WORK}/tokens --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction
+        --service-account-issuer=https://local --service-account-key-file={WORK}/service-accounts.key
+        --service-account-signing-key-file={WORK}/service-accounts.key
+        --kubelet-preferred-address-types=InternalIP --allow-privileged {AUDIT}""",
+    "controllers": f"""{KUBERNETES} controllers --kubeconfig={WORK}/admin.kubeconfig --leader-elect=false
+        --root-ca-file={WORK}/apiserver.crt --service-account-private-key-file={WORK}/service-accounts.key""",
+    "scheduler": f"{KUBERNETES} scheduler --kubeconfig={WORK}/admin.kubeconfig --leader-elect=false",
+    "kubelet": f"""{KUBERNETES} kubelet --config={WORK}/kubelet.yaml --kubeconfig={WORK}/kubelet.kubeconfig
+        --hostname-override={NODE} --node-ip={ADDRESS}""",
+}
+# What the image of our own driver has in it
+DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
+DRIVER += ["mkfs.ext4", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
+# In the images of these, csi-identity always runs.
+NODE_SIDECARS = ["csi-node-driver-registrar", "livenessprobe"]
+
+# The commands of this cluster's parts, which may be more than PARTS. There are none while it is stopped.
+commands: dict[str, str] = {}
+parts: dict[str, Process] = {}
+# All that `run` has started
+started: list[Process] = []
+# What each image was made of
+images: dict[str, object] = {}
+
+
+def start() -> None:
+    """Starts the cluster, as when a machine is switched on for the first time."""
+    require_namespaces()
+    commands.update(PARTS)
+    folder = Path(os.environ[host.WORK_FOLDER])
+    folder.mkdir()
+    shell("mount --make-rprivate /; mount -t tmpfs tmpfs /var/lib; mount -t tmpfs tmpfs /run")
+    WORK.mkdir()
+    shell(f"mount --bind {shlex.quote(str(folder))} {WORK}; mount --make-rshared /")
+    # On the machine's own disk, but out of its way
+    for folder in (KUBELET, DATA, LOCAL_PATH):
+        folder.mkdir()
+        (WORK / folder.name).mkdir()
+        shell(f"mount --bind {WORK / folder.name} {folder}")
+    shell(f"mount --bind {LOGS} /var/log")
+    # All clusters have the same address, so kubectl and helm would mix up what they remember of them.
+    os.environ["KUBECACHEDIR"] = str(WORK / "cache")
+    # As on the nodes of kind, no new loop devices appear.
+    shell(f"cp --archive --one-file-system /dev {WORK}; rm -f {WORK}/dev/loop[0-9]*; mount --bind {WORK}/dev /dev")
+    shell("ip link set lo up; ip link add name pods type bridge; ip link set pods up")
+    # Otherwise the bridge takes the MAC address of a port, which changes as pods come and go.
+    shell("ip link set pods address 02:00:00:00:00:01")
+    shell(f"ip address add {ADDRESS}/16 dev pods")
+    shell(f"openssl genrsa -out {WORK}/service-accounts.key 2048")
+    for name, text in {
+        "tokens": TOKENS.format(node=NODE),
+        "audit.yaml": AUDIT_POLICY,
+        "admin.kubeconfig": KUBECONFIG.format(address=ADDRESS, user="admin"),
+        "kubelet.kubeconfig": KUBECONFIG.format(address=ADDRESS, user="kubelet"),
+        "kubelet.yaml": KUBELET_CONFIG.format(work=WORK),
+        "containerd.toml": CONTAINERD_CONFIG.format(work=WORK),
+        "cni/pods.conflist": json.dumps(NETWORK),
+    }.items():
+        (WORK / name).parent.mkdir(exist_ok=True)
+        (WORK / name).write_text(text)
+    switch_on()
+    import_image("docker.io/library/pause:1", ["busybox"], ["sleep", "infinity"])
+    import_image("docker.io/library/busybox:latest")
+
+
+def is_running() -> bool:
+    return bool(commands)
+
+
+def stop() -> None:
+    """Removes the cluster with all its data, whatever its state is. `start` makes a new one."""
+    if not is_running():
+        return
+    kill_all()
+    host.detach(loop_devices())
+    commands.clear()
+    images.clear()
+    # Not all of it exists if the start has failed.
+    undo = "mount --make-rprivate /; umount --lazy /dev /var/log /run /var/lib; ip link delete pods"
+    output(["sh", "-c", undo], check=False)
+    shutil.rmtree(os.environ[host.WORK_FOLDER])
+
+
+def switch_on() -> None:
+    for part in commands:
+        start_part(part)
+    until("the first service account", lambda: kubectl("get serviceaccount default", check=False), 60)
+    until("the node is ready", lambda: " Ready " in kubectl("get nodes", check=False), 60)
+
+
+def cut_power() -> None:
+    """Ends all processes except this one, and what a machine without power forgets."""
+    kill_all()
+    for mount_point in reversed(mounts()):
+        if mount_point.startswith((f"{KUBELET}/", f"{WORK}/containerd-state/", "/run/netns/")):
+            shell(f"umount --lazy {mount_point}")
+    host.detach(loop_devices())
+    shutil.rmtree(WORK / "containerd-state", ignore_errors=True)
+
+
+def kill_all() -> None:
+    require_namespaces()
+    # There are none if the cluster did not start.
+    with suppress(ProcessLookupError):
+        os.kill(-1, signal.SIGKILL)
+    for process in started:
+        process.wait()
+    started.clear()
+    parts.clear()
+
+
+def require_namespaces() -> None:
+    if not host.is_inside():
+        raise Failure("this is not process 1 of the cluster's namespaces; start it with interop/cluster/run")
+
+
+def start_part(part: str) -> None:
+    parts[part] = run(*commands[part].split(), log=part)
+    if part == "apiserver":
+        until("the API server", lambda: kubectl("get --raw=/readyz", check=False) == "ok", 60)
+
+
+def stop_part(part: str) -> None:
+    terminate(parts.pop(part))
+
+
+def run(*command: Argument, log: str = "programs", stdout: int | None = None) -> Process:
+    """Starts a program that runs until it is stopped, or until the cluster ends."""
+    with (LOGS / log).open("a") as file:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=stdout or file, stderr=file, text=True)
+    started.append(process)
+    return process
+
+
+def terminate(process: Process) -> None:
+    process.terminate()
+    process.wait()
+
+
+def until(what: str, condition: Callable[[], T], seconds: float = 15) -> T:
+    """Like `wait_for`, but leaves the processors to the cluster."""
+
+    def ask() -> T:
+        if not (value := condition()):
+            time.sleep(0.1 if seconds > 15 else 0.02)
+        return value
+
+    return wait_for(what, ask, seconds)
+
+
+def expect(condition: object, message: object) -> None:
+    """`assert` for code that also runs without pytest."""
+    if not condition:
+        raise Failure(str(message))
+
+
+def processes(program: str) -> list[int]:
+    """The IDs of all running processes of a program, in containers too. A power cut leaves zombies."""
+    found = []
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if Path(f"/proc/{pid}/comm").read_text().strip() == program[:15] and resident_bytes_of(pid):
+                found.append(pid)
+    return found
+
+
+def import_images(manifest: str) -> None:
+    """Makes all images that a manifest names."""
+    for name in sorted(set(re.findall(r'\bimage: "?([^\s"]+)', manifest))):
+        import_image(name)
+
+
+def ours_as(names: Sequence[str]) -> Path:
+    """A folder in which csi-identity has these names. In BUILT, the originals have them."""
+    folder = WORK / "ours"
+    folder.mkdir(exist_ok=True)
+    for name in names:
+        if not (folder / name).exists():
+            (folder / name).symlink_to(BUILT / "csi-identity")
+    return folder
+
+
+def import_image(
+    name: str, programs: Sequence[str] = (), command: Sequence[str] | None = None, built: Path = BUILT
+) -> None:
+    """Makes an image of programs and their libraries. By default it has the one that it is named after."""
+    main, _, tag = name.split("/")[-1].partition(":")
+    programs = programs or (DRIVER if main == DRIVER[0] else [main])
+    built = ours_as([main]) if main in NODE_SIDECARS else built
+    if images.get(name) == (programs, command, built):
+        return
+    with tempfile.TemporaryDirectory(dir=WORK) as folder:
+        root = Path(folder, "root")
+        binaries = root / "usr/bin"
+        binaries.mkdir(parents=True)
+        (root / "bin").symlink_to("usr/bin")
+        (root / "tmp").mkdir()
+        for program in programs:
+            path = shutil.which(program, path=f"{built}:{os.environ['PATH']}:/usr/sbin:/sbin")
+            if not path:
+                raise Failure(f"cannot make the image {name}: {program} is not in {built}")
+            shutil.copy(path, binaries)
+            for library in re.findall(r"/\S+", output(["ldd", path], check=False)):
+                shell(f"cp --parents --dereference {library} {root}")
+        if "busybox" in programs:
+            # Its links point to the machine's own busybox until the image runs, so nothing may be copied over them.
+            shell(f"busybox --install -s {binaries} 2>/dev/null")
+        layer = Path(folder, "layer.tar")
+        shell(f"tar --directory {root} --create --file {layer} .")
+        digest = hashlib.sha256(layer.read_bytes()).hexdigest()
+        config = {
+            "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
+            "os": "linux",
+            "config": {"Entrypoint": command or programs[:1], "Env": ["PATH=/usr/bin"]},
+            "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
+        }
+        Path(folder, "config.json").write_text(json.dumps(config))
+        manifest = [{"Config": "config.json", "RepoTags": [name if tag else f"{name}:latest"], "Layers": ["layer.tar"]}]
+        Path(folder, "manifest.json").write_text(json.dumps(manifest))
+        shell(f"tar --directory {folder} --create --file {folder}/image.tar config.json layer.tar manifest.json")
+        shell(f"ctr --address {WORK}/containerd.sock --namespace k8s.io images import {folder}/image.tar")
+    images[name] = (programs, command, built)
+
+
+def mounts() -> list[str]:
+    """Mount points, in the order in which they were mounted."""
+    return [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
+
+
+def loop_devices() -> list[str]:
+    """Loop devices of our volumes. The machine may have others."""
+    return host.loop_devices(WORK)
+
+
+def api(path: str, body: object = None, method: str | None = None) -> Json:
+    """Asks the API server, which is faster than starting kubectl."""
+    return connect()(path, body, method)
+
+
+def watch(path: str, seconds: int) -> Iterator[Json]:
+    """All objects of a list, and then each of their changes for some time."""
+    connection = open_connection(seconds + 30)
+    connection.request("GET", f"{path}?watch=true&timeoutSeconds={seconds}", headers=HEADERS)
+    with connection.getresponse() as response:
+        yield from (json.loads(line)["object"] for line in response)
+
+
+def open_connection(timeout: float) -> http.client.HTTPSConnection:
+    return http.client.HTTPSConnection(ADDRESS, context=ssl._create_unverified_context(), timeout=timeout)
+
+
+def connect() -> Callable[..., Json]:
+    """Returns a function like `api` that keeps its connection."""
+    connection = open_connection(30)
+
+    def ask(path: str, body: object = None, method: str | None = None) -> Json:
+        connection.request(method or ("POST" if body else "GET"), path, json.dumps(body) if body else None, HEADERS)
+        response = connection.getresponse()
+        answer = json.load(response)
+        if response.status >= 300:
+            raise Failure(f"{path}: {answer['message']}")
+        return answer
+
+    return ask
+
+
+def module(name: str) -> Path:
+    """The folder of a Go module that the cluster is built with, or of a downloaded one with `@VERSION`."""
+    if "@" in name:
+        return Path(output(["go", "env", "GOMODCACHE"]).strip(), name)
+    return Path(output(["go", "list", "-m", "-f", "{{.Dir}}", name], cwd=INTEROP).strip())
+
+
+def release(name: str) -> str:
+    """The version of a Go module that the cluster is built with."""
+    return output(["go", "list", "-m", "-f", "{{.Version}}", name], cwd=INTEROP).strip()
+
+
+def helm(*arguments: Argument) -> str:
+    """What a command of helm prints."""
+    return output([BUILT / "helm", f"--kubeconfig={WORK}/admin.kubeconfig", *arguments])
+
+
+def shell(command: str) -> str:
+    """What a shell command prints. It has to succeed."""
+    return output(["sh", "-euc", command])
+
+
+def kubectl(command: str, check: bool = True, **options: Any) -> str:
+    """What a command of kubectl prints. `options` are those of subprocess.run."""
+    return output([*KUBECTL, *shlex.split(command)], check, **options)
+
+
+def output(command: Sequence[Argument], check: bool = True, **options: Any) -> str:
+    ended = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    if check and ended.returncode:
+        raise Failure(f"{' '.join(map(str, command))}: {ended.stderr or ended.stdout}")
+    return ended.stdout

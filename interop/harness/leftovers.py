@@ -1,0 +1,54 @@
+"""Deletes the workloads of a test, and fails if something stays."""
+
+import shutil
+from collections.abc import Callable
+
+from harness import cluster, loop, machines, scripted
+from harness.cluster import DATA, WORK, api, kubectl, until
+from harness.objects import ATTACHMENTS, CLAIMS, CONTENTS, EVENTS, LEASES, PODS, SNAPSHOTS, VOLUMES, registered
+from harness.processes import Failure
+
+
+def clean_up() -> None:
+    """Leaves the cluster as the next test expects it."""
+    delete_workloads()
+    expect_none(lambda: volumes() + drivers() + programs())
+    api(EVENTS, method="DELETE")
+    api(LEASES, method="DELETE")
+    shutil.rmtree(scripted.DIR, ignore_errors=True)
+
+
+def delete_workloads() -> None:
+    paths = {"statefulset": "/apis/apps/v1/namespaces/default/statefulsets", "pod": PODS, "pvc": CLAIMS}
+    paths |= {"volumesnapshot": SNAPSHOTS} if loop.has_snapshots() else {}
+    if kinds := [kind for kind, path in paths.items() if api(path)["items"]]:
+        kubectl(f"delete {','.join(kinds)} --all --timeout=120s")
+
+
+def nothing_is_left() -> None:
+    """Waits until all volumes are gone, from the API server and from the nodes."""
+    expect_none(volumes)
+
+
+def expect_none(find: Callable[[], list[str]]) -> None:
+    try:
+        until("everything is deleted", lambda: not find(), 60)
+    except Failure:
+        raise Failure(f"left over: {find()}") from None
+
+
+def volumes() -> list[str]:
+    files = [str(path) for path in (*DATA.glob("*/*"), *WORK.glob("nodes/*/disk/*/*"))]
+    mounts = [path for path in cluster.mounts() if "kubernetes.io~csi" in path or "kubernetes.io/csi" in path]
+    paths = [VOLUMES, ATTACHMENTS, *([CONTENTS] if loop.has_snapshots() else [])]
+    objects = [it["metadata"]["name"] for path in paths for it in api(path)["items"]]
+    return files + mounts + objects + cluster.loop_devices()
+
+
+def drivers() -> list[str]:
+    return [f"driver {name}" for name in registered() if name != loop.NAME]
+
+
+def programs() -> list[str]:
+    known = [*cluster.parts.values(), *(process for it in machines.MACHINES for process in it.processes)]
+    return [f"process {it.args}" for it in cluster.started if it not in known and it.poll() is None]

@@ -1,0 +1,81 @@
+"""Installs the chart of csi-driver-loop."""
+
+import re
+
+from harness import cluster
+from harness.cluster import api, kubectl, until
+from harness.objects import capacities, is_registered
+from harness.processes import BUILT, INTEROP
+
+NAME = "loop.csi.internal"
+CHART = INTEROP.parent / "deploy/charts/csi-driver-loop"
+# The machine's disk may have less space than volumes should leave free.
+OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
+WITH_SNAPSHOTS = "--api-versions=snapshot.storage.k8s.io/v1"
+# Root cannot grow a mounted ext4 on every machine that runs tests.
+XFS = """\
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: loop-xfs}
+provisioner: loop.csi.internal
+parameters: {csi.storage.k8s.io/fstype: xfs}
+volumeBindingMode: WaitForFirstConsumer
+allowVolumeExpansion: true
+"""
+
+
+def install(snapshots: bool = True) -> None:
+    """With the StorageClasses `loop` and `loop-xfs`."""
+    if snapshots:
+        start_snapshot_controller()
+    cluster.import_images(cluster.helm("template", "loop", CHART, WITH_SNAPSHOTS))
+    kubectl("apply -f -", input=XFS)
+    cluster.helm("install", "loop", CHART, "--namespace=kube-system", *OPTIONS)
+    wait_until_usable()
+
+
+def upgrade(*options: str) -> None:
+    """Without options, it goes back to the values of `install`."""
+    cluster.helm("upgrade", "loop", CHART, "--namespace=kube-system", *options, *OPTIONS)
+
+
+def use_sidecars(sidecars: bool) -> None:
+    """Switches between Kubernetes' sidecars and our controllers."""
+    cluster.import_images(cluster.helm("template", "loop", CHART, "--set=sidecars=true", WITH_SNAPSHOTS))
+    upgrade(f"--set=sidecars={str(sidecars).lower()}")
+
+
+def uninstall() -> None:
+    cluster.helm("uninstall", "loop", "--namespace=kube-system", "--wait")
+    until("the driver leaves the CSINode", lambda: not is_registered(NAME))
+
+
+def is_installed() -> bool:
+    return bool(api("/apis/apps/v1/namespaces/kube-system/daemonsets?fieldSelector=metadata.name=loop")["items"])
+
+
+def wait_until_usable() -> None:
+    until("the driver is registered", lambda: is_registered(NAME), 60)
+    until("the capacity of each class", lambda: len({it["storageClassName"] for it in capacities()}) >= 2, 60)
+
+
+def has_snapshots() -> bool:
+    return "snapshot-controller" in cluster.commands
+
+
+def start_snapshot_controller() -> None:
+    """Starts it with the rights that its own manifest and the advice in values.yaml give it."""
+    if has_snapshots():
+        return
+    kubectl(f"apply -k {cluster.module('github.com/kubernetes-csi/external-snapshotter/client/v8')}/config/crd")
+    kubectl("wait --for=condition=Established crd --all --timeout=60s")
+    source = cluster.module("github.com/kubernetes-csi/external-snapshotter/v8")
+    kubectl(f"apply -f {source}/deploy/kubernetes/snapshot-controller/rbac-snapshot-controller.yaml")
+    advice = "\n".join(re.findall("^#   (.*)", (CHART / "values.yaml").read_text(), re.MULTILINE))
+    cluster.shell(f'kubectl() {{ {" ".join(map(str, cluster.KUBECTL))} "$@"; }}\n{advice}')
+    token = kubectl("create token snapshot-controller --namespace=kube-system --duration=24h")
+    kubeconfig = cluster.WORK / "snapshot-controller.kubeconfig"
+    kubeconfig.write_text(cluster.KUBECONFIG.format(address=cluster.ADDRESS, user=token))
+    controller = f"{BUILT}/snapshot-controller --kubeconfig={kubeconfig}"
+    cluster.commands["snapshot-controller"] = f"{controller} --enable-distributed-snapshotting"
+    cluster.start_part("snapshot-controller")
