@@ -10,11 +10,12 @@ lint:
     RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps --locked
     cargo deny --locked check licenses bans sources
 
-# The newer scripts
+# The Python; pyright needs the packages of interop/requirements.txt
 scripts:
-    ruff check interop scripts/imports interop/kernels
+    ruff check --config interop/pyproject.toml scripts/imports
+    ruff check interop interop/run interop/bench interop/kernels
     pyright --project interop
-    pyright --project interop scripts/imports interop/kernels
+    pyright --project interop scripts/imports interop/run interop/bench interop/kernels
 
 # What was public in a release has to stay
 api:
@@ -29,15 +30,17 @@ test *OPTIONS:
 kernels *OPTIONS:
     interop/kernels "$@"
 
-# Other people's clients against ours, in the languages that are installed
+# Other people's clients against ours, in the languages that are installed; one test with `just interop NAME`
+[positional-arguments]
 interop *OPTIONS:
-    interop/run {{OPTIONS}}
+    interop/run "$@"
 
-# A real Kubernetes cluster on this machine, as root: registration, volumes, and a power cut
+# A real Kubernetes cluster on this machine, as root; `just cluster --help` lists the parts
+[positional-arguments]
 cluster *OPTIONS:
-    interop/cluster/run {{OPTIONS}}
+    interop/cluster/run "$@"
 
-# Writes docs/benchmarks.md with `just bench --write`
+# Measures the agent; writes the first section of docs/benchmarks.md with `just bench --write`
 bench *OPTIONS:
     interop/bench {{OPTIONS}}
 

@@ -50,9 +50,9 @@ def cargo(package: str, program: str, profile: str = "dev", *options: str, targe
     return TARGET / target / ("debug" if profile == "dev" else profile) / program
 
 
-def go(package: str, module: Argument = "go") -> Path:
+def go(package: str, module: Argument = "go", *, name: str = "") -> Path:
     """Builds a program with the versions that a Go module in programs/ pins; stripped, as releases are."""
-    program = BUILT / Path(package).name
+    program = BUILT / (name or Path(package).name)
     subprocess.run(["go", "build", "-ldflags=-s -w", "-o", program, package], cwd=PROGRAMS / module, check=True)
     return program
 

@@ -1,4 +1,4 @@
-//! The Node service on real devices and mounts. `interop/faults.py` has the faults that need `strace`.
+//! The Node service on real devices and mounts. `interop/local/test_faults.py` has the faults that need `strace`.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 

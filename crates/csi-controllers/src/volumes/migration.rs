@@ -1,7 +1,7 @@
 //! In-tree migration: translates volumes and StorageClasses from before CSI for the driver that now serves them.
 //!
 //! The kubelet translates the same volumes with `k8s.io/csi-translation-lib`, so our results have to match that
-//! library's. `interop/migration.py` compares the two.
+//! library's. `interop/local/test_migration.py` compares the two.
 
 mod aws;
 mod azure;

@@ -1,4 +1,4 @@
-// Answers the requests of interop/migration.py with k8s.io/csi-translation-lib, one JSON value per line.
+// Answers the requests of interop/local/test_migration.py with k8s.io/csi-translation-lib, one JSON value per line.
 //
 // Each request comes with our answer. That is printed again from Kubernetes' own types, so that an empty field and a
 // missing one differ only where they do for the API server.

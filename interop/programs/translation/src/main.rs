@@ -1,4 +1,4 @@
-//! Answers the requests of `interop/migration.py` with our translation of in-tree volumes, one JSON value per line.
+//! Answers the requests of `interop/local/test_migration.py` with our translation of in-tree volumes, one JSON value per line.
 
 // Included by path, so that the module need not be public.
 #[path = "../../../../crates/csi-controllers/src/volumes"]

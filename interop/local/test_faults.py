@@ -9,8 +9,10 @@ from itertools import count
 from pathlib import Path
 from threading import Timer
 
-from disk_node import SIZE, Node, output
-from harness.processes import Failure, cargo, go, pinned
+import pytest
+
+from harness.processes import cargo, go, pinned
+from local.disk_node import SIZE, Node, output
 
 PAGE = """\
 ## Disks that fail
@@ -22,27 +24,14 @@ written to it does not reach the data.
 """
 INTACT = "the data is intact"
 
+pytestmark = pytest.mark.needs("go version", "test $(id -u) = 0", "mkfs.xfs -V", "strace -V")
 
-def compare(*_: object) -> tuple[str, list[str], list[list[str]]]:
-    """Also runs the faults that only our Node service has to survive."""
-    driver = cargo("scripted-driver", "scripted-driver")
+
+@pytest.fixture(scope="module")
+def driver() -> Path:
+    # It is also the client of both Node services.
     go("./mount-utils")
-    rows = []
-    for name, fault, expected in [
-        ("reads fail for a moment", unreadable, "stage fails"),
-        ("the device's link appears late", late_link, "mounts the volume"),
-        ("the device reads as zeros", zeros, "stage fails"),
-        ("the link leads to another volume", other_volume, "stage fails"),
-    ]:
-        theirs, ours = (outcome(program, fault) for program in (None, driver))
-        expect(ours == f"{expected}; {INTACT}", f"{name}: {ours}")
-        rows.append([name, theirs, ours])
-    for fs_type in ("ext4", "xfs"):
-        kill_at_each_step(driver, fs_type)
-    read_blank_disk(driver)
-    stage_twice_at_once(driver)
-    fail_to_grow(driver)
-    return PAGE.format(version=pinned("k8s.io/mount-utils")), ["fault", "mount-utils", "csi-node"], rows
+    return cargo("scripted-driver", "scripted-driver")
 
 
 def outcome(driver: Path | None, fault: Callable[[Node], AbstractContextManager[None]]) -> str:
@@ -58,7 +47,7 @@ def outcome(driver: Path | None, fault: Callable[[Node], AbstractContextManager[
             node.call("unstage")
         node.link(node.device)
         is_intact = node.call("stage") == "OK" and node.content() == before
-        expect(node.call("unstage") == "OK" and not node.staging.is_mount(), "the volume stays mounted")
+        assert node.call("unstage") == "OK" and not node.staging.is_mount(), "the volume stays mounted"
         return f"{result}; {INTACT if is_intact else '**the data is lost**'}"
 
 
@@ -94,45 +83,62 @@ def other_volume(node: Node) -> Generator[None]:
     before = node.fill("other")
     node.link(device)
     yield
-    expect(node.read("other") == before, "the other volume has changed")
+    assert node.read("other") == before, "the other volume has changed"
 
 
-def kill_at_each_step(driver: Path, fs_type: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "fault", "expected"),
+    [
+        pytest.param("reads fail for a moment", unreadable, "stage fails", id="unreadable"),
+        pytest.param("the device's link appears late", late_link, "mounts the volume", id="late_link"),
+        pytest.param("the device reads as zeros", zeros, "stage fails", id="zeros"),
+        pytest.param("the link leads to another volume", other_volume, "stage fails", id="other_volume"),
+    ],
+)
+def test_stage_during_fault(name, fault, expected, driver, page):
+    theirs, ours = (outcome(program, fault) for program in (None, driver))
+    assert ours == f"{expected}; {INTACT}"
+    text = PAGE.format(version=pinned("k8s.io/mount-utils"))
+    page.add(text, ["fault", "mount-utils", "csi-node"], [name, theirs, ours])
+
+
+@pytest.mark.parametrize("calls", ["memfd_create", "wait4", "fsync", "pwrite64"])
+@pytest.mark.parametrize("fs_type", ["ext4", "xfs"])
+def test_kill_at_each_step(driver, fs_type, calls):
     """The first stage ends before and after each tool and each change of the record, and within mkfs."""
-    for calls in ("memfd_create", "wait4", "fsync", "pwrite64"):
-        for step in count(1):
-            # mkfs writes hundreds of blocks.
-            number = step**3 if calls == "pwrite64" else step
-            with Node(driver, fs_type) as node:
-                with node.traced("-e", f"inject={calls}:signal=KILL:when={number}"):
-                    code = node.call("stage")
-                node.kill()
-                node.start()
-                expect(node.fill() == node.read(), f"the data changes after a kill at {calls} {number}")
-                check = ["e2fsck", "-fn"] if fs_type == "ext4" else ["xfs_repair", "-n"]
-                output("sh", "-c", '"$@" 2>&1', "sh", *check, node.device)
-            if code == "OK":
-                expect(step > 1, f"nothing was killed at {calls}")
-                break
+    for step in count(1):
+        # mkfs writes hundreds of blocks.
+        number = step**3 if calls == "pwrite64" else step
+        with Node(driver, fs_type) as node:
+            with node.traced("-e", f"inject={calls}:signal=KILL:when={number}"):
+                code = node.call("stage")
+            node.kill()
+            node.start()
+            assert node.fill() == node.read(), f"the data changes after a kill at call {number}"
+            check = ["e2fsck", "-fn"] if fs_type == "ext4" else ["xfs_repair", "-n"]
+            output("sh", "-c", '"$@" >&2', "sh", *check, node.device)
+        if code == "OK":
+            assert step > 1, "nothing was killed"
+            break
 
 
-def read_blank_disk(driver: Path) -> None:
+def test_unreadable_blank_disk_is_not_formatted(driver):
     """The record alone is not enough."""
     with Node(driver) as node, unreadable(node):
-        code = node.call("stage")
-        expect(code == "Unavailable" and not (node.dir / "volumes/data").stat().st_blocks, "formatted without a look")
+        assert node.call("stage") == "Unavailable"
+        assert (node.dir / "volumes/data").stat().st_blocks == 0, "formatted without a look"
 
 
-def stage_twice_at_once(driver: Path) -> None:
+def test_stage_twice_at_once(driver):
     with Node(driver) as node, ThreadPoolExecutor() as pool:
         node.before_tool("mkfs.ext4", f"echo mkfs >>{node.dir}/tools; sleep 2")
-        codes = sorted(pool.map(node.call, ["stage", "stage"]))
-        expect(codes == ["Aborted", "OK"], f"two stages at once: {codes}")
-        expect(len(output("findmnt", "--noheadings", node.staging).splitlines()) == 1, "mounted twice")
-        expect(node.fill() == node.read() and (node.dir / "tools").read_text() == "mkfs\n", "formatted twice")
+        assert sorted(pool.map(node.call, ["stage", "stage"])) == ["Aborted", "OK"]
+        assert len(output("findmnt", "--noheadings", node.staging).splitlines()) == 1, "mounted twice"
+        assert node.fill() == node.read()
+        assert (node.dir / "tools").read_text() == "mkfs\n", "formatted twice"
 
 
-def fail_to_grow(driver: Path) -> None:
+def test_stage_when_growing_fails(driver):
     """With XFS, because growing a mounted ext4 needs a capability that root does not always have."""
     with Node(driver, "xfs") as node:
         before = node.fill()
@@ -140,10 +146,6 @@ def fail_to_grow(driver: Path) -> None:
         output("losetup", "--set-capacity", node.device)
         for script, is_larger in (("exit 1", False), ("", True)):
             node.before_tool("xfs_growfs", script)
-            expect(node.call("stage") == "OK" and node.content() == before, "a larger disk has lost its data")
-            expect((shutil.disk_usage(node.staging).total > SIZE) == is_larger, "the file system has the wrong size")
-
-
-def expect(condition: bool, failure: str) -> None:
-    if not condition:
-        raise Failure(failure)
+            assert node.call("stage") == "OK"
+            assert node.content() == before, "a larger disk has lost its data"
+            assert (shutil.disk_usage(node.staging).total > SIZE) == is_larger, "the file system has the wrong size"

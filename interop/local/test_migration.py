@@ -9,7 +9,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from harness.processes import Failure, cargo, go, pinned
+import pytest
+
+from harness.processes import cargo, go, pinned
 
 TEXT = """\
 ## In-tree volumes
@@ -59,13 +61,24 @@ Object = dict[str, Any]
 Request = tuple[str, str, Any]
 
 
-def compare(*_: object, seed: int = 1, rounds: int = 500) -> tuple[str, list[str], list[list[str]]]:
-    """Returns a section of the page, or fails at the first difference that is not intended."""
+@pytest.fixture(scope="module")
+def translation() -> Path:
+    return cargo("translation", "translation")
+
+
+@pytest.fixture(scope="module")
+def judge() -> Path:
+    return go("./judge", "translation")
+
+
+@pytest.mark.needs("go version")
+def test_translate_in_tree_volumes(translation, judge, page):
+    """Fails at the first difference that is not intended."""
     requests: list[Request] = [("plugin", driver, {source: {}}) for driver, source in SOURCES.items()]
     for driver in ZONES:
-        requests += Generator(driver, seed).requests(rounds)
-    answers = ask(cargo("translation", "translation"), requests)
-    pairs = ask(go("./judge", "translation"), [(*request, ours) for request, ours in zip(requests, answers)])
+        requests += Generator(driver, seed=1).requests(rounds=500)
+    answers = ask(translation, requests)
+    pairs = ask(judge, [(*request, ours) for request, ours in zip(requests, answers)])
 
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for (call, driver, given), (ours, theirs) in zip(requests, pairs, strict=True):
@@ -73,11 +86,11 @@ def compare(*_: object, seed: int = 1, rounds: int = 500) -> tuple[str, list[str
             outcome = BOTH_REFUSE
         else:
             outcome = WE_REFUSE if we_refuse(call, driver, given, theirs["Ok"]) else SAME
-        if not (ours == theirs if outcome == SAME else "Err" in ours):
-            raise Failure(f"{call} of {driver}: expected: {outcome}\ninput: {given}\nours: {ours}\ntheirs: {theirs}")
+        as_expected = ours == theirs if outcome == SAME else "Err" in ours
+        assert as_expected, f"{call} of {driver}: expected: {outcome}\ninput: {given}\nours: {ours}\ntheirs: {theirs}"
         counts[call][outcome] += 1
     rows = [[f"`{call}`", *(str(count[outcome]) for outcome in OUTCOMES)] for call, count in counts.items()]
-    return TEXT.format(pinned("k8s.io/csi-translation-lib", "translation")), ["function", *OUTCOMES], rows
+    page.add(TEXT.format(pinned("k8s.io/csi-translation-lib", "translation")), ["function", *OUTCOMES], *rows)
 
 
 def ask(program: Path, requests: Sequence[object]) -> list[Any]:

@@ -1,0 +1,1 @@
+"""Tests with other people's programs that need no cluster."""

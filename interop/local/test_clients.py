@@ -1,0 +1,44 @@
+"""gRPC clients dial a plugin, its registration socket and a plain tonic server in every way."""
+
+import pytest
+
+from harness.processes import accepts, agent, cargo, running, serve, wait_for
+from local import clients
+from local.authority import observe
+
+INFO = "/csi.v1.Identity/GetPluginInfo"
+DIALLING = """\
+## gRPC clients
+
+The `:authority` of an HTTP/2 request names a host. A Unix socket has none, so many clients send its path instead, and
+so does every kubelet that registers a plugin. HTTP/2 servers in Rust reset such requests. csi-identity answers them:
+each client made 1,000 calls with changing metadata on one connection to the plugin, and as many to the registration
+socket. The last column is a tonic server without csi-identity (`interop/programs/stock-tonic`).
+"""
+HEADER = ["client", "dials", "`:authority`", "csi-identity", "plain tonic"]
+WAYS = [
+    pytest.param(client, way, id=f"{client.name}-{way}", marks=pytest.mark.needs(client.needs))
+    for client in clients.ALL.values()
+    for way in client.ways
+]
+
+
+@pytest.fixture(scope="module")
+def stock():
+    return cargo("stock-tonic", "stock-tonic")
+
+
+@pytest.mark.parametrize(("client", "way"), WAYS, indirect=["client"])
+def test_dial(client, way, ours, stock, folder, page):
+    plugin, registration, plain = (folder / f"{name}.sock" for name in ("csi", "disk.example.org-reg", "plain"))
+    authority = observe([*client.command, way])
+    with serve(ours, plugin), agent(ours, plugin, folder), running(stock, plain):
+        wait_for("the servers start", lambda: all(map(accepts, (plugin, registration, plain))))
+        for path, method in ((plugin, INFO), (registration, "/pluginregistration.Registration/GetInfo")):
+            _, answered, code, text = client.call(way, path, method, 1000)
+            assert answered == 1000, f"{method}: {code} {text}"
+            assert b"disk.example.org" in bytes.fromhex(text)
+        version, _, code, text = client.call(way, plain, INFO)
+    assert (code != 0) == ("/" in authority or "%" in authority), f"plain tonic answers {authority} with {code} {text}"
+    answer = "**refuses**" if code else "answers"
+    page.add(DIALLING, HEADER, [f"{client.name} {version}", f"`{way}`", f"`{authority}`", "answers", answer])

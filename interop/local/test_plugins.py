@@ -1,0 +1,71 @@
+"""`info`, `explain` and `verify` on plugins that are known to be good, and were made with other libraries."""
+
+import json
+import os
+import subprocess
+from typing import NamedTuple
+
+import pytest
+
+from harness.processes import accepts, go, pinned, running, wait_for
+
+TEXT = """\
+## Plugins
+
+`csi-identity info` and `csi-identity verify` on plugins that were made with other libraries.
+"""
+
+
+class Plugin(NamedTuple):
+    # The folder in programs/plugins that pins the versions
+    name: str
+    package: str
+    # The endpoint follows them. Programs without arguments read CSI_ENDPOINT.
+    arguments: tuple[str, ...] = ()
+    broken_rules: tuple[str, ...] = ()
+
+
+PLUGINS = [
+    Plugin("gocsi", "github.com/dell/gocsi/mock"),
+    Plugin("csi-test", "github.com/kubernetes-csi/csi-test/v4/cmd/mock-driver"),
+    Plugin(
+        "host-path",
+        "github.com/kubernetes-csi/drivers/app/hostpathplugin",
+        ("--nodeid", "node-1", "--endpoint"),
+        # It has a Controller service without ValidateVolumeCapabilities.
+        ("CSI-ID-057",),
+    ),
+]
+
+
+@pytest.fixture(scope="module", params=PLUGINS, ids=lambda plugin: plugin.name)
+def plugin(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def program(plugin):
+    return go(plugin.package, f"plugins/{plugin.name}", name=f"plugin-{plugin.name}")
+
+
+@pytest.mark.needs("go version")
+def test_ask_plugin(plugin, program, ours, folder, page):
+    socket = folder / "csi.sock"
+
+    def ask(question, *exit_codes):
+        command = [ours, question, "--endpoint", socket, "-o", "json"]
+        answer = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert answer.returncode in exit_codes, answer
+        return answer.stdout
+
+    arguments = [*plugin.arguments, f"unix://{socket}"] if plugin.arguments else []
+    with running(program, *arguments, env=os.environ | {"CSI_ENDPOINT": str(socket)}):
+        wait_for("the plugin starts", lambda: accepts(socket))
+        info = json.loads(ask("info", 0))
+        ask("explain", 0, 1)
+        rules = json.loads(ask("verify", 0, 1))["rules"]
+    failed = tuple(rule["id"] for rule in rules if rule["result"] == "failed" and rule["severity"] != "ADVICE")
+    assert failed == plugin.broken_rules
+    module = pinned(plugin.package, f"plugins/{plugin.name}")
+    result = f"fails {', '.join(failed)}" if failed else "passes"
+    page.add(TEXT, ["plugin", "`info`", "`verify`"], [module, f"{info['name']} {info['vendor_version']}", result])
