@@ -1,0 +1,263 @@
+"""Measure csi-identity next to stand-ins for two Go sidecars, and next to a plain tonic server, in four minutes.
+
+Nothing else should keep the machine busy. Exit code: 0 measured, 2 a program is missing or cannot be built.
+"""
+
+import argparse
+import http.client
+import json
+import os
+import platform
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from harness.processes import Failure, Process, accepts, agent, cargo, go, running, serve, wait_for, write_section
+
+ROUNDS = 5
+# How long the sidecars wait for a plugin varies more than the rest.
+STARTS = 20
+REST_SECONDS = 10
+LOAD_SECONDS = 2
+PAGE = """\
+# Benchmarks
+
+`csi-identity agent`, in the static build of the images and releases, next to **stand-ins** for node-driver-registrar and
+livenessprobe. The stand-ins (`interop/programs/go/sidecars`) are two Go processes that make the same calls with the same
+library, csi-lib-utils. The benchmark does not run the originals. In a separate check with the same method,
+node-driver-registrar 2.17.0 and livenessprobe 2.19.0 took 43 MB at rest.
+
+| | stand-ins | csi-identity |
+| --- | --- | --- |
+{agent}
+- **At rest** is {rest} s after the start, with one request for `/healthz` a second. Memory is `VmRSS`, summed over the
+  processes. What is not `RssAnon` is mapped from the programs' files; the kernel drops some of it when memory is short.
+- **A plugin that starts late** is noticed by csi-lib-utils at its next attempt, which is about once a second.
+- **`/healthz`** opens a connection to the plugin for each request in the stand-in. The agent keeps its connection, and
+  requests that arrive together share one Probe. A kubelet asks only every few seconds.
+- **A dead plugin** makes the stand-in try to connect for 3 s, the default of livenessprobe's `--probe-timeout`. This is
+  the time of one request. When the kubelet restarts a container also depends on the period and threshold of its probe.
+
+The program `csi-identity` has {size:.1f} MB, with all controllers and commands.
+
+`csi-identity serve`, in the same build, next to a tonic server without it (`interop/programs/stock-tonic`), built with
+cargo's own release settings:
+
+| | tonic | csi-identity |
+| --- | --- | --- |
+{serve}
+The tables are from one run on {machine}, with a load average of {load:.1f} before it. They show medians of
+{rounds} alternating rounds, and of {starts} for the registration socket, which is polled every millisecond.
+
+`interop/bench --write` repeats this in about four minutes and writes this section. It needs Rust with its musl target,
+`musl-gcc`, Go and Python.
+"""
+
+# Starts the sidecars or the agent, given the plugin's socket, the folder of the registry and the address for /healthz
+Start = Callable[[str, str, str], list[AbstractContextManager[Process]]]
+
+
+class Life(NamedTuple):
+    """What is measured during the life of one plugin."""
+
+    rest_mb: float
+    rest_anonymous_mb: float
+    loaded_mb: float
+    rate_of_1: float
+    rate_of_16: float
+    death_ms: float
+
+
+class Node(ExitStack):
+    """A folder in which a plugin and its sidecars can be started."""
+
+    def __init__(self, ours: Path, start: Start) -> None:
+        super().__init__()
+        self.ours, self.start = ours, start
+        self.folder = self.enter_context(tempfile.TemporaryDirectory())
+        self.socket, self.address = f"{self.folder}/csi.sock", free_address()
+
+    def start_plugin(self) -> None:
+        self.plugin = self.enter_context(serve(self.ours, self.socket))
+        wait_for("the plugin starts", lambda: accepts(self.socket))
+
+    def start_sidecars(self) -> None:
+        self.sidecars = [self.enter_context(it) for it in self.start(self.socket, self.folder, self.address)]
+
+    def wait_for_registration(self) -> None:
+        wait_for("the registration socket appears", lambda: accepts(f"{self.folder}/disk.example.org-reg.sock"))
+
+    def is_healthy(self) -> bool:
+        connection = http.client.HTTPConnection(self.address, timeout=10)
+        try:
+            connection.request("GET", "/healthz")
+            return connection.getresponse().status == 200
+        except ConnectionError:
+            return False
+        finally:
+            connection.close()
+
+    def rate(self, load: Path, connections: int, seconds: float) -> float:
+        """Answers of /healthz a second."""
+        command = [load, self.address, str(connections), str(seconds)]
+        return float(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+
+    def megabytes(self, field: str = "VmRSS") -> float:
+        total = 0
+        for process in self.sidecars:
+            found = re.search(rf"^{field}:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text(), re.MULTILINE)
+            if not found:
+                raise Failure(f"cannot measure the memory of {process.args}: it has ended")
+            total += int(found[1]) * 1024
+        return total / 1e6
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--write", action="store_true", help="write the first section of docs/benchmarks.md")
+    parser.add_argument("--ours", type=Path, metavar="BINARY", help="csi-identity to measure, instead of building it")
+    options = parser.parse_args()
+    try:
+        musl = f"{platform.machine()}-unknown-linux-musl"
+        ours = options.ours or cargo("csi-identity-cli", "csi-identity", "dist", "--features=kubernetes", target=musl)
+        section = measure(ours.resolve())
+    except (OSError, Failure, subprocess.SubprocessError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(2)
+    print(section)
+    if options.write:
+        write_section("benchmarks.md", section)
+
+
+def measure(ours: Path) -> str:
+    stock = cargo("stock-tonic", "stock-tonic", "stock")
+    # As the originals are built. The C library would add to the memory of the stand-ins.
+    os.environ["CGO_ENABLED"] = "0"
+    load, sidecars = stock.with_name("load"), go("./sidecars", name="static-sidecars")
+    load_average = os.getloadavg()[0]
+
+    def start_stand_ins(plugin: str, registry: str, address: str) -> list[AbstractContextManager[Process]]:
+        return [running(sidecars, "registrar", plugin, registry), running(sidecars, "livenessprobe", plugin, address)]
+
+    def start_agent(plugin: str, registry: str, address: str) -> list[AbstractContextManager[Process]]:
+        return [agent(ours, plugin, registry, "--http-endpoint", address)]
+
+    return PAGE.format(
+        agent=lines(compare(ours, load, [start_stand_ins, start_agent])),
+        rest=REST_SECONDS,
+        size=ours.stat().st_size / 1e6,
+        serve=lines([["GetPluginInfo, median latency", *(f"{it * 1e6:.1f} µs" for it in latencies(ours, stock))]]),
+        machine=f"{os.cpu_count()} processors, Linux {platform.release().split('-')[0]}",
+        load=load_average,
+        rounds=ROUNDS,
+        starts=STARTS,
+    )
+
+
+def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
+    """Returns the rows of the table. The last side is the agent."""
+    rounds = [[live(ours, start, load) for start in sides] for _ in range(ROUNDS)]
+    lives = [Life(*map(median, zip(*side))) for side in zip(*rounds)]
+    early = [[register_early_plugin(ours, start) for start in sides] for _ in range(STARTS)]
+    # The sidecars look for the plugin once a second, so it comes at another moment in each round.
+    late = [[register_late_plugin(ours, start, 0.2 + turn / STARTS) for start in sides] for turn in range(STARTS)]
+    with healthy_node(ours, sides[-1]) as node:
+        requests, deadline = 0.0, time.monotonic() + 60
+        while requests < 1_000_000 and time.monotonic() < deadline:
+            requests += node.rate(load, 16, LOAD_SECONDS) * LOAD_SECONDS
+        flooded = node.megabytes()
+
+    def medians(rounds: list[list[float]]) -> list[str]:
+        return [f"{median(side):,.0f} ms" for side in zip(*rounds)]
+
+    unmeasured = ["not measured"] * (len(sides) - 1)
+    return [
+        ["**memory at rest**", *(f"**{it.rest_mb:.1f} MB**" for it in lives)],
+        ["of that, heap and stacks (`RssAnon`)", *(f"{it.rest_anonymous_mb:.1f} MB" for it in lives)],
+        [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
+        [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
+        ["start until the registration socket answers, plugin already running", *medians(early)],
+        ["plugin starts late, until the registration socket answers", *medians(late)],
+        ["`/healthz` a second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
+        ["`/healthz` a second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
+        ["plugin killed, until `/healthz` says so", *(f"{it.death_ms:,.0f} ms" for it in lives)],
+    ]
+
+
+@contextmanager
+def healthy_node(ours: Path, start: Start) -> Generator[Node]:
+    with Node(ours, start) as node:
+        node.start_plugin()
+        node.start_sidecars()
+        node.wait_for_registration()
+        wait_for("the plugin is healthy", node.is_healthy)
+        yield node
+
+
+def live(ours: Path, start: Start, load: Path) -> Life:
+    with healthy_node(ours, start) as node:
+        for _ in range(REST_SECONDS):
+            wait_for("the plugin is healthy", node.is_healthy)
+            time.sleep(1)
+        rest = node.megabytes(), node.megabytes("RssAnon")
+        rates = node.rate(load, 1, LOAD_SECONDS), node.rate(load, 16, LOAD_SECONDS)
+        loaded = node.megabytes()
+        node.plugin.kill()
+        killed = time.monotonic()
+        wait_for("the plugin is not healthy", lambda: not node.is_healthy())
+        return Life(*rest, loaded, *rates, milliseconds_since(killed))
+
+
+def register_early_plugin(ours: Path, start: Start) -> float:
+    with Node(ours, start) as node:
+        node.start_plugin()
+        started = time.monotonic()
+        node.start_sidecars()
+        node.wait_for_registration()
+        return milliseconds_since(started)
+
+
+def register_late_plugin(ours: Path, start: Start, seconds: float) -> float:
+    with Node(ours, start) as node:
+        node.start_sidecars()
+        time.sleep(seconds)
+        node.start_plugin()
+        appeared = time.monotonic()
+        node.wait_for_registration()
+        return milliseconds_since(appeared)
+
+
+def latencies(ours: Path, stock: Path) -> list[float]:
+    """The median latency of GetPluginInfo on a tonic server and on ours, in seconds."""
+    with tempfile.TemporaryDirectory() as folder:
+        sockets = [f"{folder}/stock.sock", f"{folder}/ours.sock"]
+        with running(stock, sockets[0]), serve(ours, sockets[1]):
+            wait_for("the servers start", lambda: all(map(accepts, sockets)))
+            rounds = [[latency(ours, path) for path in sockets] for _ in range(ROUNDS)]
+    return [median(side) for side in zip(*rounds)]
+
+
+def latency(ours: Path, path: str) -> float:
+    command = [ours, "bench", "--endpoint", path, "--rpc", "info", "--duration", "2s", "-o", "json"]
+    return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["total"]["p50_seconds"]
+
+
+def milliseconds_since(moment: float) -> float:
+    return (time.monotonic() - moment) * 1e3
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return "{}:{}".format(*server.getsockname())
+
+
+def lines(rows: list[list[str]]) -> str:
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
