@@ -54,11 +54,11 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
             }
         }
         Event::Delete(it) => {
-            attachments.latest.lock().forget(&it.name_any());
+            attachments.latest.lock().forget(&Id::of(it));
             queue.set(Id::of(it), false);
         }
         Event::Init => attachments.latest.lock().doubt_all(),
-        Event::InitDone => {}
+        Event::InitDone => attachments.latest.lock().end_list(),
     }));
 }
 
@@ -103,8 +103,7 @@ impl Worker for Attachments {
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let known = self.latest.lock().take(&id.key.name);
         let attachment = match known {
-            // A late version of one that is gone would detach the volume again, so that step reads.
-            Known::Needs(attachment) if self.next_step(&attachment) == Step::Attach => *attachment,
+            Known::Needs(attachment) => *attachment,
             Known::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
             _ => self.attachments().get_opt(&id.key.name).await?.ok_or_else(|| {
                 self.latest.lock().forget_unknown(&id.key.name);
@@ -119,6 +118,7 @@ impl Worker for Attachments {
             }
             Step::Detach => {
                 attempts.begin("detach", &attachment.metadata.uid)?;
+                self.latest.lock().begin_detach(&attachment);
                 self.detach(attachment).await?
             }
         };

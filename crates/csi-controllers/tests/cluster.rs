@@ -183,7 +183,7 @@ async fn a_node_is_not_read_for_each_attachment() {
 }
 
 #[tokio::test]
-async fn an_attachment_is_read_only_to_detach_it() {
+async fn an_attachment_costs_as_many_requests_as_with_the_original() {
     let cluster = start_with_attachment().await;
     cluster.run_controllers();
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
@@ -192,7 +192,7 @@ async fn an_attachment_is_read_only_to_detach_it() {
     let counts =
         |plural| ["GET", "PATCH"].map(|verb| cluster.api.count(&format!("{verb} {plural}")));
     // One read of each is the first list.
-    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[2, 3], [2, 1]]);
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [2, 1]]);
 }
 
 #[tokio::test]

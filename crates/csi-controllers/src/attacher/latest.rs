@@ -1,13 +1,19 @@
 //! The VolumeAttachments that need work, as the watch has shown them, so that they need not be read.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::ResourceExt;
 
-/// By name, with the latest version that the watch or a write has shown.
+use crate::api::key::Id;
+
 #[derive(Default)]
-pub(super) struct Latest(HashMap<String, (Option<u64>, State)>);
+pub(super) struct Latest {
+    /// By name, with the latest version that the watch or a write has shown.
+    states: HashMap<String, (Option<u64>, State)>,
+    /// A late version of one of these could detach its volume a second time.
+    detached: HashSet<Id>,
+}
 
 enum State {
     /// As JSON it takes much less memory.
@@ -29,46 +35,59 @@ impl Latest {
     /// Follows the watch. Returns false for a version from before our own write.
     pub(super) fn see(&mut self, attachment: &VolumeAttachment, needs_work: bool) -> bool {
         let (name, seen) = (attachment.name_any(), version(attachment));
-        if let Some((Some(done), State::Done)) = self.0.get(&name)
+        if let Some((Some(done), State::Done)) = self.states.get(&name)
             && seen.is_some_and(|seen| seen < *done)
         {
             return false;
         }
         if needs_work {
             let text = serde_json::to_vec(attachment).ok().filter(|_| seen.is_some());
-            self.0
+            self.states
                 .insert(name, (seen, text.map_or(State::Unknown, |it| State::Waiting(it.into()))));
         } else {
-            self.0.remove(&name);
+            self.states.remove(&name);
         }
         true
     }
 
-    pub(super) fn forget(&mut self, name: &str) {
-        self.0.remove(name);
+    /// The watch has shown its end, so no late version can follow.
+    pub(super) fn forget(&mut self, id: &Id) {
+        self.states.remove(&id.key.name);
+        self.detached.remove(id);
     }
 
     /// The API server does not have it. The watch may have shown a new one of this name since.
     pub(super) fn forget_unknown(&mut self, name: &str) {
-        if matches!(self.0.get(name), Some((_, State::Unknown))) {
-            self.forget(name);
+        if matches!(self.states.get(name), Some((_, State::Unknown))) {
+            self.states.remove(name);
         }
     }
 
     /// The watch may have missed changes.
     pub(super) fn doubt_all(&mut self) {
-        self.0.retain(|_, (_, state)| !matches!(state, State::Done));
-        self.0.values_mut().for_each(|(_, state)| *state = State::Unknown);
+        self.states.retain(|_, (_, state)| !matches!(state, State::Done));
+        self.states.values_mut().for_each(|(_, state)| *state = State::Unknown);
+    }
+
+    /// The watch has shown all that exist.
+    pub(super) fn end_list(&mut self) {
+        self.detached.retain(|id| self.states.contains_key(&id.key.name));
+    }
+
+    /// From now on, only the API server knows whether it has to be detached.
+    pub(super) fn begin_detach(&mut self, attachment: &VolumeAttachment) {
+        self.detached.insert(Id::of(attachment));
     }
 
     /// Gives each version only once. Later attempts ask the API server.
     pub(super) fn take(&mut self, name: &str) -> Known {
-        match self.0.get_mut(name) {
+        match self.states.get_mut(name) {
             None | Some((_, State::Done)) => Known::NeedsNothing,
             Some((_, state)) => match std::mem::replace(state, State::Unknown) {
-                State::Waiting(text) => {
-                    serde_json::from_slice(&text).map_or(Known::Unknown, Known::Needs)
-                }
+                State::Waiting(text) => serde_json::from_slice::<VolumeAttachment>(&text)
+                    .ok()
+                    .filter(|it| !self.detached.contains(&Id::of(it)))
+                    .map_or(Known::Unknown, |it| Known::Needs(Box::new(it))),
                 _ => Known::Unknown,
             },
         }
@@ -77,10 +96,10 @@ impl Latest {
     /// Takes the result of a write or read after which nothing is left to do.
     pub(super) fn finish(&mut self, attachment: &VolumeAttachment) {
         let name = attachment.name_any();
-        let Some((seen, state)) = self.0.get_mut(&name) else { return };
+        let Some((seen, state)) = self.states.get_mut(&name) else { return };
         match seen.zip(version(attachment)) {
             Some((old, new)) if old < new => (*seen, *state) = (Some(new), State::Done),
-            Some((old, new)) if old == new => drop(self.0.remove(&name)),
+            Some((old, new)) if old == new => drop(self.states.remove(&name)),
             // It has changed again.
             _ => {}
         }
@@ -101,6 +120,20 @@ mod tests {
         attachment.metadata.name = Some("a".into());
         attachment.metadata.resource_version = Some(version.to_string());
         attachment
+    }
+
+    /// Version 1 is the deletion, and 2 has the error of a first attempt.
+    #[test]
+    fn a_late_version_does_not_detach_again() {
+        let mut latest = Latest::default();
+        latest.see(&at(1), true);
+        assert!(matches!(latest.take("a"), Known::Needs(_)));
+        latest.begin_detach(&at(1));
+        latest.finish(&at(1));
+        latest.see(&at(2), true);
+        assert!(matches!(latest.take("a"), Known::Unknown));
+        latest.forget(&Id::of(&at(2)));
+        assert!(latest.states.is_empty() && latest.detached.is_empty());
     }
 
     /// Version 1 is new, 2 and 3 are our writes, and 4 is its deletion.
