@@ -24,6 +24,7 @@ use self::latest::{Known, Latest};
 use self::node_ids::NodeIds;
 use crate::api::error::Error;
 use crate::api::events::shorten;
+use crate::api::index::Index;
 use crate::api::key::Id;
 use crate::api::metadata::{change_finalizer, merge_finalizer};
 use crate::api::names::object_name;
@@ -37,11 +38,17 @@ use crate::volumes::{access, secrets};
 const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
+    let protected = Index::default();
+    let (known, ours) = (protected.clone(), finalizer(&context.driver));
+    watches.volumes.push(Box::new(move |event| {
+        known.update(event, |volume| volume.finalizers().contains(&ours).then_some(()));
+    }));
     let attachments = Arc::new(Attachments {
         context: context.clone(),
         lost: Mutex::default(),
         latest: Mutex::default(),
         node_ids: NodeIds::default(),
+        protected,
     });
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
     comparison::start(watches, Arc::clone(&attachments), queue.clone());
@@ -95,6 +102,8 @@ struct Attachments {
     lost: Mutex<HashSet<Id>>,
     latest: Mutex<Latest>,
     node_ids: NodeIds,
+    /// PersistentVolumes that have our finalizer.
+    protected: Index<()>,
 }
 
 impl Worker for Attachments {
@@ -265,6 +274,17 @@ impl Attachments {
         let name = source.persistent_volume_name.as_deref().unwrap_or_default();
         let volumes = Api::<PersistentVolume>::all(self.context.client.clone());
         let finalizer = finalizer(&self.context.driver);
+        let is_settled = |volume: &PersistentVolume| {
+            // One that is being deleted takes no new finalizer, and the caller says that better.
+            volume.metadata.deletion_timestamp.is_some() || volume.finalizers().contains(&finalizer)
+        };
+        // Even a patch that changes nothing waits for admission webhooks.
+        if protects
+            && self.protected.get(name).is_some()
+            && let Some(volume) = volumes.get_opt(name).await?.filter(is_settled)
+        {
+            return Ok(volume);
+        }
         let mut refusal = None;
         if protects {
             let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
@@ -275,10 +295,7 @@ impl Attachments {
         }
         let missing = || format!("PersistentVolume {name} does not exist; create it again");
         let volume = volumes.get_opt(name).await?.ok_or_else(missing)?;
-        // One that is being deleted takes no new finalizer, and the caller says that better.
-        let is_settled = volume.metadata.deletion_timestamp.is_some()
-            || volume.finalizers().contains(&finalizer);
-        match refusal.filter(|_| !is_settled) {
+        match refusal.filter(|_| !is_settled(&volume)) {
             Some(Error::Gone) => Err(Error::Conflict),
             Some(error) => Err(error),
             None => Ok(volume),

@@ -196,6 +196,19 @@ async fn an_attachment_costs_as_many_requests_as_with_the_original() {
 }
 
 #[tokio::test]
+async fn a_volume_that_has_the_finalizer_is_not_written_again() {
+    let cluster = start_with_attachment().await;
+    let spec = attachment(&cluster)["spec"].take();
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    cluster.api.delete("volumeattachments", "a");
+    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    assert_eq!(cluster.api.count("PATCH persistentvolumes"), 1);
+}
+
+#[tokio::test]
 async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
     let cluster = start_with_attachment().await;
     cluster.driver.close();
