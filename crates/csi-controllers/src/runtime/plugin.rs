@@ -2,6 +2,7 @@
 
 use std::any::type_name;
 use std::convert::Infallible;
+use std::os::unix::fs::MetadataExt;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use csi_proto::csi::v1::{
 use futures_util::FutureExt;
 use grpc_socket::{Channel, ConnectOptions, Endpoint};
 use k8s_openapi::api::storage::v1::StorageClass;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
@@ -56,9 +58,16 @@ pub(crate) struct Plugin {
     channel: watch::Sender<Channel>,
     /// Notified while a call has no answer.
     is_silent: Arc<Notify>,
+    /// The socket that the driver had when it last described itself.
+    socket: Arc<Mutex<Option<FileId>>>,
+    /// Ends the running calls.
+    is_abandoned: Arc<Notify>,
     metrics: Metrics,
     time_limit: Duration,
 }
+
+/// Device and inode.
+type FileId = (u64, u64);
 
 type Connection = InterceptedService<Counted<Channel>, Deadline>;
 
@@ -76,7 +85,8 @@ impl Plugin {
     /// Connects at the first call. Each call may take `time_limit`.
     pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
-        Self { channel, is_silent: Arc::default(), metrics, time_limit }
+        let (is_silent, socket, is_abandoned) = Default::default();
+        Self { channel, is_silent, socket, is_abandoned, metrics, time_limit }
     }
 
     pub(crate) fn with_time_limit(&self, time_limit: Duration) -> Self {
@@ -103,6 +113,11 @@ impl Plugin {
         self.channel.borrow().clone()
     }
 
+    fn current_socket(&self) -> Option<FileId> {
+        let file = std::fs::metadata(self.channel().endpoint().path()).ok()?;
+        Some((file.dev(), file.ino()))
+    }
+
     /// Waits until the connection is lost.
     pub(crate) async fn closed(&self) {
         let (mut replaced, channel) = (self.channel.subscribe(), self.channel());
@@ -115,7 +130,8 @@ impl Plugin {
     /// Replaces a connection that does not answer while a new one does: the socket leads to another
     /// process by now. Pings would be simpler, but drivers in Go hang up on them.
     ///
-    /// Running calls keep the old one until their time limit, because it may only have no stream left.
+    /// Running calls end only if the socket is a new file. Otherwise the old connection may just have
+    /// no stream left.
     pub(crate) async fn keep_connected(&self) -> Infallible {
         let ask = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
@@ -131,6 +147,9 @@ impl Plugin {
                 && ask(&old).await.is_err()
             {
                 tracing::warn!("the connection to the driver does not answer; using a new one");
+                if self.socket.lock().take().is_some_and(|it| self.current_socket() != Some(it)) {
+                    self.is_abandoned.notify_waiters();
+                }
                 self.channel.send_replace(new);
             }
         }
@@ -145,10 +164,15 @@ impl Plugin {
         // tonic panics if the details of an error are not what they should be.
         let mut answer =
             pin!(timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()));
+        let mut is_abandoned = pin!(self.is_abandoned.notified());
         let answer = loop {
             tokio::select! {
                 biased;
                 answer = &mut answer => break answer,
+                () = &mut is_abandoned => {
+                    let message = "no answer, and another process has the socket now";
+                    return Err(Error::Driver(Code::Unavailable, message.to_owned()));
+                }
                 () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
             }
         };
@@ -194,6 +218,7 @@ impl Plugin {
             return Err("the driver is still starting".into());
         }
         let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
+        *self.socket.lock() = self.current_socket();
         self.metrics.set_plugin(&info);
         let name = info.name;
 
@@ -277,7 +302,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
         let hung = UnixListener::bind(endpoint.path()).unwrap();
-        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(1), Metrics::default());
+        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
+        *plugin.socket.lock() = plugin.current_socket();
         let probe = async || {
             plugin.call(IdentityClient::new(plugin.connection()).probe(ProbeRequest {})).await
         };
@@ -292,8 +318,7 @@ mod tests {
             driver.run_until(options, std::future::pending()).await
         };
         let calls = async {
-            assert_eq!(probe().await.unwrap_err().code(), Some(Code::DeadlineExceeded));
-            plugin.closed().await;
+            assert_eq!(probe().await.unwrap_err().code(), Some(Code::Unavailable));
             probe().await
         };
         tokio::select! {
