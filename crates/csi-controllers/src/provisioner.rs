@@ -16,10 +16,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::Client;
+use parking_lot::Mutex;
 
 use self::classes::Classes;
+use self::protection::Protection;
 use self::unfinished::Unfinished;
 use crate::Controller;
+use crate::api::error::Error;
+use crate::api::key::Id;
 use crate::config::Config;
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
@@ -31,6 +35,8 @@ const UNFINISHED_VOLUMES: &str = "unfinished-volumes";
 /// What the provisioner keeps while it does not run.
 pub(crate) struct Provisioner {
     unfinished: Unfinished,
+    /// Those whose claim was gone while this replica still led. No other replica will see them.
+    orphans: Mutex<Vec<Id>>,
     capacity_client: Client,
 }
 
@@ -39,23 +45,38 @@ impl Provisioner {
         let dir =
             config.options.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
         let unfinished = Unfinished::open(dir.map(|dir| dir.join(UNFINISHED_VOLUMES)))?;
-        Ok(Self { unfinished, capacity_client })
+        Ok(Self { unfinished, orphans: Mutex::default(), capacity_client })
     }
 
     /// What this replica had begun, another one may have finished long ago.
     pub(crate) fn forget_unfinished(&self) {
-        self.unfinished.forget_all();
+        self.unfinished.forget_except(&self.orphans.lock());
     }
 
-    /// Whether a volume may exist that no other replica would find, because its claim is gone.
-    pub(crate) async fn has_orphans(&self, client: &Client) -> bool {
+    /// Must be called before the Lease is released.
+    pub(crate) async fn find_orphans(&self, client: &Client) {
+        let mut orphans = Vec::new();
         for id in self.unfinished.claims() {
-            let claim = id.read::<PersistentVolumeClaim>(client).await;
-            if !claim.is_ok_and(|claim| claim.metadata.deletion_timestamp.is_none()) {
-                return true;
+            match id.read::<PersistentVolumeClaim>(client).await {
+                Ok(claim) if claim.metadata.deletion_timestamp.is_none() => {}
+                Ok(_) | Err(Error::Gone) => orphans.push(id),
+                Err(_) if self.orphans.lock().contains(&id) => orphans.push(id),
+                Err(error) => {
+                    tracing::warn!(claim = %id.key, "its volume stays if it is gone: {error}");
+                }
             }
         }
-        false
+        *self.orphans.lock() = orphans;
+    }
+
+    pub(crate) fn has_orphans(&self) -> bool {
+        self.orphans.lock().iter().any(|id| self.unfinished.has(id))
+    }
+
+    /// Saves their volumes, so that the leader deletes them. This needs no Lease.
+    pub(crate) fn finish_orphans(&self, context: &Context, watches: &mut Watches) {
+        let protection = Protection::new(context, &self.unfinished);
+        claims::resume(context, watches, &self.unfinished, protection, &self.orphans.lock());
     }
 
     pub(crate) fn start(&self, context: &Context, watches: &mut Watches) {

@@ -5,7 +5,6 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::mem::replace;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +23,7 @@ use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
 use crate::runtime::watch::Watches;
+use crate::volumes::driver::Driver;
 use crate::volumes::migration::InTree;
 use crate::volumes::space::SpaceChanges;
 use crate::{Controller, attacher, resizer, snapshotter};
@@ -71,12 +71,15 @@ impl Replica {
                 driver = presence.driver(|_| true) => driver,
             };
             let lease = controller.lease(&driver.name);
+            let is_provisioner = *controller == Controller::Provisioner;
+            let has_orphans = is_provisioner && self.provisioner.has_orphans();
             let has_other_led = tokio::select! {
+                never = self.finish_orphans(&driver), if has_orphans => match never {},
                 has_other_led = candidate.acquire(&lease) => has_other_led,
                 () = presence.gone(&driver.name) => continue,
                 () = self.stopped() => return,
             };
-            if has_other_led && *controller == Controller::Provisioner {
+            if has_other_led && is_provisioner {
                 self.provisioner.forget_unfinished();
             }
 
@@ -85,9 +88,13 @@ impl Replica {
                 let reason = tokio::select! {
                     () = self.stopped() => "stopping",
                     () = presence.gone(&driver.name) => "the driver is gone",
-                    () = self.can_hand_over(*controller, &successor, &busy) => "the driver is not ready",
+                    () = self.can_hand_over(&successor, &busy) => "the driver is not ready",
                 };
                 busy.drain().await;
+                if is_provisioner && !*self.stop.borrow() {
+                    self.provisioner.find_orphans(&self.client).await;
+                    busy.drain().await;
+                }
                 reason
             };
             let too_late = async {
@@ -108,31 +115,29 @@ impl Replica {
         }
     }
 
-    /// Waits until another replica should lead, and nothing is lost by that.
-    async fn can_hand_over(&self, controller: Controller, successor: &Notify, busy: &Busy) {
-        let mut has_warned = false;
+    /// Waits until another replica should lead.
+    async fn can_hand_over(&self, successor: &Notify, busy: &Busy) {
         loop {
             successor.notified().await;
             busy.drain().await;
-            if self.presence.check_ready().is_ok() {
-                continue;
-            }
-            if controller != Controller::Provisioner
-                || !self.provisioner.has_orphans(&self.client).await
-            {
+            if self.presence.check_ready().is_err() {
                 return;
-            }
-            if !replace(&mut has_warned, true) {
-                tracing::warn!(
-                    "keeping the Lease: only this replica knows a volume whose claim is gone"
-                );
             }
         }
     }
 
+    async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
+        tracing::info!("volumes of deleted claims may exist; this replica goes on asking for them");
+        let mut watches = Watches::new(self.client.clone(), Arc::clone(driver));
+        let events = self.events(driver);
+        let context = self.context(Controller::Provisioner, driver, events, Busy::default());
+        self.provisioner.finish_orphans(&context, &mut watches);
+        watches.run().await
+    }
+
     /// Runs some controllers, and starts them again if the driver comes back with other capabilities.
     async fn work(&self, controllers: &[Controller], busy: Busy) -> Infallible {
-        let Self { config, client, presence, .. } = self;
+        let Self { client, presence, .. } = self;
         loop {
             let driver = presence.driver(|_| true).await;
             let node = driver.node().map(|node| &node.name);
@@ -142,22 +147,10 @@ impl Replica {
             {
                 tracing::warn!("{limit}");
             }
-            let instance = node.cloned().unwrap_or_else(|| config.options.replica());
-            let events = Events::start(client.clone(), driver.name.clone(), instance);
+            let events = self.events(&driver);
             let mut watches = Watches::new(client.clone(), Arc::clone(&driver));
             for &controller in controllers {
-                let context = &Context {
-                    client: client.clone(),
-                    plugin: self.plugin.with_time_limit(config.timeout(controller)),
-                    workers: config.workers(controller),
-                    driver: Arc::clone(&driver),
-                    presence: presence.clone(),
-                    config: Arc::clone(config),
-                    events: events.clone(),
-                    stats: self.stats.clone(),
-                    busy: busy.clone(),
-                    space: Arc::clone(&self.space),
-                };
+                let context = &self.context(controller, &driver, events.clone(), busy.clone());
                 match controller {
                     Controller::Attacher => attacher::start(context, &mut watches),
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
@@ -173,6 +166,33 @@ impl Replica {
                 never = watches.run() => match never {},
                 () = changed => tracing::info!("the driver has changed"),
             }
+        }
+    }
+
+    fn events(&self, driver: &Driver) -> Events {
+        let node = driver.node().map(|node| node.name.clone());
+        let instance = node.unwrap_or_else(|| self.config.options.replica());
+        Events::start(self.client.clone(), driver.name.clone(), instance)
+    }
+
+    fn context(
+        &self,
+        controller: Controller,
+        driver: &Arc<Driver>,
+        events: Events,
+        busy: Busy,
+    ) -> Context {
+        Context {
+            client: self.client.clone(),
+            plugin: self.plugin.with_time_limit(self.config.timeout(controller)),
+            workers: self.config.workers(controller),
+            driver: Arc::clone(driver),
+            presence: self.presence.clone(),
+            config: Arc::clone(&self.config),
+            events,
+            stats: self.stats.clone(),
+            busy,
+            space: Arc::clone(&self.space),
         }
     }
 

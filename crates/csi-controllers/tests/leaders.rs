@@ -125,7 +125,7 @@ async fn a_replica_with_a_ready_driver_takes_over() {
 }
 
 #[tokio::test]
-async fn the_lease_stays_until_the_volume_of_a_deleted_claim_is_gone() {
+async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
     let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
     first.driver.fail([Status::deadline_exceeded("the array is slow")]);
@@ -133,10 +133,10 @@ async fn the_lease_stays_until_the_volume_of_a_deleted_claim_is_gone() {
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
     first.delete_claim("data");
     first.driver.readiness.set("array", Readiness::NotReady("down".into()));
-    eventually("a successor", || lease(&first).to_string().contains("successor")).await;
-    wait_for_renewals(&first).await;
+    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    provision(&first, "later").await;
     first.driver.readiness.set("array", Readiness::Ready);
-    eventually("the volume is deleted", || first.driver.count("DeleteVolume") == 1).await;
-    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+    eventually("the volume is deleted", || second.driver.count("DeleteVolume") == 1).await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [2, 1]);
     tokio::join!(leader.stop(), other.stop());
 }

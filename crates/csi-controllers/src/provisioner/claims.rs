@@ -74,6 +74,26 @@ pub(super) fn start(
     }));
 }
 
+/// Works only on these unfinished volumes, and watches no claims.
+pub(super) fn resume(
+    context: &Context,
+    watches: &mut Watches,
+    unfinished: &Unfinished,
+    protection: Arc<Protection>,
+    ids: &[Id],
+) {
+    let claims = Claims {
+        context: context.clone(),
+        unfinished: unfinished.clone(),
+        classes: Classes::watch(context, watches),
+        locations: Arc::default(),
+        protection,
+        seen: Seen::default(),
+    };
+    let queue = Queue::start(context, watches, Arc::new(claims));
+    ids.iter().for_each(|id| queue.add(id.clone()));
+}
+
 struct Claims {
     context: Context,
     unfinished: Unfinished,

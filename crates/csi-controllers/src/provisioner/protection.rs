@@ -50,9 +50,7 @@ pub(super) fn start(
     unfinished: &Unfinished,
 ) -> Arc<Protection> {
     let settings = &context.config.settings;
-    let context = Context { workers: settings.cloning_protection_threads.get(), ..context.clone() };
-    let (unfinished, locks) = (unfinished.clone(), Default::default());
-    let protection = Arc::new(Protection { context, unfinished, locks, refused: Once::new() });
+    let protection = Protection::new(context, unfinished);
     let queue = Queue::start(&protection.context, watches, Arc::clone(&protection));
     let driver = Arc::clone(&protection.context.driver);
     let default = if driver.node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
@@ -124,6 +122,13 @@ impl Worker for Protection {
 }
 
 impl Protection {
+    pub(super) fn new(context: &Context, unfinished: &Unfinished) -> Arc<Self> {
+        let workers = context.config.settings.cloning_protection_threads.get();
+        let context = Context { workers, ..context.clone() };
+        let (unfinished, locks) = (unfinished.clone(), Default::default());
+        Arc::new(Self { context, unfinished, locks, refused: Once::new() })
+    }
+
     /// Records an order as unfinished, and protects its source. Must succeed before the call.
     pub(super) async fn begin(&self, order: &Order) -> Result<(), Error> {
         let is_first = !self.unfinished.has(&order.id());

@@ -96,10 +96,10 @@ impl Unfinished {
         }
     }
 
-    /// Forgets those that are not on disk.
-    pub(super) fn forget_all(&self) {
+    /// Forgets those that are not on disk, and not for these claims.
+    pub(super) fn forget_except(&self, claims: &[Id]) {
         if self.dir.is_none() {
-            self.orders.lock().clear();
+            self.orders.lock().retain(|claim, _| claims.contains(claim));
         }
     }
 }
