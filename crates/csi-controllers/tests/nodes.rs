@@ -60,6 +60,29 @@ async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
 }
 
 #[tokio::test]
+async fn in_place_of_the_original_a_clone_leaves_a_full_node() {
+    for home in ["node-1", "removed"] {
+        let mut cluster = refuse_clone(home, false, Code::ResourceExhausted).await;
+        cluster.set("--node-deployment --retry-interval-start=5m");
+        cluster.run_controllers();
+        cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
+        assert_eq!(cluster.selected_node("clone"), Value::Null);
+    }
+}
+
+#[tokio::test]
+async fn a_clone_follows_soon_when_the_node_of_its_source_is_uncordoned() {
+    let mut cluster = refuse_clone("node-2", false, Code::InvalidArgument).await;
+    cluster.set("--retry-interval-start=50ms");
+    cluster.driver.fail((0..20).map(|_| Status::invalid_argument("refused")));
+    cluster.api.patch("nodes", "node-2", &json!({"spec": {"unschedulable": true}}));
+    cluster.run_controllers();
+    cluster.wait_for_event("ProvisioningFailed", "node node-2 is cordoned").await;
+    cluster.api.patch("nodes", "node-2", &json!({"spec": {"unschedulable": false}}));
+    cluster.wait_for_event("SourceNodeSelected", "on node node-2").await;
+}
+
+#[tokio::test]
 async fn a_clone_does_not_go_where_it_must_not_be() {
     let only_first =
         json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);

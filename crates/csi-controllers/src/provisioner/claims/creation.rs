@@ -51,11 +51,8 @@ impl Claims {
             return Err(format!("{error} (asking again)").into());
         }
         self.protection.abandon(order).await?;
-        match outcome {
-            // It will stay invalid until the StorageClass is replaced.
-            Outcome::Invalid => attempts.pause_for(config.longest_backoff()),
-            Outcome::NoSpace => space.add(Change::Class(order.class.name_any())),
-            Outcome::Uncertain | Outcome::Failed => {}
+        if outcome == Outcome::NoSpace {
+            space.add(Change::Class(order.class.name_any()));
         }
         // The driver was asked first, because some can copy from other nodes.
         let is_elsewhere =
@@ -64,11 +61,21 @@ impl Claims {
             Some(source) => home::find(&self.context, source, &order.class, node).await,
             None => Ok(None),
         };
+        // It will stay invalid until the StorageClass is replaced, unless a node is in the way.
+        if outcome == Outcome::Invalid && home.is_ok() {
+            attempts.pause_for(config.longest_backoff());
+        }
+        // The scheduler cannot help a driver that copies only on the node of the source. One that was
+        // written for external-provisioner may copy anywhere.
+        let mut can_leave = config.settings.node_deployment;
         let reason = match home {
             Ok(None) if outcome != Outcome::NoSpace => return Err(error),
-            Ok(None) => error.to_string(),
+            Ok(None) => {
+                can_leave = true;
+                error.to_string()
+            }
             Ok(Some(home)) if node == Some(&home) => {
-                return Err(format!("{error} (on node {home}, which has the source)").into());
+                format!("{error} (on node {home}, which has the source)")
             }
             Ok(Some(home)) => {
                 nodes::select(client, &id, node, Some(&home)).await?;
@@ -79,13 +86,12 @@ impl Claims {
                 return Ok(());
             }
             Err(why @ Error::Forbidden(_)) => {
+                can_leave = true;
                 format!("{error} (cannot find the node of the source: {why})")
             }
-            Err(why) => {
-                return Err(format!("{error} (cannot use the node of the source: {why})").into());
-            }
+            Err(why) => format!("{error} (cannot use the node of the source: {why})"),
         };
-        match node.filter(|_| outcome == Outcome::NoSpace) {
+        match node.filter(|_| can_leave && outcome == Outcome::NoSpace) {
             Some(node) => Err(nodes::reschedule(client, &id, node, reason).await),
             None => Err(reason.into()),
         }
