@@ -156,7 +156,7 @@ impl Snapshots {
         }
         let answer = calls::create(&self.context, volumes, name, parameters, secrets).await;
         if let Err(Error::Driver(code, _)) = answer
-            && !may_exist(code, content.is_unfinished())
+            && !may_exist(code, content.is_unfinished(), self.context.driver.node().is_some())
         {
             self.patch(id, content.mark(false)).await?;
         }
@@ -255,10 +255,11 @@ impl Snapshots {
 }
 
 /// Whether there may be a snapshot after an error, or if it `was_uncertain` already.
-fn may_exist(code: Code, was_uncertain: bool) -> bool {
+fn may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
     match code {
-        // Otherwise nobody could delete a snapshot for which the disk has no room.
-        Code::ResourceExhausted => was_uncertain,
+        // A snapshot for which a node's disk has no room must stay deletable. A cloud also answers so
+        // when its rate limit is reached after the snapshot was made.
+        Code::ResourceExhausted => was_uncertain || !is_on_node,
         code => UNCERTAIN.contains(&code),
     }
 }
@@ -271,9 +272,10 @@ mod tests {
     fn errors_of_create_snapshot() {
         for code in 1..=16 {
             let (code, is_uncertain) = (Code::from(code), [1, 4, 10, 14].contains(&code));
-            assert_eq!(may_exist(code, false), is_uncertain, "{code:?}");
+            assert_eq!(may_exist(code, false, true), is_uncertain, "{code:?}");
             let is_uncertain = is_uncertain || code == Code::ResourceExhausted;
-            assert_eq!(may_exist(code, true), is_uncertain, "{code:?}");
+            assert_eq!(may_exist(code, true, true), is_uncertain, "{code:?}");
+            assert_eq!(may_exist(code, false, false), is_uncertain, "{code:?}");
         }
     }
 }
