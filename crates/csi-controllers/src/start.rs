@@ -97,7 +97,7 @@ pub async fn start_with(
     if !has_controllers && config.settings.identity.is_idle() {
         return Ok(Controllers { stop, thread: None });
     }
-    let server = match api_server(&config).await {
+    let server = match api_server(&config) {
         Ok(server) => server,
         // The driver should not start with controllers that can never work.
         Err(error) if has_controllers => return Err(error),
@@ -110,6 +110,11 @@ pub async fn start_with(
             return Ok(Controllers { stop, thread: None });
         }
     };
+    match server.check().await {
+        Ok(()) => {}
+        Err(error) if has_controllers => return Err(error.into()),
+        Err(error) => tracing::warn!("cannot log in, retrying: {}", with_causes(&error)),
+    }
     let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
         let run = || {
@@ -153,7 +158,8 @@ pub async fn run_with(
     if config.options.controllers.is_empty() && config.settings.identity.is_idle() {
         return pending().await;
     }
-    let server = api_server(&config).await?;
+    let server = api_server(&config)?;
+    server.check().await?;
     let (stats, never) = (Stats::new(&monitor.metrics()), watch::Sender::new(false));
     run_until(&config, &server, &monitor, &stats, plugin, never.subscribe()).await?;
     pending().await
@@ -251,12 +257,10 @@ async fn run_controllers(
     }
 }
 
-async fn api_server(config: &Config) -> Result<Arc<Server>, StartError> {
+fn api_server(config: &Config) -> Result<Arc<Server>, StartError> {
     let config = config.options.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
     if config.accept_invalid_certs {
         tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
     }
-    let server = Server::new(config).map_err(kube::Error::from)?;
-    server.check().await?;
-    Ok(server)
+    Ok(Server::new(config).map_err(kube::Error::from)?)
 }

@@ -26,7 +26,7 @@ const TAINT: &str = "disk.acme.io/not-ready";
 
 struct Node {
     api: ApiServer,
-    address: String,
+    server: kube::Config,
     folder: TempDir,
 }
 
@@ -39,7 +39,8 @@ struct Driver {
 impl Node {
     async fn new() -> Self {
         let (api, address) = ApiServer::start().await;
-        let node = Self { api, address, folder: tempfile::tempdir().unwrap() };
+        let server = kube::Config::new(address.parse().unwrap());
+        let node = Self { api, server, folder: tempfile::tempdir().unwrap() };
         node.put_node("first");
         node.put_csi_node("first");
         node
@@ -83,7 +84,7 @@ impl Node {
         let monitor = agent.monitor();
         tokio::spawn(agent.run_until(pending()));
         let options = Options {
-            api_server: Some(kube::Config::new(self.address.parse().unwrap())),
+            api_server: Some(self.server.clone()),
             pod_name: Some("disk-x7k2p".to_owned()),
             ..Options::default()
         };
@@ -174,6 +175,19 @@ async fn refused_requests_are_retried() {
     let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
     node.confirm_registration().await;
     node.shows("registration: registered").await;
+    eventually("the taint is removed", || node.is_untainted()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_login_that_fails_at_the_start_is_retried() {
+    let mut node = Node::new().await;
+    let answer = node.folder.path().join("answer");
+    let exec = json!({"command": "cat", "args": [answer], "interactiveMode": "Never"});
+    node.server.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    std::fs::write(answer, json!({"status": {"token": "fresh"}}).to_string()).unwrap();
+    node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
     agent.stop().await;
 }
