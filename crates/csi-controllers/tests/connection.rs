@@ -323,7 +323,11 @@ async fn what_cannot_work_is_refused_before_a_request() {
         ("ca", json!({"client-certificate": chain, "client-key": key}), "does not belong"),
         ("ca", json!({"client-certificate": chain, "client-key": chain}), "invalid client key"),
         ("ca", json!({"client-certificate": chain}), "got only one"),
-        ("ca", json!({"client-key-data": "?"}), "invalid client-key-data: expected Base64"),
+        (
+            "ca",
+            json!({"client-certificate": chain, "client-key-data": "?"}),
+            "client-key-data: expected",
+        ),
         ("ca", json!({"token": "a\nb"}), "invalid token"),
         ("ca", json!({"tokenFile": "missing"}), "cannot read tokenFile /"),
         ("ca", json!({"tokenFile": "empty"}), "is empty"),
@@ -333,6 +337,21 @@ async fn what_cannot_work_is_refused_before_a_request() {
     ] {
         let message = server.log_in(trust(authority), user).await.map(drop).unwrap_err();
         assert!(message.contains(error), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn empty_and_unused_values_do_not_count() {
+    let server = Server::start("server", HTTP2).await;
+    let cluster = json!({"certificate-authority": "", "insecure-skip-tls-verify": true});
+    for mut user in [
+        json!({"username": "", "password": ""}),
+        json!({"client-certificate": "", "client-key": "", "tokenFile": ""}),
+        json!({"client-key": "removed.key"}),
+    ] {
+        user["token"] = json!("fresh");
+        call(&server.log_in(cluster.clone(), user).await.unwrap()).await.unwrap();
+        assert_eq!(server.last().token, "Bearer fresh");
     }
 }
 

@@ -69,11 +69,27 @@ fn merge(files: &[PathBuf], may_be_missing: bool) -> Result<Option<Kubeconfig>, 
             }
             result => result.map_err(failed)?,
         };
-        // kubectl writes an empty one into a file that has none.
-        next.current_context.take_if(|it| it.is_empty());
+        drop_empty_values(&mut next);
         merged = Some(merged.unwrap_or_default().merge(next).map_err(failed)?);
     }
     Ok(merged)
+}
+
+/// For client-go they are not set. kubectl and templates write them.
+fn drop_empty_values(file: &mut Kubeconfig) {
+    // kube has put the folder of the kubeconfig before each path.
+    let drop_path = |path: &mut Option<String>| _ = path.take_if(|it| it.ends_with('/'));
+    file.current_context.take_if(|it| it.is_empty());
+    for cluster in file.clusters.iter_mut().filter_map(|it| it.cluster.as_mut()) {
+        drop_path(&mut cluster.certificate_authority);
+    }
+    for user in file.auth_infos.iter_mut().filter_map(|it| it.auth_info.as_mut()) {
+        drop_path(&mut user.client_certificate);
+        drop_path(&mut user.client_key);
+        drop_path(&mut user.token_file);
+        user.username.take_if(|it| it.is_empty());
+        user.impersonate.take_if(|it| it.is_empty());
+    }
 }
 
 fn select(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {

@@ -112,7 +112,11 @@ impl Credentials {
         let (data, file) = (&user.client_certificate_data, &user.client_certificate);
         let chain = data_or_file(data.as_deref(), file.as_deref(), "client-certificate")?;
         let data = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
-        let key = data_or_file(data, user.client_key.as_deref(), "client-key")?;
+        // As in client-go, a key without a certificate does not count.
+        let key = match chain {
+            Some(_) => data_or_file(data, user.client_key.as_deref(), "client-key")?,
+            None => None,
+        };
         let certificate = pair(chain.as_deref(), key.as_deref(), provider)?;
         Ok(Self { token, certificate, lifetime: Some(FILE_LIFETIME), ..Self::default() })
     }
