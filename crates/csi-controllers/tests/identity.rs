@@ -211,13 +211,17 @@ async fn the_taint_waits_for_the_kubelet_and_for_probe() {
 
 #[tokio::test]
 async fn a_new_node_needs_a_new_csi_node() {
+    // For the whole process, because the agent has a separate thread.
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+    warnings.with_writer(log.reopen().unwrap()).init();
     let node = Node::new().await;
     let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
-    let reads = node.api.count("GET csinodes");
     node.put_node("second");
-    eventually("two looks at the CSINode", || node.api.count("GET csinodes") > reads + 1).await;
+    let reason = "the startup taint stays: the CSINode belongs to an earlier Node";
+    eventually(reason, || std::fs::read_to_string(&log).unwrap().contains(reason)).await;
     assert!(!node.is_untainted());
     node.put_csi_node("second");
     node.shows("registration: registered").await;
