@@ -55,7 +55,7 @@ pub struct Settings {
     /// Turn features on or off, such as Topology=false
     #[arg(long, value_name = "NAME=BOOL", value_delimiter = ',', help_heading = ALL)]
     pub feature_gates: Vec<String>,
-    /// Only detach volumes while Probe says that the driver is not ready
+    /// Pause all work except detaching while Probe says that the driver is not ready
     #[arg(long, help_heading = ALL)]
     pub gate_on_readiness: bool,
     /// Call Probe at least this often where readiness counts
