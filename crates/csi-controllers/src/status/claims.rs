@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::objects::{Condition, Metadata, Owned};
+use super::objects::{Condition, Metadata, Object, Owned};
 use super::waiting::{Limit, Operation, Wait};
 use super::workloads::{Stage, Volume, Workload};
 use crate::api::names::{MIGRATED_TO, PROVISIONERS, SELECTED_NODE, STORAGE_CLASS};
@@ -28,17 +28,11 @@ pub(super) struct Class {
     volume_binding_mode: String,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Claim {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
+pub(super) type Claim = Object<Spec, Status>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Spec {
+pub(super) struct Spec {
     volume_name: String,
     storage_class_name: Option<String>,
     volume_attributes_class_name: String,
@@ -67,7 +61,7 @@ struct Size {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Status {
+pub(super) struct Status {
     capacity: Size,
     current_volume_attributes_class_name: String,
     conditions: Vec<Condition>,

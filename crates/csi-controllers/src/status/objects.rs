@@ -6,6 +6,14 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Object<Spec: Default, Status: Default> {
+    pub(super) metadata: Metadata,
+    pub(super) spec: Spec,
+    pub(super) status: Status,
+}
+
 /// Also stands for a reference to an object.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

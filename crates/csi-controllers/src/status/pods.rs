@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::objects::Metadata;
+use super::objects::Object;
 use super::reader::{CORE, List, ReadError, Reader};
 
 /// For more pods than this, one list of their namespace is faster than a request for each.
@@ -39,13 +39,7 @@ enum Seen {
     Containers(Vec<ContainerStatus>),
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Pod {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
+type Pod = Object<Spec, Status>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

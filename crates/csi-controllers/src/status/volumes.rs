@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::objects::{Metadata, Time};
+use super::objects::{Metadata, Object, Time};
 use super::topology::{Affinity, Health, Topology};
 use super::waiting::{Limit, Operation, Wait};
 use super::workloads::{Stage, Volume, Workload};
@@ -14,14 +14,6 @@ const BEING_DELETED: [&str; 2] = [
     "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted",
     "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-deleted",
 ];
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Object<Spec: Default, Status: Default> {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
 
 pub(super) type PersistentVolume = Object<VolumeSpec, VolumeStatus>;
 pub(super) type Attachment = Object<AttachmentSpec, AttachmentStatus>;

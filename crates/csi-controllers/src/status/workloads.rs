@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::events::Event;
-use super::objects::{Condition, Metadata};
+use super::objects::{Condition, Metadata, Object};
 use super::waiting::{Limit, Operation, Wait};
 
 /// The events of a pod about one of its volumes, in the order in which they come.
@@ -52,17 +52,11 @@ pub(super) struct Volume {
     pub(super) name: String,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Pod {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
+pub(super) type Pod = Object<Spec, Status>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Spec {
+pub(super) struct Spec {
     node_name: Option<String>,
     volumes: Vec<PodVolume>,
 }
@@ -85,7 +79,7 @@ struct Reference {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Status {
+pub(super) struct Status {
     phase: String,
     conditions: Vec<Condition>,
     container_statuses: Vec<Container>,
