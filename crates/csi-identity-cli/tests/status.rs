@@ -291,7 +291,7 @@ fn a_healthy_driver_is_examined_where_it_runs() {
 #[test]
 fn ready_needs_a_running_writer_on_a_running_node() {
     type Change = fn(&mut Cluster);
-    let cases: [(&str, Change); 16] = [
+    let cases: [(&str, Change); 17] = [
         ("ready", |_| {}),
         ("ready", |it| it.container(1)["state"] = json!({"waiting": {}})),
         ("stale", |it| it.container(0)["state"] = json!({"waiting": {}})),
@@ -310,6 +310,10 @@ fn ready_needs_a_running_writer_on_a_running_node() {
         ("node_down", |it| it.last("nodes")["cells"][0] = json!("another")),
         ("not_registered", |it| it.last("csinodes")["spec"] = json!({})),
         ("not_registered", |it| it.publish(&format!("registration: refused since {NOW}: no"))),
+        ("unknown", |it| {
+            it.last("nodes")["cells"][1] = json!("NotReady");
+            it.last("csinodes")["metadata"]["creationTimestamp"] = json!(NOW);
+        }),
         ("unknown", |it| it.publish("pod:")),
         ("unknown", |it| it.publish("pod: a?b/c")),
         ("unknown", |it| it.publish("readiness: ready")),
@@ -346,6 +350,24 @@ fn a_leader_whose_driver_is_not_ready_is_a_problem() {
             json!({"csi-identity/holder-not-ready": named});
         cluster.status("").expect(code, &[text]);
     }
+}
+
+#[test]
+fn a_lease_may_change_hands_for_a_minute() {
+    fn release(cluster: &mut Cluster, time: &str, annotations: &[&str]) {
+        let lease = cluster.last("leases");
+        lease["spec"] = json!({"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": time});
+        for key in annotations {
+            lease["metadata"]["annotations"][format!("csi-identity/{key}")] = json!("ctl");
+        }
+    }
+    let cases: [Case; 4] = [
+        (|it| release(it, "2020-01-02T11:59:00Z", &[]), 0, "none (provisioner)"),
+        (|it| release(it, "2020-01-02T11:58:58Z", &[]), 1, "has no leader"),
+        (|it| release(it, NOW, &["holder-not-ready", "successor"]), 0, "none (provisioner)"),
+        (|it| release(it, NOW, &["holder-not-ready"]), 1, "has no leader"),
+    ];
+    check(|it| it.add_lease("disk-acme-io", NOW), &cases);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::objects::{Metadata, Time};
 use super::reader::{List, ReadError, Reader};
+use super::waiting::PATIENCE_SECONDS;
 use crate::Controller;
 use crate::api::names::object_name;
 
@@ -13,6 +14,8 @@ use crate::api::names::object_name;
 const CLOCK_SLACK_SECONDS: i64 = 30;
 /// Names the holder of a Lease while its driver is not ready.
 const NOT_READY: &str = "csi-identity/holder-not-ready";
+/// Names a replica with a ready driver that waits for the Lease.
+const SUCCESSOR: &str = "csi-identity/successor";
 
 /// The Lease of a controller.
 #[derive(Debug, Serialize)]
@@ -26,6 +29,8 @@ pub struct Leader {
     pub holder: Option<String>,
     /// Whether the holder says that its driver is not ready. It does so with `--gate-on-readiness`.
     pub not_ready: bool,
+    /// Whether it has no holder and is not just changing hands, which may take a minute.
+    pub abandoned: bool,
 }
 
 pub(super) struct Leases {
@@ -67,10 +72,15 @@ impl Leases {
             let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
             let holder = lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty());
             let named = lease.metadata.annotations.get(NOT_READY);
+            let is_overdue = self.now.as_second() - lease.expiry() > PATIENCE_SECONDS;
+            // A holder that is not ready lets go now and then, also if no other replica exists.
+            let is_given_up =
+                named.is_some() && !lease.metadata.annotations.contains_key(SUCCESSOR);
             Some(Leader {
                 controller: controller.to_possible_value()?.get_name().to_owned(),
                 lease: format!("{}/{name}", lease.metadata.namespace),
                 not_ready: holder.is_some() && named == holder.as_ref(),
+                abandoned: holder.is_none() && (is_overdue || is_given_up),
                 holder,
             })
         };

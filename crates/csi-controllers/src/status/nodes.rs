@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use csi_identity::State;
+use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::objects::Metadata;
 use super::pods::{Pods, Writer};
 use super::reader::{List, ReadError, Reader, STORAGE};
 use super::topology::{Health, Topology};
+use super::waiting::PATIENCE_SECONDS;
 use crate::identity::annotation::{Identity, PREFIX};
 
 /// A driver on a node.
@@ -55,6 +57,8 @@ pub(super) struct Nodes {
 #[derive(Default)]
 struct Entry {
     is_listed: bool,
+    /// The CSINode is less than a minute old.
+    is_new: bool,
     annotation: Option<Result<Identity, String>>,
 }
 
@@ -83,7 +87,8 @@ impl Nodes {
     ) -> Result<Option<Self>, ReadError> {
         let (mut names, mut entries) = (Vec::new(), Vec::new());
         let add = |it: CsiNode| {
-            let wanted = it.entries().into_iter().filter(|(driver, _)| is_wanted(driver));
+            let wanted =
+                it.entries(reader.now()).into_iter().filter(|(driver, _)| is_wanted(driver));
             let node = &it.metadata.name;
             entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
             names.push(it.metadata.name);
@@ -118,7 +123,7 @@ impl Nodes {
 }
 
 impl CsiNode {
-    fn entries(&self) -> BTreeMap<&str, Entry> {
+    fn entries(&self, now: Timestamp) -> BTreeMap<&str, Entry> {
         let mut entries = BTreeMap::<&str, Entry>::new();
         for driver in self.spec.drivers.iter().flatten() {
             entries.entry(&driver.name).or_default().is_listed = true;
@@ -128,6 +133,9 @@ impl CsiNode {
                 entries.entry(driver).or_default().annotation = Some(text.parse());
             }
         }
+        let age = self.metadata.creation_timestamp.0.map(|it| now.as_second() - it.as_second());
+        let is_new = age.is_some_and(|it| it <= PATIENCE_SECONDS);
+        entries.values_mut().for_each(|it| it.is_new = is_new);
         entries
     }
 }
@@ -141,6 +149,10 @@ impl Entry {
     fn judge(&self, health: Health, writer: Option<Writer>) -> (NodeState, String) {
         use NodeState::*;
         let (identity, writer) = match (health, &self.annotation, writer) {
+            // A driver can register before the node's network is up, or after the Nodes were read.
+            (Health::Gone | Health::NotReady, ..) if self.is_new => {
+                return (Unknown, "the Node is new and not ready yet".to_owned());
+            }
             (Health::Gone, ..) => return (NodeDown, "the Node is gone".to_owned()),
             (Health::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
             (_, Some(Ok(identity)), Some(writer)) => (identity, writer),

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::events::Event;
 
 /// Without an error, a wait up to this long is ordinary work.
-const PATIENCE_SECONDS: i64 = 60;
+pub(super) const PATIENCE_SECONDS: i64 = 60;
 /// Parts of errors that healthy drivers cause too. They count only when the wait gets long.
 const PASSING_ERRORS: [&str; 6] = [
     "the object has been modified",

@@ -158,7 +158,7 @@ fn node_problems(driver: &Driver) -> Vec<String> {
 
 /// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
 fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
-    let free = driver.leaders.iter().flatten().filter(|it| it.holder.is_none());
+    let free = driver.leaders.iter().flatten().filter(|it| it.abandoned);
     free.filter(|it| ["provisioner", "attacher"].contains(&it.controller.as_str()))
         .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
 }
