@@ -24,7 +24,7 @@ mod volumes;
 mod waiting;
 mod workloads;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use csi_identity::PluginName;
@@ -108,6 +108,9 @@ pub async fn read(
     // Nothing says whether a provisioner is a CSI driver. Others often have names such as nfs-client.
     let is_csi = |name: &&String| name.contains('.') && !waits.other_provisioners.contains(*name);
     names.extend(classes.values().map(|it| &it.provisioner).filter(is_csi).cloned());
+    // A claim does not say so either. Without CSINodes, it is all that a user has.
+    let claimed = waits.claims.iter().flat_map(BTreeMap::keys);
+    names.extend(claimed.filter(|it| nodes.is_none() || is_csi(it)).cloned());
     names.extend(waits.drivers().cloned());
     names.extend(driver.map(PluginName::to_string));
 

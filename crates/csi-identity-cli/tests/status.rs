@@ -453,7 +453,8 @@ fn creation_counts_from_when_the_driver_is_asked() {
         it.add_claim("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
         it.add_pod("new", None);
     };
-    let cases: [Case; 7] = [
+    let cases: [Case; 8] = [
+        (|it| it.last("pods")["spec"]["nodeName"] = json!("a"), 0, "its pod has a nodeName"),
         (
             |it| select(it, "a", NOW),
             0,
@@ -644,8 +645,20 @@ fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
 
 #[test]
 fn a_released_volume_waits_for_its_deletion() {
-    let cases: [Case; 4] = [
+    fn delete(cluster: &mut Cluster, plural: &str, finalizer: &str) {
+        cluster.last(plural)["metadata"]["deletionTimestamp"] = json!(EARLIER);
+        cluster.last(plural)["metadata"]["finalizers"] = json!([finalizer]);
+    }
+    let cases: [Case; 8] = [
         (|_| {}, 0, "volume pv-data waits for deletion"),
+        (|it| delete(it, VOLUMES, "backup.io/keep"), 0, NOTHING),
+        (|it| delete(it, VOLUMES, "external-attacher/disk-acme-io"), 0, "waits for deletion"),
+        (|it| delete(it, CLAIMS, "kubernetes.io/pvc-protection"), 0, "Waiting:       1 volume"),
+        (
+            |it| delete(it, CLAIMS, "provisioner.storage.kubernetes.io/cloning-protection"),
+            1,
+            "shop/data waits for deletion",
+        ),
         (
             |it| it.last(VOLUMES)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
             1,
@@ -682,7 +695,15 @@ fn a_snapshot_may_take_long_after_it_is_cut() {
         let spec = json!({"driver": DRIVER, "volumeSnapshotRef": user});
         it.add(CONTENTS, json!({"metadata": {"creationTimestamp": EARLIER}, "spec": spec}));
     };
-    let cases: [Case; 6] = [
+    let cases: [Case; 7] = [
+        (
+            |it| {
+                delete(it, "other");
+                it.last(CONTENTS)["spec"]["source"] = json!({"snapshotHandle": "imported"});
+            },
+            1,
+            "waits for deletion",
+        ),
         (|_| {}, 1, "snapshot shop/monday waits for completion since 2020-01-02T10"),
         (|it| it.last(CONTENTS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
         (|it| it.last(CONTENTS)["status"] = json!({"creationTime": 1}), 0, "it is cut"),
@@ -701,6 +722,40 @@ fn a_snapshot_may_take_long_after_it_is_cut() {
 }
 
 #[test]
+fn a_group_snapshot_waits_like_a_single_one() {
+    const GROUPS: &str = "volumegroupsnapshotcontents";
+    const PREFIX: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot";
+    let prepare = |it: &mut Cluster| {
+        let user = json!({"namespace": "shop", "name": "all"});
+        let spec = json!({"driver": DRIVER, "volumeGroupSnapshotRef": user});
+        it.add(GROUPS, json!({"metadata": {"uid": "all", "creationTimestamp": NOW}, "spec": spec}));
+    };
+    let cases: [Case; 6] = [
+        (|_| {}, 0, "snapshot shop/all waits for completion"),
+        (|it| it.last(GROUPS)["metadata"]["creationTimestamp"] = json!(EARLIER), 1, "shop/all"),
+        (|it| it.last(GROUPS)["status"] = json!({"creationTime": EARLIER}), 0, "it is cut"),
+        (|it| it.last(GROUPS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
+        (
+            |it| _ = it.add_event("all", ["Warning", "GroupSnapshotCreationFailed", "full"], NOW),
+            1,
+            ": full",
+        ),
+        (
+            |it| {
+                it.last(GROUPS)["metadata"] = json!({
+                    "deletionTimestamp": EARLIER,
+                    "annotations": {format!("{PREFIX}-being-deleted"): "yes"},
+                    "finalizers": [format!("{PREFIX}content-bound-protection")],
+                });
+            },
+            1,
+            "snapshot shop/all waits for deletion",
+        ),
+    ];
+    check(prepare, &cases);
+}
+
+#[test]
 fn a_class_whose_driver_is_missing_is_a_problem() {
     let mut cluster = Cluster::default();
     for provisioner in ["nfs-client", "rancher.io/local-path", "nfs.acme.io"] {
@@ -708,6 +763,10 @@ fn a_class_whose_driver_is_missing_is_a_problem() {
     }
     let annotations = json!({"pv.kubernetes.io/provisioned-by": "nfs.acme.io"});
     cluster.add(VOLUMES, json!({"metadata": {"annotations": annotations}}));
+    for provisioner in ["nfs-client", "nfs.acme.io"] {
+        cluster.add_claim(provisioner, &[])["metadata"]["annotations"] =
+            json!({"volume.kubernetes.io/storage-provisioner": provisioner});
+    }
     cluster.status("").expect(0, &["No CSI driver found."]);
     cluster.add_class("disk", DRIVER);
     cluster.status("").expect(1, &["disk.acme.io: not registered on any node"]);

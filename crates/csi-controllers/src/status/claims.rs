@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::objects::{Condition, Metadata, Object, Owned};
 use super::waiting::{Limit, Operation, Wait};
 use super::workloads::{Stage, Volume, Workload};
-use crate::api::names::{MIGRATED_TO, PROVISIONERS, SELECTED_NODE, STORAGE_CLASS};
+use crate::api::names::{CLONE_FINALIZER, MIGRATED_TO, PROVISIONERS, SELECTED_NODE, STORAGE_CLASS};
 use crate::api::{quantity, snapshots};
 
 /// Kubernetes writes the driver here when a claim grows.
@@ -81,9 +81,16 @@ impl Claim {
 
     /// `pod` is one that uses the claim and does not run.
     pub(super) fn wait(&self, classes: &Classes, pod: Option<&Workload>) -> Option<Wait> {
-        let driver =
-            self.driver(classes).filter(|_| self.metadata.deletion_timestamp.0.is_none())?;
+        let driver = self.driver(classes)?;
         let new = |operation| Wait::new(driver, operation, self.name(), &self.metadata.uid);
+        if let since @ Some(_) = self.metadata.deletion_timestamp.0 {
+            let finalizer = self.metadata.finalizers.iter().find(|it| *it == CLONE_FINALIZER)?;
+            let reason =
+                format!("its claim keeps the finalizer {finalizer} until all clones are done");
+            return Some(
+                new(Operation::Delete).since(since).because(Limit::AfterPatience, &reason),
+            );
+        }
         let mut wait = match self.spec.volume_name.is_empty() {
             true => self.creation(new, classes, pod),
             false => self.expansion(new).or_else(|| self.modification(new))?,
@@ -112,6 +119,8 @@ impl Claim {
                     wait.because(Limit::AfterPatience, reason)
                 }
                 Some(Stage::Unscheduled(reason)) => wait.because(Limit::Never, reason),
+                Some(Stage::Mounting) if needs_node => wait
+                    .because(Limit::Never, "its pod has a nodeName, so no scheduler selects one"),
                 _ => wait.because(Limit::Never, ""),
             };
         }

@@ -16,8 +16,11 @@ use super::waiting::{Limit, Operation, Wait, Waiting, reasons};
 use super::workloads::{Pod, Source, Stage, Volume, Workload};
 
 const SNAPSHOTS: [&str; 1] = ["/apis/snapshot.storage.k8s.io/v1"];
-const GROUPS: [&str; 2] =
-    ["/apis/groupsnapshot.storage.k8s.io/v1", "/apis/groupsnapshot.storage.k8s.io/v1beta2"];
+const GROUPS: [&str; 3] = [
+    "/apis/groupsnapshot.storage.k8s.io/v1",
+    "/apis/groupsnapshot.storage.k8s.io/v1beta2",
+    "/apis/groupsnapshot.storage.k8s.io/v1beta1",
+];
 
 /// What waits, by driver and oldest first. None if the objects are forbidden.
 pub(super) type ByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
@@ -127,9 +130,9 @@ impl Lifecycle {
         })
     }
 
-    /// The drivers for which something waits.
+    /// The drivers for which something other than a claim waits.
     pub(super) fn drivers(&self) -> impl Iterator<Item = &String> {
-        let all = [&self.claims, &self.attachments, &self.mounts, &self.volumes, &self.snapshots];
+        let all = [&self.attachments, &self.mounts, &self.volumes, &self.snapshots];
         all.into_iter().flatten().flat_map(BTreeMap::keys)
     }
 }

@@ -70,6 +70,13 @@ pub(super) struct ContentSpec {
     driver: String,
     #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
     user: Metadata,
+    source: ContentSource,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ContentSource {
+    snapshot_handle: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -123,11 +130,13 @@ impl PersistentVolume {
         let (released, deleted) =
             (status.last_phase_transition_time.0, metadata.deletion_timestamp.0);
         let since = match deleted {
+            // The driver is done, and another program keeps the object.
+            Some(_) if !metadata.finalizers.iter().any(is_ours) => return None,
             _ if is_released && spec.persistent_volume_reclaim_policy == "Delete" => {
                 released.or(deleted)
             }
-            Some(_) if metadata.finalizers.iter().any(is_ours) => released.max(deleted),
-            _ => return None,
+            Some(_) => released.max(deleted),
+            None => return None,
         };
         // A central controller needs no node to delete a volume.
         let reason = obstacle.map(|(_, reason)| reason).unwrap_or_default();
@@ -158,7 +167,9 @@ impl Content {
         let name = format!("{}/{}", spec.user.namespace, spec.user.name);
         let new = |operation| Wait::new(&spec.driver, operation, name, &metadata.uid);
         if let since @ Some(_) = metadata.deletion_timestamp.0 {
-            let is_allowed = BEING_DELETED.iter().any(|it| metadata.annotations.contains_key(*it));
+            let is_unbound = spec.source.snapshot_handle.is_some() && spec.user.uid.is_empty();
+            let is_allowed =
+                is_unbound || BEING_DELETED.iter().any(|it| metadata.annotations.contains_key(*it));
             let is_ours = |it: &String| it.ends_with("snapshotcontent-bound-protection");
             let waits = is_allowed && metadata.finalizers.iter().any(is_ours);
             return waits.then(|| new(Operation::DeleteSnapshot).since(since));

@@ -8,13 +8,18 @@ use super::events::Event;
 /// Without an error, a wait up to this long is ordinary work.
 pub(super) const PATIENCE_SECONDS: i64 = 60;
 /// Parts of errors that healthy drivers cause too. They count only when the wait gets long.
-const PASSING_ERRORS: [&str; 6] = [
+const PASSING_ERRORS: [&str; 10] = [
     "the object has been modified",
     "is still attached to node",
     "code = DeadlineExceeded",
     "DEADLINE_EXCEEDED",
     "code = Aborted",
     "ABORTED",
+    // The class or the source was created together with the claim.
+    "storageclass.storage.k8s.io \"",
+    " not bound",
+    "must have a status of Bound",
+    "has no volume yet",
 ];
 /// "Still in use": the claim of a pod that was deleted by force can go before the volume is unmounted.
 const PASSING_DELETION_ERRORS: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
@@ -114,7 +119,12 @@ impl Wait {
         let is_deletion = self.waiting.operation == Operation::Delete;
         let more = PASSING_DELETION_ERRORS.iter().filter(|_| is_deletion);
         let is_passing = PASSING_ERRORS.iter().chain(more).any(|it| error.contains(it));
-        let limit = if is_passing { self.limit } else { Limit::Now };
+        let limit = match is_passing {
+            // The snapshot is judged by itself, and its upload can take hours.
+            _ if awaits_snapshot(error) => Limit::Never,
+            true => self.limit,
+            false => Limit::Now,
+        };
         self.because(limit, error)
     }
 
@@ -168,6 +178,15 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
     }
 }
 
+/// Whether a provisioner, ours or the original, says that the source of a restore is not ready.
+fn awaits_snapshot(error: &str) -> bool {
+    let words: Vec<_> = error.rsplitn(6, ' ').collect();
+    matches!(
+        words[..],
+        ["Ready", "not", "is", _, "snapshot", ..] | ["ready", "not", "is", _, "VolumeSnapshot", ..]
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::Operation::*;
@@ -206,6 +225,30 @@ mod tests {
         {
             let events = [event("VolumeFailedDelete", text, 101)];
             assert_eq!(verdict(Delete, Some(100), &events), (161, text.into()));
+        }
+    }
+
+    #[test]
+    fn a_class_or_source_may_come_after_the_claim() {
+        for text in [
+            "storageclass.storage.k8s.io \"disk\" not found",
+            "snapshot monday not bound",
+            "claim data has no volume yet",
+        ] {
+            let events = [event("ProvisioningFailed", text, 101)];
+            assert_eq!(verdict(Provision, Some(100), &events), (161, text.into()));
+        }
+    }
+
+    #[test]
+    fn a_restore_may_wait_long_for_its_snapshot() {
+        for (text, limit) in [
+            ("by Name monday: snapshot monday is not Ready", Limit::Never),
+            ("VolumeSnapshot monday is not ready", Limit::Never),
+            ("node a is not ready", Limit::Now),
+        ] {
+            let wait = Wait::new("disk", Provision, String::new(), "").with_error(Some(text));
+            assert_eq!(wait.limit, limit, "{text}");
         }
     }
 
