@@ -19,6 +19,7 @@ mod nodes;
 mod objects;
 mod pods;
 mod reader;
+mod running;
 mod topology;
 mod volumes;
 mod waiting;

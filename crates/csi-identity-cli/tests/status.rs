@@ -115,7 +115,8 @@ impl Cluster {
         time: &str,
     ) -> &mut Value {
         let event = json!({
-            "involvedObject": {"uid": uid},
+            "metadata": {"namespace": "shop"},
+            "involvedObject": {"uid": uid, "name": uid},
             "type": kind,
             "reason": reason,
             "message": message,
@@ -124,6 +125,13 @@ impl Cluster {
         });
         self.add("events", event);
         self.last("events")
+    }
+
+    fn attach(&mut self, volume: &str, node: &str) -> &mut Value {
+        let source = json!({"persistentVolumeName": volume});
+        let spec = json!({"attacher": DRIVER, "nodeName": node, "source": source});
+        self.add("volumeattachments", json!({"spec": spec, "status": {"attached": true}}));
+        self.last("volumeattachments")
     }
 
     fn add_class(&mut self, name: &str, provisioner: &str) {
@@ -453,7 +461,8 @@ fn creation_counts_from_when_the_driver_is_asked() {
         it.add_claim("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
         it.add_pod("new", None);
     };
-    let cases: [Case; 8] = [
+    let cases: [Case; 9] = [
+        (|it| refuse(it, "1 disk.acme.io CSI driver is not installed"), 1, "not installed"),
         (|it| it.last("pods")["spec"]["nodeName"] = json!("a"), 0, "its pod has a nodeName"),
         (
             |it| select(it, "a", NOW),
@@ -501,7 +510,7 @@ fn changes_count_from_the_request() {
     fn pending() -> Value {
         json!({"type": "FileSystemResizePending", "lastTransitionTime": EARLIER})
     }
-    let cases: [Case; 6] = [
+    let cases: [Case; 8] = [
         (|_| {}, 0, NOTHING),
         (|it| grow(it, NOW, json!([])), 0, "waits for expansion"),
         (
@@ -509,7 +518,23 @@ fn changes_count_from_the_request() {
             1,
             "shop/data of pod shop/web on a waits for expansion",
         ),
-        (|it| grow(it, EARLIER, json!([pending()])), 0, "the kubelet finishes it"),
+        (|it| grow(it, EARLIER, json!([pending()])), 1, "the kubelet has not finished it"),
+        (
+            |it| {
+                grow(it, EARLIER, json!([pending()]));
+                it.last("pods")["metadata"]["creationTimestamp"] = json!(NOW);
+            },
+            0,
+            "the kubelet finishes it",
+        ),
+        (
+            |it| {
+                grow(it, EARLIER, json!([pending()]));
+                it.objects.get_mut("pods").unwrap().pop();
+            },
+            0,
+            "the kubelet finishes it",
+        ),
         (
             |it| grow(it, NOW, json!([pending(), {"type": "NodeResizeError", "message": "EIO"}])),
             1,
@@ -538,7 +563,33 @@ fn a_pod_that_cannot_mount_its_volume_is_named() {
     }
     const LINE: &str = "- volume shop/data of pod shop/web on a waits for mounting since \
         2020-01-02T10:00:00Z: MountVolume.SetUp failed: rpc error: bad disk\n";
-    let cases: [Case; 13] = [
+    fn reboot(cluster: &mut Cluster, state: &str) {
+        let sandbox = json!({"type": "PodReadyToStartContainers", "status": "False", "lastTransitionTime": EARLIER});
+        let containers = json!([{"state": {state: {}}}]);
+        cluster.last("pods")["status"] =
+            json!({"phase": "Running", "conditions": [sandbox], "containerStatuses": containers});
+        fail(cluster, "pv-data", NOW)["firstTimestamp"] = json!("2020-01-01T00:00:00Z");
+    }
+    let cases: [Case; 17] = [
+        (|it| reboot(it, "terminated"), 1, LINE),
+        (|it| reboot(it, "running"), 0, NOTHING),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER)["count"] = json!(4);
+                fail(it, "config", NOW);
+            },
+            0,
+            "bad disk",
+        ),
+        (
+            |it| {
+                fail(it, "pv-data", EARLIER);
+                it.attach("pv-data", "a");
+                it.attach("pv-data", "b")["metadata"]["deletionTimestamp"] = json!(NOW);
+            },
+            1,
+            LINE,
+        ),
         (|_| {}, 0, NOTHING),
         (|it| _ = fail(it, "pv-data", EARLIER), 1, LINE),
         (|it| _ = fail(it, "pv-data", NOW), 0, "bad disk"),
@@ -616,6 +667,53 @@ fn a_pod_that_cannot_mount_its_volume_is_named() {
         ),
     ];
     check(|it| _ = it.add_pod("data", Some("a")), &cases);
+}
+
+#[test]
+fn a_volume_may_stay_on_another_node_only_for_a_pod() {
+    fn hold(cluster: &mut Cluster, phase: &str, deleted: Option<&str>) {
+        let pod = cluster.add_pod("data", Some("b"));
+        pod["metadata"] = json!({"namespace": "shop", "name": "old", "deletionTimestamp": deleted});
+        pod["status"]["phase"] = json!(phase);
+    }
+    let prepare = |it: &mut Cluster| {
+        it.attach("pv-data", "b");
+        it.add_pod("data", Some("a"));
+    };
+    let cases: [Case; 8] = [
+        (|_| {}, 1, "it stays attached to b, where no pod uses it"),
+        (|it| hold(it, "Succeeded", None), 1, "no pod uses it"),
+        (|it| it.last("pods")["metadata"]["creationTimestamp"] = json!(NOW), 0, "attached to b"),
+        (|it| hold(it, "Running", None), 0, "pod shop/old uses it on b"),
+        (|it| hold(it, "Running", Some(NOW)), 0, "pod shop/old uses it on b"),
+        (|it| hold(it, "Pending", None), 0, "pod shop/old uses it on b"),
+        (|it| _ = it.attach("pv-data", "a"), 0, NOTHING),
+        (|it| _ = it.add_event("web", ["Normal", "Pulling", "image"], NOW), 0, NOTHING),
+    ];
+    check(prepare, &cases);
+}
+
+#[test]
+fn a_pod_that_finds_no_node_with_the_driver_is_stuck() {
+    fn refuse(cluster: &mut Cluster, message: &str) {
+        let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
+        cluster.add_pod("data", None)["status"]["conditions"] = json!([condition]);
+    }
+    let cases: [Case; 4] = [
+        (
+            |it| refuse(it, "1 disk.acme.io CSI driver is not installed on the node"),
+            1,
+            "claim shop/data of pod shop/web waits for a node",
+        ),
+        (|it| refuse(it, "1 my.disk.acme.io CSI driver is not installed on the node"), 0, NOTHING),
+        (
+            |it| refuse(it, "1 disk.acme.io CSI driver is not installed, 2 Insufficient cpu"),
+            0,
+            "Insufficient cpu",
+        ),
+        (|it| refuse(it, "1 node(s) exceed max volume count"), 0, "max volume count"),
+    ];
+    check(|_| {}, &cases);
 }
 
 #[test]

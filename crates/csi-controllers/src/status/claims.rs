@@ -114,11 +114,14 @@ impl Claim {
                 .is_some_and(|it| it.volume_binding_mode == "WaitForFirstConsumer");
         if needs_node || PROVISIONERS.iter().all(|it| self.annotation(it).is_none()) {
             let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
+            let refusal = pod.and_then(|it| it.refusal("", &wait.driver));
             return match pod.map(|it| &it.stage) {
                 Some(Stage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
                     wait.because(Limit::AfterPatience, reason)
                 }
-                Some(Stage::Unscheduled(reason)) => wait.because(Limit::Never, reason),
+                Some(Stage::Unscheduled(reason)) => {
+                    wait.because(refusal.map_or(Limit::Never, |it| it.limit), reason)
+                }
                 Some(Stage::Mounting) if needs_node => wait
                     .because(Limit::Never, "its pod has a nodeName, so no scheduler selects one"),
                 _ => wait.because(Limit::Never, ""),
@@ -148,7 +151,7 @@ impl Claim {
         let wait = match self.condition("FileSystemResizePending") {
             Some(it) => new(Operation::Expand)
                 .since(it.last_transition_time.0)
-                .because(Limit::Never, "the kubelet finishes it when a pod uses the claim"),
+                .because(Limit::WhileInUse, "the kubelet finishes it when a pod uses the claim"),
             None => new(Operation::Expand)
                 .since(self.written(Owned::has_size).or_else(|| began("Resizing"))),
         };

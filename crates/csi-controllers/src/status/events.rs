@@ -1,6 +1,6 @@
 //! Reads the events of the objects that wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
@@ -11,6 +11,10 @@ use super::reader::{CORE, List, ReadError, Reader};
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
 const NOT_ROUTINE: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
     reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
+const POD_WARNINGS: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,reason!=Unhealthy,\
+    reason!=FailedScheduling";
+/// A mount that keeps failing has an event this often: the kubelet sends one in five minutes at least.
+pub(super) const REPEAT_SECONDS: i64 = 600;
 
 /// All events of an object that have the same reason and volume.
 #[derive(Clone, Default)]
@@ -92,6 +96,29 @@ impl Events {
             *old = Event { count: old.count, first: old.first, ..new };
         }
     }
+}
+
+/// The pods, as `namespace/name`, that have lately failed to mount a volume that may be a driver's.
+pub(super) async fn failing_pods(reader: &Reader) -> Result<BTreeSet<String>, ReadError> {
+    let mut pods = BTreeSet::new();
+    let add = |it: Object| {
+        let last = it.last_timestamp.0.or(it.metadata.creation_timestamp.0);
+        let is_recent =
+            last.is_some_and(|it| reader.now().as_second() - it.as_second() <= REPEAT_SECONDS);
+        // Tokens, Secrets and ConfigMaps of running pods fail often.
+        let is_other = ["kube-api-access", "secret cache", "configmap cache"]
+            .iter()
+            .any(|text| it.message.contains(text));
+        // The name becomes part of a selector, and the API server does not check it.
+        let name = &it.involved_object.name;
+        let is_valid = name.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
+        let is_mount = ["FailedMount", "FailedMapVolume"].contains(&&*it.reason);
+        if is_mount && is_recent && is_valid && !is_other && !name.is_empty() {
+            pods.insert(format!("{}/{name}", it.metadata.namespace));
+        }
+    };
+    reader.objects(List::new(CORE, "events").or_own().fields(POD_WARNINGS), add).await?;
+    Ok(pods)
 }
 
 /// Takes the name out of `MountVolume.SetUp failed for volume "name" : cause`.

@@ -1,7 +1,7 @@
 //! Reads all that can wait for a driver, from the claim to the deletion of its volume.
 //!
 //! Each list is judged page by page, and only what waits is kept. So the pods that do not run come
-//! first: they tell which claims and volumes are needed later. Events are read only if something waits.
+//! first: they tell which claims and volumes are needed later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use super::claims::{Claim, Classes};
 use super::events::Events;
 use super::reader::{CORE, List, ReadError, Reader, STORAGE};
+use super::running;
 use super::topology::{Health, Topology};
 use super::volumes::{Attachment, Content, PersistentVolume};
 use super::waiting::{Limit, Operation, Wait, Waiting, reasons};
@@ -41,6 +42,9 @@ type Waits = Option<Vec<Wait>>;
 /// Something for each claim, by `namespace/name`.
 type ByClaim<'a, T> = BTreeMap<&'a str, T>;
 
+/// The PersistentVolumes that are attached and meant to stay, each with a node.
+type Attached = BTreeSet<(String, String)>;
+
 impl Lifecycle {
     pub(super) async fn read(
         reader: &Reader,
@@ -53,6 +57,9 @@ impl Lifecycle {
         let add = |pod: Pod| pods.extend(pod.into_workload());
         let list = List::new(CORE, "pods").or_own().fields("status.phase!=Running");
         let has_pods = reader.objects(list, add).await?;
+        if has_pods {
+            pods.extend(running::restarting(reader, &pods).await?);
+        }
         let users = users(&pods);
 
         // The volumes that those pods use, according to the claim and to the PersistentVolume
@@ -74,7 +81,11 @@ impl Lifecycle {
                 wanted(it.wait(topology, user.map(|(_, pod)| *pod)))
             });
         let list = List::new(STORAGE, "volumeattachments");
-        let attachments = waits(reader, list, |it: Attachment| wanted(it.wait()));
+        let mut attached = Attached::new();
+        let attachments = waits(reader, list, |it: Attachment| {
+            attached.extend(it.settled().filter(|_| !users.is_empty()));
+            wanted(it.wait())
+        });
         let snapshots = async {
             let mut all = Vec::new();
             let mut add = |it: Content| all.extend(wanted(it.wait()));
@@ -98,32 +109,35 @@ impl Lifecycle {
         let events = Events::read(reader, &needed).await?;
 
         let now = reader.now();
-        let mut mounts = mounts(&used, attachments.as_deref_mut().unwrap_or_default(), &events);
+        let unsettled = attachments.as_deref_mut().unwrap_or_default();
+        let mut mounts = mounts(reader, &pods, &used, &attached, unsettled, &events).await?;
         // Each pod is seen like this for a moment, and nothing says which of its volumes is left.
         mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
+        let explain = |wait: Wait| {
+            let own = events.of(&wait.uid);
+            with_lost_node(wait, topology).explained(own)
+        };
         if let Some(claims) = &mut claims {
             claims.retain_mut(|it| is_in_demand(it, &events));
+            add_refusals(claims, &used);
         }
+        let [mut claims, attachments, mounts, volumes, snapshots] =
+            [claims, attachments, has_pods.then_some(mounts), volumes, snapshots]
+                .map(|all| Some(all?.into_iter().map(&explain).collect::<Vec<_>>()));
+        running::add_to_changes(reader, claims.as_deref_mut().unwrap_or_default()).await?;
         let judge = |waits: Waits| {
-            let judged = waits?.into_iter().map(|wait| {
-                let own = events.of(&wait.uid);
-                with_lost_node(wait, topology).explained(own)
-            });
             let mut drivers = BTreeMap::<_, Vec<_>>::new();
-            for mut wait in judged {
+            for mut wait in waits? {
                 wait.waiting.stuck = wait.is_stuck(now);
                 drivers.entry(wait.driver).or_default().push(wait.waiting);
             }
             drivers.values_mut().for_each(|all| all.sort_by_key(|it| it.since));
             Some(drivers)
         };
-        let mut claims = judge(claims);
-        name_running_pods(reader, claims.iter_mut().flat_map(|it| it.values_mut().flatten()))
-            .await?;
         Ok(Self {
-            claims,
+            claims: judge(claims),
             attachments: judge(attachments),
-            mounts: judge(has_pods.then_some(mounts)),
+            mounts: judge(mounts),
             volumes: judge(volumes),
             snapshots: judge(snapshots),
             other_provisioners,
@@ -150,7 +164,8 @@ async fn waits<T: DeserializeOwned>(
 /// The first pod of each claim. One that wants to start comes before one that is deleted.
 fn users(pods: &[Workload]) -> ByClaim<'_, &Workload> {
     let mut users = ByClaim::new();
-    for (claim, pod) in pods.iter().flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
+    let pods = pods.iter().filter(|it| it.stage != Stage::Stopping);
+    for (claim, pod) in pods.flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
         let user = users.entry(claim).or_insert(pod);
         if user.stage == Stage::Unmounting {
             *user = pod;
@@ -176,14 +191,27 @@ fn used_volumes<'a>(
 }
 
 /// What pods wait for on their nodes. An attachment that waits gets the name of the pod instead.
-fn mounts(used: &[Use], attachments: &mut [Wait], events: &Events) -> Vec<Wait> {
+async fn mounts(
+    reader: &Reader,
+    pods: &[Workload],
+    used: &[Use<'_>],
+    attached: &Attached,
+    attachments: &mut [Wait],
+    events: &Events,
+) -> Result<Vec<Wait>, ReadError> {
     let mut by_volume = BTreeMap::<_, Vec<_>>::new();
     for Wait { waiting, .. } in attachments {
         by_volume.entry(waiting.name.clone()).or_default().push(waiting);
     }
-    let wait = |(pod, volume, name): &Use| {
-        let mut is_explained = false;
-        if pod.stage == Stage::Mounting {
+    let (mut waits, mut blocked) = (Vec::new(), Vec::new());
+    for &(pod, volume, name) in used {
+        let events = events.of(&pod.uid);
+        let nodes = || {
+            let from = attached.range((volume.name.clone(), String::new())..);
+            from.take_while(|(it, _)| *it == volume.name).map(|(_, node)| node.as_str())
+        };
+        if pod.stage == Stage::Mounting && !nodes().any(|it| Some(it) == pod.node.as_deref()) {
+            let mut is_explained = false;
             for attachment in by_volume.get_mut(&volume.name).into_iter().flatten() {
                 // A detachment from another node holds the pod back too.
                 if attachment.node == pod.node || attachment.operation == Operation::Detach {
@@ -191,10 +219,36 @@ fn mounts(used: &[Use], attachments: &mut [Wait], events: &Events) -> Vec<Wait> 
                     is_explained = true;
                 }
             }
+            if is_explained {
+                continue;
+            }
+            // Kubernetes reports this in one event, which is soon out of date and expires.
+            if let Some(node) = nodes().next().filter(|_| pod.is_before_mount(volume, events)) {
+                blocked.push((pod, &volume.driver, (name, node)));
+                continue;
+            }
         }
-        pod.wait(name, volume, events.of(&pod.uid)).filter(|_| !is_explained)
-    };
-    used.iter().filter_map(wait).collect()
+        waits.extend(pod.wait(name, volume, events));
+    }
+    let holders = running::holders(reader, blocked.iter().map(|it| it.2).collect(), pods).await?;
+    for (pod, driver, place @ (claim, node)) in blocked {
+        waits.push(pod.blocked(
+            claim,
+            driver,
+            node,
+            holders.get(&place).and_then(Option::as_deref),
+        ));
+    }
+    Ok(waits)
+}
+
+/// Adds the bound claims whose pod the scheduler refuses because of their driver.
+fn add_refusals(claims: &mut Vec<Wait>, used: &[Use]) {
+    let mut seen = BTreeSet::new();
+    // The name of an inline volume has no namespace.
+    let all = used.iter().filter(|(.., name)| name.contains('/'));
+    let all = all.filter_map(|(pod, volume, claim)| pod.refusal(claim, &volume.driver));
+    claims.extend(all.filter(|it| seen.insert(it.waiting.name.clone())));
 }
 
 /// A claim that no pod wants waits for nothing. If pods cannot be read, an event tells of one.
@@ -219,26 +273,4 @@ fn with_lost_node(wait: Wait, topology: &Topology) -> Wait {
         Some(Health::NotReady) => wait.because(Limit::AfterPatience, "the Node is not ready"),
         _ => wait,
     }
-}
-
-/// A claim can change while its pod runs. Those pods are many, so they are read only for stuck claims.
-async fn name_running_pods(
-    reader: &Reader,
-    claims: impl Iterator<Item = &mut Waiting>,
-) -> Result<(), ReadError> {
-    let is_change = |it: &Waiting| matches!(it.operation, Operation::Expand | Operation::Modify);
-    let claims = claims.filter(|it| it.stuck && it.pod.is_none() && is_change(it));
-    let mut claims: BTreeMap<_, _> = claims.map(|it| (it.name.clone(), it)).collect();
-    let namespaces = claims.keys().filter_map(|it| Some(it.split_once('/')?.0.to_owned()));
-    for namespace in namespaces.collect::<BTreeSet<_>>() {
-        let name = |pod: Pod| {
-            let Some(pod) = pod.into_workload() else { return };
-            for claim in pod.claims().filter_map(|it| claims.remove(it)) {
-                (claim.pod, claim.node) = (Some(pod.name.clone()), pod.node.clone());
-            }
-        };
-        let list = List::new(CORE, "pods").namespace(&namespace).fields("status.phase=Running");
-        reader.objects(list, name).await?;
-    }
-    Ok(())
 }

@@ -147,6 +147,13 @@ impl PersistentVolume {
 }
 
 impl Attachment {
+    /// Its PersistentVolume and node, if it is attached and meant to stay.
+    pub(super) fn settled(&self) -> Option<(String, String)> {
+        let is_settled = self.status.attached && self.metadata.deletion_timestamp.0.is_none();
+        let volume = self.spec.source.persistent_volume_name.as_ref().filter(|_| is_settled)?;
+        Some((volume.clone(), self.spec.node_name.clone()))
+    }
+
     pub(super) fn wait(self) -> Option<Wait> {
         let Self { metadata, spec, status } = self;
         let (operation, since, error) = match metadata.deletion_timestamp.0 {

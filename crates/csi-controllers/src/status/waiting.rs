@@ -91,6 +91,8 @@ pub(super) struct Wait {
 pub(super) enum Limit {
     /// It is not the driver's turn, or the work takes as long as the data needs.
     Never,
+    /// It is the kubelet's turn, but only if a pod runs with the volume.
+    WhileInUse,
     AfterPatience,
     /// There is an error.
     Now,
@@ -154,7 +156,7 @@ impl Wait {
     pub(super) fn is_stuck(&self, now: Timestamp) -> bool {
         let seconds = self.waiting.since.map_or(0, |since| now.as_second() - since.as_second());
         match self.limit {
-            Limit::Never => false,
+            Limit::Never | Limit::WhileInUse => false,
             Limit::AfterPatience => seconds > PATIENCE_SECONDS,
             Limit::Now => true,
         }
