@@ -66,9 +66,10 @@ seLinux: false
 # gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
 sidecars: false
 
-# The last three are for the sidecars.
 images:
-  driver: ghcr.io/csi-identity/csi-driver-loop:0.1.2
+  # If empty, ghcr.io/csi-identity/csi-driver-loop with the appVersion of the chart as its tag
+  driver: ""
+  # For the sidecars
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1

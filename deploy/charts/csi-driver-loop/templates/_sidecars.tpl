@@ -1,7 +1,7 @@
 {{- /* The sidecars of Kubernetes, which do the same as `--controllers`. Images of 0.1.0 need them, also in
 other registries and with a digest. */}}
 {{- define "sidecars" }}
-{{- if or .Values.sidecars (regexMatch ":v?0\\.1\\.0([^0-9.].*)?$" .Values.images.driver) }}yes{{ end }}
+{{- if or .Values.sidecars (regexMatch ":v?0\\.1\\.0([^0-9.].*)?$" (include "csi-driver-loop.image" .)) }}yes{{ end }}
 {{- end }}
 
 {{- /* While pods with sidecars are replaced, those that are left need their rights. */}}

@@ -40,7 +40,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
-          image: {{ .Values.images.driver }}
+          image: {{ include "csi-driver-loop.image" . }}
           args:
             - --name={{ .Values.driverName }}
             - --node-id=$(NODE_NAME)
