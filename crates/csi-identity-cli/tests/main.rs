@@ -22,3 +22,4 @@ mod signals;
 mod sockets;
 #[cfg(feature = "kubernetes")]
 mod status;
+mod version;
