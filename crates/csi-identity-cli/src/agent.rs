@@ -18,6 +18,10 @@ use crate::controllers::Controllers;
 ///
 /// One process does what the sidecars of Kubernetes do. The plugin can be written in any language,
 /// start later and be restarted. The agent keeps it registered until it is stopped.
+#[cfg_attr(
+    not(feature = "kubernetes"),
+    doc = "--controllers and --publish-identity need a build with --features kubernetes."
+)]
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:

@@ -1,4 +1,4 @@
-//! `csi-identity`: run, query and test the Identity service of CSI plugins.
+//! `csi-identity`: replace the sidecars of a CSI driver, serve its Identity service, and test it.
 
 mod agent;
 mod bench;
@@ -14,6 +14,8 @@ mod doctor;
 mod explain;
 mod info;
 mod kubelet;
+#[cfg(any(test, not(feature = "kubernetes")))]
+mod no_status;
 mod output;
 mod probe;
 mod query;
@@ -31,12 +33,15 @@ use std::process::ExitCode;
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+#[cfg(not(feature = "kubernetes"))]
+use self::no_status as status;
+
 // With the allocator of musl, a busy controller spends a fifth of its time there.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 
-/// Run, query and test the Identity service of CSI plugins
+/// Replace the sidecars of a CSI driver, serve its Identity service, and test it
 #[derive(Debug, Parser)]
 #[command(name = "csi-identity", version = env!("VERSION"), propagate_version = true, after_help = EXIT_CODES)]
 struct Cli {
@@ -65,7 +70,8 @@ struct Cli {
 const EXIT_CODES: &str = "\
 Exit codes:
   0    success
-  1    the plugin is not ready, failed a check, or answered with an error; doctor found something
+  1    the plugin is not ready, failed a check, or answered with an error;
+       doctor or status found a problem
   2    wrong arguments or configuration, or no connection
   130  stopped by a second signal";
 
@@ -78,7 +84,6 @@ enum Command {
     Capabilities(capabilities::Capabilities),
     Probe(probe::Probe),
     Explain(explain::Explain),
-    #[cfg(feature = "kubernetes")]
     Status(status::Status),
     Doctor(doctor::Doctor),
     Kubelet(kubelet::Kubelet),
@@ -138,7 +143,6 @@ async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> 
         Command::Capabilities(command) => command.run(out).await,
         Command::Probe(command) => command.run(out).await,
         Command::Explain(command) => command.run(out).await,
-        #[cfg(feature = "kubernetes")]
         Command::Status(command) => command.run(out).await,
         Command::Doctor(command) => command.run(out).await,
         Command::Kubelet(command) => command.run(out).await,

@@ -16,7 +16,7 @@ use serde::Serialize;
 use self::summary::Summary;
 use crate::output::{Format, printable, write_json};
 
-/// Show the versions and the readiness of the drivers in a cluster
+/// Show the drivers in a cluster: versions, readiness, and what is stuck
 ///
 /// Finds the cluster as kubectl does, and only reads. Versions and readiness come from drivers that
 /// run with --publish-identity. Nodes, leaders, and the pods, volumes and snapshots that wait are shown

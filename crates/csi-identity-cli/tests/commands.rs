@@ -54,6 +54,7 @@ fn help_names_every_command_and_flag() {
         "capabilities",
         "probe",
         "explain",
+        "status",
         "doctor",
         "kubelet",
         "verify",
@@ -73,6 +74,12 @@ fn help_names_every_command_and_flag() {
     for args in ["--version", "-V"] {
         run(args).expect(0, &["csi-identity", env!("CARGO_PKG_VERSION")]);
     }
+}
+
+#[cfg(not(feature = "kubernetes"))]
+#[test]
+fn status_names_the_missing_feature() {
+    run("status --context prod").expect(2, &["--features kubernetes"]);
 }
 
 #[test]
