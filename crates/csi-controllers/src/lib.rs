@@ -1,8 +1,9 @@
 //! Turns Kubernetes claims into volumes of a CSI driver, inside the driver's process.
 //!
-//! Kubernetes does this with a container for each job beside the driver: external-provisioner,
-//! external-resizer and csi-snapshotter. These controllers use the same names, annotations,
-//! finalizers and fields, so a cluster can switch from those containers to this crate and back.
+//! Kubernetes does this with a container for each job next to the driver: external-provisioner,
+//! external-attacher, external-resizer and csi-snapshotter. These controllers use the same names,
+//! annotations, finalizers and fields, so a cluster can switch from those containers to this crate
+//! and back.
 //!
 //! ```no_run
 //! use clap::Parser;
@@ -27,13 +28,19 @@
 //! # }
 //! ```
 //!
-//! The driver then does its own provisioning with `--controllers=provisioner`.
+//! With `--controllers=provisioner --state-dir=DIR`, the driver on each node then creates and deletes
+//! the volumes of that node. The directory has to outlive the container: it records the volumes that
+//! are being created, so that a restart leaves none behind.
 //!
-//! They call the driver over its socket, as the containers do, and run in a thread of their own: if
-//! the API server is away, or after a panic here, volumes are still mounted.
+//! For network storage, set [`Options::cluster`] to [`ClusterOptions`] with `--leader-election`. Then
+//! one replica manages all volumes of the driver, and needs no directory. The attacher works only in
+//! this mode.
 //!
-//! By default, the driver on each node manages the volumes of that node. For network storage, set
-//! [`Options::cluster`]: then one replica manages all volumes of the driver.
+//! The controllers call the driver over its socket, as the containers do, and run in a separate
+//! thread: if the API server is away, or after a panic here, volumes are still mounted.
+//!
+//! [`IdentityOptions`] publishes the driver's version and readiness in the cluster, and [`status`]
+//! reads what `csi-identity status` shows.
 
 mod api;
 mod attacher;

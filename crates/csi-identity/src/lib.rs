@@ -4,11 +4,33 @@
 //! crate does the rest: the Identity service, a Unix socket for every gRPC client there is,
 //! registration with the kubelet, health over HTTP, and a clean stop.
 //!
+//! | to do this | use |
+//! |---|---|
+//! | answer GetPluginInfo, GetPluginCapabilities and Probe, and serve your services | [`Plugin`] |
+//! | say what the driver depends on | [`Check`], [`Readiness`] |
+//! | register a driver in another process, or call one | [`Agent`], [`Client`] |
+//! | format, mount and expand volumes on a node | the crate [`csi-node`] |
+//! | create, attach, expand and snapshot volumes without sidecars | the crate [`csi-controllers`] |
+//! | test a driver without a cluster | the crate [`csi-testkit`] |
+//!
+//! The [tutorial] uses them together, from an empty folder to a pod with a volume.
+//!
+//! [`csi-node`]: https://docs.rs/csi-node
+//! [`csi-controllers`]: https://docs.rs/csi-controllers
+//! [`csi-testkit`]: https://docs.rs/csi-testkit
+//! [tutorial]: https://github.com/csi-identity/csi-identity/blob/main/docs/driver.md
+//!
+//! # The Identity service
+//!
 //! ```no_run
-#![doc = include_str!("../examples/driver.rs")]
+#![doc = include_str!("../examples/identity.rs")]
 //! ```
 //!
 //! # Storage calls
+//!
+//! ```no_run
+#![doc = include_str!("../examples/driver.rs")]
+//! ```
 //!
 //! Say what your services can do, with [`Plugin::controller_with`] and [`Plugin::node_with`]. Then the
 //! requests they get are complete, each volume has one operation at a time, and methods may block.

@@ -1,4 +1,7 @@
 //! What is mounted where.
+//!
+//! A crate such as `procfs` would only replace the parser, which is the small part. Callers also need
+//! to know which mounts are covered by others.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;

@@ -1,3 +1,5 @@
+//! What a `Plugin` answers: identity, capabilities and node information. Also runs the examples.
+
 use std::process::{Command, Stdio};
 
 use csi_identity::proto::csi::v1::controller_client::ControllerClient;
@@ -223,4 +225,30 @@ async fn the_example_runs_until_sigterm() {
     let status = eventually(async || driver.try_wait().unwrap()).await;
     assert!(status.success(), "{status}");
     assert!(!endpoint.path().exists() && !registration.exists());
+}
+
+#[tokio::test]
+async fn the_identity_example_answers_as_the_readme_says() {
+    let folder = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+    let tests = std::env::current_exe().unwrap();
+    let program = tests.parent().unwrap().with_file_name("examples").join("identity");
+    let mut plugin = Command::new(&program)
+        .env("CSI_ENDPOINT", endpoint.to_string())
+        .spawn()
+        .unwrap_or_else(|error| panic!("{error}; build {} first", program.display()));
+
+    let client = Client::new(endpoint, LIMIT);
+    eventually(async || client.probe().await.ok().filter(|ready| *ready == Some(true))).await;
+    let (info, answer) = (client.plugin_info().await, client.capabilities().await);
+    kill_process(Pid::from_child(&plugin), Signal::TERM).unwrap();
+    assert!(eventually(async || plugin.try_wait().unwrap()).await.success());
+
+    let info = info.unwrap();
+    assert_eq!((&*info.name, &*info.vendor_version), ("disk.acme.io", "1.2.3"));
+    let service = plugin_capability::Service {
+        r#type: plugin_capability::service::Type::ControllerService.into(),
+    };
+    let controller = PluginCapability { r#type: Some(plugin_capability::Type::Service(service)) };
+    assert_eq!(answer.unwrap().capabilities, [controller]);
 }
