@@ -1,3 +1,5 @@
+//! Each kind of check, and what Probe answers when one fails.
+
 use std::fs;
 use std::future::pending;
 use std::io::{Read, Write};

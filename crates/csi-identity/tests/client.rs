@@ -1,3 +1,5 @@
+//! What `Client` reports when a call fails.
+
 use std::future::pending;
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! What `controller_with` and `node_with` add to a service: checked requests, locks and threads.
+
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
 

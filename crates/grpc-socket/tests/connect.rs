@@ -1,3 +1,5 @@
+//! Connecting to a socket, and the reason when that fails.
+
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -1,3 +1,5 @@
+//! Binding a socket: its permissions, what it replaces, and races between servers.
+
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};

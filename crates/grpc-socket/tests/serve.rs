@@ -1,3 +1,5 @@
+//! Serving on a socket: limits for clients, shutdown, and a socket that was deleted.
+
 use std::fs;
 use std::time::Duration;
 
