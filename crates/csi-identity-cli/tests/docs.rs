@@ -6,10 +6,34 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::program::{binary, free_port};
+use serde_json::Value;
+
+use crate::program::{self, binary, free_port};
+
+/// How a link begins that has to work outside the repository too.
+const REPOSITORY: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+}
+
+fn entries(folder: &str) -> Vec<PathBuf> {
+    fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+/// The Markdown files in a folder.
+fn pages(folder: &str) -> Vec<PathBuf> {
+    let is_page = |path: &PathBuf| path.extension().is_some_and(|it| it == "md");
+    entries(folder).into_iter().filter(is_page).collect()
+}
+
+fn readmes_of_crates() -> Vec<PathBuf> {
+    entries("crates").iter().map(|folder| folder.join("README.md")).collect()
+}
+
+fn links(page: &Path) -> Vec<String> {
+    let text = fs::read_to_string(page).unwrap();
+    text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0.to_owned())).collect()
 }
 
 /// The blocks of a page: language and text.
@@ -44,17 +68,15 @@ fn run(commands: &str, folder: &Path) -> String {
 
 #[test]
 fn examples_work() {
-    let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let readmes = ["README.md", "README.zh-CN.md", "crates/csi-identity-cli/README.md"];
     // Pages in two languages share most examples.
     let mut examples = BTreeMap::new();
-    for page in
-        ["README.md", "README.zh-CN.md"].map(|name| root().join(name)).into_iter().chain(docs)
-    {
+    for page in readmes.map(|name| root().join(name)).into_iter().chain(pages("docs")) {
         let mut commands = None;
         for (language, text) in blocks(&page) {
             match &*language {
                 "sh" if !text.contains("cargo") => {
-                    examples.insert(text.clone(), None);
+                    examples.entry(text.clone()).or_insert(None);
                     commands = Some(text);
                 }
                 // What the commands before it print.
@@ -73,28 +95,112 @@ fn examples_work() {
     }
 }
 
+/// The example itself is run by the tests of its crate.
+#[test]
+fn pages_show_the_identity_example_as_it_is() {
+    let example = fs::read_to_string(root().join("crates/csi-identity/examples/identity.rs"));
+    let code = example.unwrap().split_once("\n\n").unwrap().1.to_owned();
+    for page in ["README.md", "README.zh-CN.md", "docs/guide.md", "docs/guide.zh-CN.md"] {
+        assert!(blocks(&root().join(page)).iter().any(|(_, text)| *text == code), "{page}");
+    }
+}
+
+/// What a crate's README shows is compiled as part of the crate's front page or of an example.
+#[test]
+fn readmes_of_crates_show_code_that_compiles() {
+    let lines = |text: &str| -> String {
+        let lines = text.lines().map(|line| line.trim_start_matches("//!").trim());
+        lines.filter(|line| !line.starts_with("# ")).collect()
+    };
+    for page in readmes_of_crates() {
+        let sources = ["src/lib.rs", "examples/identity.rs"].map(|it| page.with_file_name(it));
+        let source: String = sources.iter().filter_map(|it| fs::read_to_string(it).ok()).collect();
+        for (_, code) in blocks(&page).iter().filter(|(language, _)| language == "rust") {
+            assert!(lines(&source).contains(&lines(code)), "{page:?}:\n{code}");
+        }
+    }
+}
+
+#[test]
+fn the_reference_names_each_command_and_key() {
+    let page = fs::read_to_string(root().join("docs/commands.md")).unwrap();
+    let (mut names, schema) = (Vec::new(), program::run("config schema").json());
+    for parent in ["", "config "] {
+        let help = program::run(&format!("{parent}--help")).stdout;
+        let list = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
+        // A long description continues on a line that begins with more spaces.
+        let commands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let commands = commands.filter(|it| !["", "help"].contains(it));
+        names.extend(commands.map(|command| format!("{parent}{command}")));
+    }
+    add_keys(&schema, &mut names);
+    for name in ["wait-registered", "config check", "vendor_version", "health_service"] {
+        assert!(names.iter().any(|it| it == name), "{name} is not in {names:?}");
+    }
+    // Such as `serve`, `doctor [DRIVER]` and `socket.mode`
+    let spans: Vec<_> = page.split('`').skip(1).step_by(2).collect();
+    names.retain(|name| {
+        let is_command = |span: &str| format!("{span} ").starts_with(&format!("{name} "));
+        !spans.iter().any(|span| is_command(span) || span.split('.').any(|key| key == name))
+    });
+    assert!(names.is_empty(), "docs/commands.md lacks {names:?}");
+}
+
+/// Collects the keys that a JSON Schema allows, at any depth.
+fn add_keys(schema: &Value, keys: &mut Vec<String>) {
+    match schema {
+        Value::Object(object) => {
+            let properties = object.get("properties").and_then(Value::as_object);
+            keys.extend(properties.into_iter().flat_map(|it| it.keys().cloned()));
+            object.values().for_each(|it| add_keys(it, keys));
+        }
+        Value::Array(list) => list.iter().for_each(|it| add_keys(it, keys)),
+        _ => {}
+    }
+}
+
 #[test]
 fn links_lead_somewhere() {
-    let folders = [".", "docs", "crates/csi-driver-loop"].map(|folder| root().join(folder));
-    let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap());
-    let pages: Vec<_> = files
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|it| it == "md"))
-        .collect();
+    let pages = [pages("."), pages("docs"), readmes_of_crates()].concat();
     assert!(pages.len() > 10, "{pages:?}");
     for page in pages {
-        let text = fs::read_to_string(&page).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
-        for link in links.filter(|link| !link.contains("://")) {
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target =
-                if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
+        for link in links(&page) {
+            let (folder, path) = match link.strip_prefix(REPOSITORY) {
+                Some(path) => (root(), path),
+                None if link.contains("://") => continue,
+                None => (page.parent().unwrap().to_owned(), &*link),
+            };
+            let (file, anchor) = path.split_once('#').unwrap_or((path, ""));
+            let target = if file.is_empty() { page.clone() } else { folder.join(file) };
             assert!(target.exists(), "{page:?}: {link}");
             if !anchor.is_empty() {
                 let text = fs::read_to_string(target).unwrap();
                 let mut headings = text.lines().filter(|line| line.starts_with('#'));
                 assert!(headings.any(|heading| anchor_of(heading) == anchor), "{page:?}: {link}");
             }
+        }
+    }
+}
+
+/// A package has only the files of its crate.
+#[test]
+fn readmes_of_crates_have_no_relative_links() {
+    for page in readmes_of_crates() {
+        for link in links(&page) {
+            assert!(link.starts_with("https://") || link.starts_with('#'), "{page:?}: {link}");
+        }
+    }
+}
+
+#[test]
+fn readmes_lead_to_each_page() {
+    for readme in ["README.md", "README.zh-CN.md"] {
+        let links = links(&root().join(readme));
+        for page in pages("docs") {
+            // Either language will do.
+            let name = page.file_name().unwrap().to_str().unwrap().split('.').next().unwrap();
+            let start = format!("docs/{name}.");
+            assert!(links.iter().any(|link| link.starts_with(&start)), "{readme}: {page:?}");
         }
     }
 }
