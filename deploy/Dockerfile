@@ -1,6 +1,6 @@
 # An image with nothing but the program, with all commands and controllers:
 #
-#   docker build -f deploy/Dockerfile -t csi-identity:VERSION .
+#   docker build -f deploy/Dockerfile -t csi-identity:dev .
 #
 # Images that take the place of the two sidecars in a Helm chart:
 #
@@ -10,9 +10,9 @@
 # The same for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. These images differ only in their
 # entry points, and csi-controllers is another name for csi-identity:
 #
-#   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:VERSION .
+#   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:dev .
 #
-# The driver for local volumes, as deploy/charts/csi-driver-loop expects it:
+# The driver for local volumes, as deploy/charts/csi-driver-loop expects it, with the version of its Chart.yaml:
 #
 #   docker build -f deploy/Dockerfile --target csi-driver-loop -t ghcr.io/csi-identity/csi-driver-loop:VERSION .
 

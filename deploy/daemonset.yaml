@@ -3,6 +3,9 @@
 # The driver here is csi-identity itself, which has no volumes. Put yours in place of the container "driver", and its name
 # in place of disk.example.org.
 #
+# Build the image with `docker build -f deploy/Dockerfile -t csi-identity:dev .` and copy it to the nodes, or name that of
+# a release.
+#
 # It needs no access to the API server. docs/status.md has the flags and roles that publish version and readiness.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -36,7 +39,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
-          image: csi-identity:0.1.2
+          image: csi-identity:dev
           args:
             - serve
             - --endpoint=unix:///csi/csi.sock
@@ -61,7 +64,7 @@ spec:
           volumeMounts:
             - {name: plugin, mountPath: /csi}
         - name: agent
-          image: csi-identity:0.1.2
+          image: csi-identity:dev
           args:
             - agent
             - --endpoint=/csi/csi.sock
