@@ -3,14 +3,24 @@ on:
   push:
     branches: [main]
   pull_request:
+  # From release.yml
+  workflow_call:
+
+permissions:
+  contents: read
 
 jobs:
   check:
-    runs-on: ubuntu-latest
-    timeout-minutes: 40
+    runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         # The API is compared with older commits.
-        with: {fetch-depth: 0}
+        with: {fetch-depth: 0, persist-credentials: false}
+      - uses: ./.github/actions/tools
       - uses: Swatinem/rust-cache@v2
-      - run: .ci/run
+      - run: deploy/runner as-root .ci/run
+        # On the step, so that the logs are still uploaded
+        timeout-minutes: 90
+      - if: failure()
+        uses: ./.github/actions/logs
+        with: {name: ci}

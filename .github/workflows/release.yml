@@ -1,117 +1,120 @@
+# RELEASING.md explains the jobs. Each can be run again after a failure.
 name: Release
 on:
   push:
     tags: ["v*"]
+  # A rehearsal: tests and builds everything, and publishes nothing.
+  workflow_dispatch:
 
 permissions:
   contents: read
 
-env:
-  REGISTRY: ghcr.io/csi-identity
-  # Targets of deploy/Dockerfile
-  IMAGES: >-
-    csi-identity csi-controllers csi-driver-loop csi-node-driver-registrar livenessprobe
-    csi-provisioner csi-attacher csi-resizer csi-snapshotter
-
-defaults:
-  run:
-    # With pipefail
-    shell: bash
+concurrency: release-${{ github.ref }}
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   packages:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
-      - name: Check that the crates and the chart have the version of the tag
-        run: |
-          version=${GITHUB_REF_NAME#v}
-          chart=deploy/charts/csi-driver-loop
-          expect() { grep -Fxq "$2" "$1" || { echo "error: expected the line '$2' in $1"; exit 1; }; }
-          expect Cargo.toml "version = \"$version\""
-          expect $chart/Chart.yaml "version: $version"
-          expect $chart/Chart.yaml "appVersion: $version"
-          expect $chart/values.yaml "  driver: $REGISTRY/csi-driver-loop:$version"
-      - run: helm lint deploy/charts/csi-driver-loop
-      - run: cargo publish --workspace --locked --all-features --dry-run
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - run: deploy/runner rust
+      - run: deploy/release check
+        env:
+          GH_TOKEN: ${{ github.token }}
 
   cluster:
     strategy:
+      fail-fast: false
       matrix:
         # The first one runs the default parts.
         part: ["", storage-suite, sidecar-suite]
-    runs-on: ubuntu-latest
-    timeout-minutes: 90
+    runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
-      - run: |
-          sudo apt-get update
-          sudo apt-get install --yes containernetworking-plugins busybox-static xfsprogs fio musl-tools
-      - run: sudo --preserve-env env "PATH=$PATH" interop/cluster/run ${{ matrix.part }}
+      - uses: actions/checkout@v6
+        with: {fetch-depth: 0, persist-credentials: false}
+      - name: Make room for the build of Kubernetes
+        run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
+      - uses: ./.github/actions/tools
+      # containerd and runc come with the runner's Docker.
+      - run: deploy/runner install containernetworking-plugins busybox-static xfsprogs fio musl-tools
+      - run: deploy/runner as-root interop/cluster/run ${{ matrix.part }}
+        timeout-minutes: 150
+      - if: failure()
+        uses: ./.github/actions/logs
+        with:
+          name: ${{ matrix.part || 'cluster' }}
 
   build:
-    needs: [packages, cluster]
+    needs: [ci, packages, cluster]
     strategy:
+      fail-fast: false
       matrix:
-        runner: [ubuntu-latest, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
     permissions: {contents: read, packages: write}
     steps:
-      - uses: actions/checkout@v4
-      - run: |
-          sudo apt-get update
-          sudo apt-get install --yes musl-tools
-          rustup target add "$(uname -m)-unknown-linux-musl"
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - run: deploy/runner rust
+      - run: deploy/runner install musl-tools
       - run: deploy/dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: dist-${{ matrix.runner }}
           path: dist/*.tar*
-      - name: Push the images of this architecture
+          if-no-files-found: error
+          # An earlier attempt may have left one.
+          overwrite: true
+      - run: deploy/release build-images
+      - if: github.event_name == 'push'
+        run: deploy/release push-images
         env:
           GH_TOKEN: ${{ github.token }}
-        run: |
-          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          for image in $IMAGES; do
-            docker buildx build --file deploy/Dockerfile --target "$image" --push \
-              --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
-              --tag "$REGISTRY/$image:${GITHUB_REF_NAME#v}-$(uname -m)" .
-          done
 
   publish:
     needs: build
-    runs-on: ubuntu-latest
+    if: github.event_name == 'push'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
     permissions: {contents: write, packages: write}
-    env:
-      GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - uses: actions/download-artifact@v7
         with: {pattern: dist-*, path: dist, merge-multiple: true}
-      - name: Publish the images for both architectures
-        run: |
-          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          for image in $IMAGES; do
-            tag=$REGISTRY/$image:${GITHUB_REF_NAME#v}
-            docker buildx imagetools create --tag "$tag" "$tag-x86_64" "$tag-aarch64"
-          done
-      - name: Publish the chart
-        run: |
-          echo "$GH_TOKEN" | helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          helm package deploy/charts/csi-driver-loop --destination dist
-          helm push dist/*.tgz "oci://$REGISTRY/charts"
-      - name: Publish the archives
-        run: |
-          (cd dist && sha256sum -- *.tar* *.tgz >SHA256SUMS)
-          gh release view "$GITHUB_REF_NAME" || gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes
-          gh release upload "$GITHUB_REF_NAME" --clobber dist/*
+      - run: deploy/release publish
+        env:
+          GH_TOKEN: ${{ github.token }}
 
-  # Last, because a published crate cannot be replaced.
+  # After the rest, because a published crate cannot be replaced
   crates:
     needs: publish
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
-      - run: cargo publish --workspace --locked
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - run: deploy/runner rust
+      - run: deploy/release publish-crates
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+
+  verify:
+    needs: [publish, crates]
+    # Also if the crates have failed
+    if: ${{ !cancelled() && needs.publish.result == 'success' }}
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - run: deploy/release verify

@@ -1,0 +1,16 @@
+name: Logs
+description: Upload what failed tests have left in target/interop/runs
+inputs:
+  name:
+    description: Different for each job of a run
+    required: true
+runs:
+  using: composite
+  steps:
+    - run: deploy/runner pack-logs "$RUNNER_TEMP/logs.tar.gz"
+      shell: bash
+    - uses: actions/upload-artifact@v6
+      with:
+        name: logs-${{ inputs.name }}-attempt-${{ github.run_attempt }}
+        path: ${{ runner.temp }}/logs.tar.gz
+        if-no-files-found: ignore
