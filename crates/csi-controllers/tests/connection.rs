@@ -330,6 +330,7 @@ async fn what_cannot_work_is_refused_before_a_request() {
         ),
         ("ca", json!({"token": "a\nb"}), "invalid token"),
         ("ca", json!({"tokenFile": "missing"}), "cannot read tokenFile /"),
+        ("ca", json!({"tokenFile": "/missing/"}), "cannot read tokenFile /missing/"),
         ("ca", json!({"tokenFile": "empty"}), "is empty"),
         ("ca", json!({"exec": {"command": "false"}}), "plugin false: failed with exit status: 1"),
         ("ca", json!({"exec": {"command": "./a", "installHint": "Get\nit"}}), "not found: Get it"),

@@ -69,16 +69,17 @@ fn merge(files: &[PathBuf], may_be_missing: bool) -> Result<Option<Kubeconfig>, 
             }
             result => result.map_err(failed)?,
         };
-        drop_empty_values(&mut next);
+        drop_empty_values(&mut next, file);
         merged = Some(merged.unwrap_or_default().merge(next).map_err(failed)?);
     }
     Ok(merged)
 }
 
 /// For client-go they are not set. kubectl and templates write them.
-fn drop_empty_values(file: &mut Kubeconfig) {
+fn drop_empty_values(file: &mut Kubeconfig, path: &Path) {
     // kube has put the folder of the kubeconfig before each path.
-    let drop_path = |path: &mut Option<String>| _ = path.take_if(|it| it.ends_with('/'));
+    let empty = path.parent().unwrap_or(path).join("");
+    let drop_path = |path: &mut Option<String>| _ = path.take_if(|it| empty.as_os_str() == &**it);
     file.current_context.take_if(|it| it.is_empty());
     for cluster in file.clusters.iter_mut().filter_map(|it| it.cluster.as_mut()) {
         drop_path(&mut cluster.certificate_authority);
