@@ -1,6 +1,6 @@
 //! The VolumeAttachments that need work, as the watch has shown them, so that they need not be read.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::ResourceExt;
@@ -11,8 +11,9 @@ use crate::api::key::Id;
 pub(super) struct Latest {
     /// By name, with the latest version that the watch or a write has shown.
     states: HashMap<String, (Option<u64>, State)>,
-    /// A late version of one of these could detach its volume a second time.
-    detached: HashSet<Id>,
+    /// A late version of one of these could detach its volume a second time. False if the list
+    /// that is being read has not shown it yet.
+    detached: HashMap<Id, bool>,
 }
 
 enum State {
@@ -35,6 +36,7 @@ impl Latest {
     /// Follows the watch. Returns false for a version from before our own write.
     pub(super) fn see(&mut self, attachment: &VolumeAttachment, needs_work: bool) -> bool {
         let (name, seen) = (attachment.name_any(), version(attachment));
+        self.detached.entry(Id::of(attachment)).and_modify(|exists| *exists = true);
         if let Some((Some(done), State::Done)) = self.states.get(&name)
             && seen.is_some_and(|seen| seen < *done)
         {
@@ -65,18 +67,19 @@ impl Latest {
 
     /// The watch may have missed changes.
     pub(super) fn doubt_all(&mut self) {
+        self.detached.values_mut().for_each(|exists| *exists = false);
         self.states.retain(|_, (_, state)| !matches!(state, State::Done));
         self.states.values_mut().for_each(|(_, state)| *state = State::Unknown);
     }
 
     /// The watch has shown all that exist.
     pub(super) fn end_list(&mut self) {
-        self.detached.retain(|id| self.states.contains_key(&id.key.name));
+        self.detached.retain(|_, exists| *exists);
     }
 
     /// From now on, only the API server knows whether it has to be detached.
     pub(super) fn begin_detach(&mut self, attachment: &VolumeAttachment) {
-        self.detached.insert(Id::of(attachment));
+        self.detached.insert(Id::of(attachment), true);
     }
 
     /// Gives each version only once. Later attempts ask the API server.
@@ -86,7 +89,7 @@ impl Latest {
             Some((_, state)) => match std::mem::replace(state, State::Unknown) {
                 State::Waiting(text) => serde_json::from_slice::<VolumeAttachment>(&text)
                     .ok()
-                    .filter(|it| !self.detached.contains(&Id::of(it)))
+                    .filter(|it| !self.detached.contains_key(&Id::of(it)))
                     .map_or(Known::Unknown, |it| Known::Needs(Box::new(it))),
                 _ => Known::Unknown,
             },
@@ -130,6 +133,7 @@ mod tests {
         assert!(matches!(latest.take("a"), Known::Needs(_)));
         latest.begin_detach(&at(1));
         latest.finish(&at(1));
+        latest.end_list();
         latest.see(&at(2), true);
         assert!(matches!(latest.take("a"), Known::Unknown));
         latest.forget(&Id::of(&at(2)));
