@@ -6,24 +6,23 @@ mod classes;
 mod deletion;
 mod nodes;
 mod order;
+mod orphans;
 mod placement;
 mod protection;
 mod source;
 mod unfinished;
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::Client;
-use parking_lot::Mutex;
 
 use self::classes::Classes;
+use self::orphans::Orphans;
 use self::protection::Protection;
 use self::unfinished::Unfinished;
 use crate::Controller;
-use crate::api::error::Error;
-use crate::api::key::Id;
 use crate::config::Config;
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
@@ -35,8 +34,7 @@ const UNFINISHED_VOLUMES: &str = "unfinished-volumes";
 /// What the provisioner keeps while it does not run.
 pub(crate) struct Provisioner {
     unfinished: Unfinished,
-    /// Those whose claim was gone while this replica still led. No other replica will see them.
-    orphans: Mutex<Vec<Id>>,
+    orphans: Orphans,
     capacity_client: Client,
 }
 
@@ -45,38 +43,34 @@ impl Provisioner {
         let dir =
             config.options.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
         let unfinished = Unfinished::open(dir.map(|dir| dir.join(UNFINISHED_VOLUMES)))?;
-        Ok(Self { unfinished, orphans: Mutex::default(), capacity_client })
+        Ok(Self { unfinished, orphans: Orphans::default(), capacity_client })
     }
 
-    /// What this replica had begun, another one may have finished long ago.
-    pub(crate) fn forget_unfinished(&self) {
-        self.unfinished.forget_except(&self.orphans.lock());
-    }
-
-    /// Must be called before the Lease is released.
-    pub(crate) async fn find_orphans(&self, client: &Client) {
-        let mut orphans = Vec::new();
-        for id in self.unfinished.claims() {
-            match id.read::<PersistentVolumeClaim>(client).await {
-                Ok(claim) if claim.metadata.deletion_timestamp.is_none() => {}
-                Ok(_) | Err(Error::Gone) => orphans.push(id),
-                Err(_) if self.orphans.lock().contains(&id) => orphans.push(id),
-                Err(error) => {
-                    tracing::warn!(claim = %id.key, "its volume stays if it is gone: {error}");
-                }
-            }
+    pub(crate) fn on_lead(&self, has_other_led: bool) {
+        let orphans = self.orphans.end();
+        // What this replica had begun, the other one may have finished long ago.
+        if has_other_led {
+            self.unfinished.forget_except(&orphans);
         }
-        *self.orphans.lock() = orphans;
     }
 
-    pub(crate) fn has_orphans(&self) -> bool {
-        self.orphans.lock().iter().any(|id| self.unfinished.has(id))
+    pub(crate) fn on_handover(&self) {
+        self.orphans.begin(self.unfinished.claims());
     }
 
-    /// Saves their volumes, so that the leader deletes them. This needs no Lease.
+    /// Notices the claims that go after a handover.
+    pub(crate) async fn follow_orphans(&self, client: &Client) -> Infallible {
+        self.orphans.follow(client).await
+    }
+
+    pub(crate) fn may_have_orphans(&self) -> bool {
+        self.orphans.ids().iter().any(|id| self.unfinished.has(id))
+    }
+
+    /// Saves the volumes of those claims, so that the leader deletes them. This needs no Lease.
     pub(crate) fn finish_orphans(&self, context: &Context, watches: &mut Watches) {
-        let protection = Protection::new(context, &self.unfinished);
-        claims::resume(context, watches, &self.unfinished, protection, &self.orphans.lock());
+        let protection = Protection::new(context, &self.unfinished, false);
+        claims::finish_orphans(context, watches, &self.unfinished, protection, &self.orphans);
     }
 
     pub(crate) fn start(&self, context: &Context, watches: &mut Watches) {

@@ -51,8 +51,11 @@ impl Replica {
         let controllers = &self.config.options.controllers;
         if self.config.deployment == Deployment::Replicas {
             let identity = unique_identity(&self.config);
-            join_all(controllers.iter().map(|controller| self.lead(controller, &identity))).await;
-            return;
+            let leads = controllers.iter().map(|controller| self.lead(controller, &identity));
+            tokio::select! {
+                never = self.provisioner.follow_orphans(&self.client) => match never {},
+                _ = join_all(leads) => return,
+            }
         }
         tokio::select! {
             never = self.work(controllers, Busy::default()) => match never {},
@@ -72,15 +75,15 @@ impl Replica {
             };
             let lease = controller.lease(&driver.name);
             let is_provisioner = *controller == Controller::Provisioner;
-            let has_orphans = is_provisioner && self.provisioner.has_orphans();
+            let has_orphans = is_provisioner && self.provisioner.may_have_orphans();
             let has_other_led = tokio::select! {
                 never = self.finish_orphans(&driver), if has_orphans => match never {},
                 has_other_led = candidate.acquire(&lease) => has_other_led,
                 () = presence.gone(&driver.name) => continue,
                 () = self.stopped() => return,
             };
-            if has_other_led && is_provisioner {
-                self.provisioner.forget_unfinished();
+            if is_provisioner {
+                self.provisioner.on_lead(has_other_led);
             }
 
             let (busy, successor) = (Busy::default(), Notify::new());
@@ -91,9 +94,8 @@ impl Replica {
                     () = self.can_hand_over(&successor, &busy) => "the driver is not ready",
                 };
                 busy.drain().await;
-                if is_provisioner && !*self.stop.borrow() {
-                    self.provisioner.find_orphans(&self.client).await;
-                    busy.drain().await;
+                if is_provisioner {
+                    self.provisioner.on_handover();
                 }
                 reason
             };
@@ -127,7 +129,7 @@ impl Replica {
     }
 
     async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
-        tracing::info!("volumes of deleted claims may exist; this replica goes on asking for them");
+        tracing::info!("some volumes are unfinished; this replica finishes those whose claim goes");
         let mut watches = Watches::new(self.client.clone(), Arc::clone(driver));
         let events = self.events(driver);
         let context = self.context(Controller::Provisioner, driver, events, Busy::default());

@@ -125,6 +125,22 @@ async fn a_replica_with_a_ready_driver_takes_over() {
 }
 
 #[tokio::test]
+async fn a_claim_that_goes_after_a_handover_leaves_no_volume() {
+    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
+    second.driver.fail([Status::unauthenticated("wrong password")]);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "the array is slow").await;
+    first.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    first.wait_for_event("ProvisioningFailed", "wrong password").await;
+    first.delete_claim("data");
+    first.driver.readiness.set("array", Readiness::Ready);
+    eventually("the volume is deleted", || second.driver.count("DeleteVolume") == 1).await;
+    tokio::join!(leader.stop(), other.stop());
+}
+
+#[tokio::test]
 async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
     let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);

@@ -19,6 +19,7 @@ use self::seen::Seen;
 use super::classes::{Classes, is_immediate};
 use super::nodes;
 use super::order::{Order, class_name, is_pending, requested_bytes, volume_name};
+use super::orphans::{Claim, Orphans, POLL_INTERVAL};
 use super::protection::Protection;
 use super::source::{DataSource, Source, Target};
 use super::unfinished::Unfinished;
@@ -74,13 +75,13 @@ pub(super) fn start(
     }));
 }
 
-/// Works only on these unfinished volumes, and watches no claims.
-pub(super) fn resume(
+/// Works only on unfinished volumes whose claim is gone.
+pub(super) fn finish_orphans(
     context: &Context,
     watches: &mut Watches,
     unfinished: &Unfinished,
     protection: Arc<Protection>,
-    ids: &[Id],
+    orphans: &Orphans,
 ) {
     let claims = Claims {
         context: context.clone(),
@@ -90,8 +91,31 @@ pub(super) fn resume(
         protection,
         seen: Seen::default(),
     };
-    let queue = Queue::start(context, watches, Arc::new(claims));
-    ids.iter().for_each(|id| queue.add(id.clone()));
+    let worker = WithoutLease { claims, orphans: orphans.clone() };
+    let queue = Queue::start(context, watches, Arc::new(worker));
+    orphans.ids().into_iter().for_each(|id| queue.add(id));
+}
+
+struct WithoutLease {
+    claims: Claims,
+    orphans: Orphans,
+}
+
+impl Worker for WithoutLease {
+    const NAME: &str = Claims::NAME;
+    const BY_UID: bool = true;
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        match self.orphans.get(id) {
+            Some(Claim::Gone) => self.claims.work(id, attempts).await,
+            Some(Claim::Pending(_)) => Err(attempts.wait(POLL_INTERVAL)),
+            None => Ok(()),
+        }
+    }
+
+    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
+        self.claims.report(id, step, error).await;
+    }
 }
 
 struct Claims {

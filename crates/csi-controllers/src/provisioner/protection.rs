@@ -39,6 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct Protection {
     context: Context,
     unfinished: Unfinished,
+    /// Only the leader knows which copies are running, so no other replica changes a finalizer.
+    is_leader: bool,
     /// One of them is held from the check whether a source is needed until the write.
     locks: [Mutex<()>; 16],
     refused: Once,
@@ -50,7 +52,7 @@ pub(super) fn start(
     unfinished: &Unfinished,
 ) -> Arc<Protection> {
     let settings = &context.config.settings;
-    let protection = Protection::new(context, unfinished);
+    let protection = Protection::new(context, unfinished, true);
     let queue = Queue::start(&protection.context, watches, Arc::clone(&protection));
     let driver = Arc::clone(&protection.context.driver);
     let default = if driver.node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
@@ -122,11 +124,11 @@ impl Worker for Protection {
 }
 
 impl Protection {
-    pub(super) fn new(context: &Context, unfinished: &Unfinished) -> Arc<Self> {
+    pub(super) fn new(context: &Context, unfinished: &Unfinished, is_leader: bool) -> Arc<Self> {
         let workers = context.config.settings.cloning_protection_threads.get();
         let context = Context { workers, ..context.clone() };
         let (unfinished, locks) = (unfinished.clone(), Default::default());
-        Arc::new(Self { context, unfinished, locks, refused: Once::new() })
+        Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })
     }
 
     /// Records an order as unfinished, and protects its source. Must succeed before the call.
@@ -243,6 +245,9 @@ impl Protection {
 
     /// Older charts for external-provisioner may not change VolumeSnapshots. Restores work anyway.
     async fn set(&self, kind: Kind, source: &Id, is_needed: bool) -> Result<(), Error> {
+        if !self.is_leader {
+            return Ok(());
+        }
         match self.write(kind, source, is_needed).await {
             Err(error @ Error::Forbidden(_)) if kind == Kind::Snapshot => self.warn_once(&error),
             result => result?,
