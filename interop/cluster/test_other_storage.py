@@ -277,5 +277,6 @@ def run_with_both(kind, scenario):
         driver.start()
         until("the kubelet knows the driver", lambda: is_registered(NAME), 30)
         seen.append({scenario.__name__: scenario(driver)})
+        until("the PersistentVolumes are deleted", lambda: not api(VOLUMES)["items"], 30)
         driver.stop()
     print(compare(*seen))

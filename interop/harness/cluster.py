@@ -16,7 +16,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -120,7 +120,8 @@ PARTS = {
         --token-auth-file={WORK}/tokens --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction
         --service-account-issuer=https://local --service-account-key-file={WORK}/service-accounts.key
         --service-account-signing-key-file={WORK}/service-accounts.key
-        --kubelet-preferred-address-types=InternalIP --allow-privileged {AUDIT}""",
+        --kubelet-preferred-address-types=InternalIP --allow-privileged
+        --shutdown-watch-termination-grace-period=2s {AUDIT}""",
     "controllers": f"""{KUBERNETES} controllers --kubeconfig={WORK}/admin.kubeconfig --leader-elect=false
         --root-ca-file={WORK}/apiserver.crt --service-account-private-key-file={WORK}/service-accounts.key""",
     "scheduler": f"{KUBERNETES} scheduler --kubeconfig={WORK}/admin.kubeconfig --leader-elect=false",
@@ -203,8 +204,8 @@ def stop() -> None:
 def switch_on() -> None:
     for part in commands:
         start_part(part)
-    until("the first service account", lambda: kubectl("get serviceaccount default", check=False), 60)
-    until("the node is ready", lambda: " Ready " in kubectl("get nodes", check=False), 60)
+    until("the first service account", lambda: read("/api/v1/namespaces/default/serviceaccounts/default"), 120)
+    until("the node is ready", lambda: "KubeletReady" in read(f"/api/v1/nodes/{NODE}"), 120)
 
 
 def cut_power() -> None:
@@ -236,7 +237,7 @@ def require_namespaces() -> None:
 def start_part(part: str) -> None:
     parts[part] = run(*commands[part].split(), log=part)
     if part == "apiserver":
-        until("the API server", lambda: kubectl("get --raw=/readyz", check=False) == "ok", 60)
+        until("the API server", lambda: read("/readyz") == "ok", 180)
 
 
 def stop_part(part: str) -> None:
@@ -354,6 +355,15 @@ def loop_devices() -> list[str]:
 def api(path: str, body: object = None, method: str | None = None) -> Json:
     """Asks the API server, which is faster than starting kubectl."""
     return connect()(path, body, method)
+
+
+def read(path: str) -> str:
+    """What the API server has at a path. Empty if it has nothing, or does not answer yet."""
+    with closing(open_connection(5)) as connection, suppress(OSError, http.client.HTTPException):
+        connection.request("GET", path, headers=HEADERS)
+        response = connection.getresponse()
+        return response.read().decode() if response.status == 200 else ""
+    return ""
 
 
 def watch(path: str, seconds: int) -> Iterator[Json]:
