@@ -1,7 +1,6 @@
 //! Answers the requests of `interop/local/test_migration.py` with our translation of in-tree volumes, one JSON value per line.
 
-// Included by path, so that the module need not be public.
-#[path = "../../../../crates/csi-controllers/src/volumes"]
+// A link to the folder in csi-controllers, so that the module need not be public.
 mod volumes {
     pub(crate) mod migration;
 }
