@@ -10,12 +10,15 @@ lint:
     RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps --locked
     cargo deny --locked check licenses bans sources
 
-# The Python; pyright needs the packages of interop/requirements.txt
+# The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
     ruff check --config interop/pyproject.toml scripts/imports
     ruff check interop interop/run interop/bench interop/kernels
     pyright --project interop
     pyright --project interop scripts/imports interop/run interop/bench interop/kernels
+    ruff check deploy
+    pyright deploy/release deploy/test_release.py
+    python3 deploy/test_release.py
 
 # What was public in a release has to stay
 api:
