@@ -38,7 +38,7 @@ SAMPLE = [
     "--focus=CSI Mock.*should require VolumeAttach for drivers with attachment",
     r"--focus=csi-hostpath.*Dynamic PV \(default fs\).* provisioning should provision storage with snapshot data source",
 ]
-GROUP_SAMPLE = f"delete policy.*{GROUP_SNAPSHOTS}.*should create snapshots for"
+GROUP_SAMPLE = rf"Testpattern: +\(delete policy\).*{GROUP_SNAPSHOTS}"
 LEFT_OUT = [
     "--label-filter=!Serial && !Disruptive && !Feature:OffByDefault && !Feature:SELinux",
     "--skip=block volmode|ntfs|any volume data source",
@@ -113,8 +113,8 @@ def import_images() -> None:
     programs.mkdir()
     for name in SIDECARS:
         shutil.copy(BUILT / "csi-identity", programs / name)
-    for name in ("agnhost", "hostpathplugin"):
-        shutil.copy(BUILT / name, programs)
+    shutil.copy(BUILT / "agnhost", programs)
+    shutil.copy(BUILT / "mock-hostpathplugin", programs / "hostpathplugin")
     (programs / "sh").write_text(SHELL)
     (programs / "sh").chmod(0o755)
     for image, name in ginkgo.images().items():

@@ -63,7 +63,8 @@ def storage_suite() -> None:
 
 def sidecar_suite() -> None:
     storage_suite()
-    with_kubernetes("build", "-o", f"{BUILT}/", "./programs/hostpathplugin")
+    # The local tests build the real hostpathplugin.
+    with_kubernetes("build", "-o", f"{BUILT}/mock-hostpathplugin", "./programs/hostpathplugin")
 
 
 def newcomer() -> None:
