@@ -253,7 +253,8 @@ def content(node: str | None = NODE, driver: str = DRIVER, policy: str = "Retain
         "spec": {
             "driver": driver,
             "deletionPolicy": policy,
-            "source": {"volumeHandle": "none"},
+            # The driver takes a content whose handle it has seen on a volume of its node.
+            "source": {"volumeHandle": "of no volume"},
             "volumeSnapshotRef": {"namespace": "default", "name": "none"},
         },
     }
