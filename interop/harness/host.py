@@ -51,7 +51,17 @@ def enter() -> int:
     environment = os.environ | {OUTER_NAMESPACE: os.readlink("/proc/self/ns/pid"), WORK_FOLDER: f"{folder}/work"}
     try:
         command = [*unshare, sys.executable, *sys.argv]
-        return subprocess.run(command, env=environment, pass_fds=[lock], check=False).returncode
+        with subprocess.Popen(command, env=environment, pass_fds=[lock]) as inner:
+            try:
+                return inner.wait()
+            except KeyboardInterrupt:
+                # pytest has to undo what a test has changed on the machine. unshare passes no signal on.
+                subprocess.run(["pkill", "-TERM", f"--parent={inner.pid}"], check=False)
+                with suppress(subprocess.TimeoutExpired):
+                    inner.wait(20)
+                raise
+            finally:
+                inner.kill()
     finally:
         with opened(CLUSTERS) as all_folders:
             fcntl.flock(all_folders, fcntl.LOCK_EX)
