@@ -33,10 +33,13 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.failed and host.is_inside():
         # The time limit must not strike in this hook, which would end the run.
         item.config.hook.pytest_timeout_cancel_timer(item=item)
-        folder = item.stash[EVIDENCE].save(report.longreprtext)
-        report.sections.append(("logs, objects and events", str(folder)))
-        print(f"\nsee {folder}")
-        cluster.stop()
+        try:
+            folder = item.stash[EVIDENCE].save(report.longreprtext)
+            report.sections.append(("logs, objects and events", str(folder)))
+            print(f"\nsee {folder}")
+            cluster.stop()
+        except OSError as error:
+            item.session.shouldfail = f"cannot clean up after {item.name}: {error}"
     return report
 
 

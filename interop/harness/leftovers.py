@@ -33,8 +33,8 @@ def nothing_is_left() -> None:
 def expect_none(find: Callable[[], list[str]]) -> None:
     try:
         until("everything is deleted", lambda: not find(), 60)
-    except Failure:
-        raise Failure(f"left over: {find()}") from None
+    except Failure as error:
+        raise Failure(f"left over: {find()}") from error
 
 
 def volumes() -> list[str]:
