@@ -31,7 +31,7 @@ jobs:
       fail-fast: false
       matrix:
         # The first one runs the default parts.
-        part: ["", storage-suite, sidecar-suite]
+        part: ["", nodes, upgrade, crashes, storage-suite, sidecar-suite]
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v6
