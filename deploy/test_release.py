@@ -163,10 +163,12 @@ class Release(unittest.TestCase):
     def test_publish_is_repeated_until_the_release_is_public(self) -> None:
         for call in ("--paginate", "csi-resizer", "helm push", "gh release create"):
             self.release("publish", FAIL=call, error=call)
-        self.write("releases", '{"tag_name": "v1.2.3", "draft": true, "id": 7}')
+        ours = '{"tag_name": "v1.2.3", "draft": true, "id": 7, "body": "Built from commit 0."}'
+        self.write("releases", ours + '\n{"tag_name": "v1.2.3", "draft": true, "id": 8, "body": "Notes"}')
         calls = self.release("publish")
         self.assertEqual(calls.count("imagetools create --tag=ghcr.io/acme/"), 9)
         self.assertIn("--method=DELETE repos/Acme/csi/releases/7", calls)
+        self.assertNotIn("releases/8", calls)
         values = (self.root / "dist/csi-driver-loop-1.2.3.tgz").read_text()
         self.assertIn("driver: ghcr.io/acme/csi-driver-loop:1.2.3", values)
         for step in ("push-images", "publish"):
