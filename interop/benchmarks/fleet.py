@@ -34,9 +34,8 @@ The server ends each watch after 290 s, and starting it again is one request. Th
 connection; its pings are not requests.
 
 The last column is not measured. It takes the cost of a claim as constant, and multiplies the rest of the column
-before it. Above 300 nodes,
-`--node-deployment-max-delay` brings the turns of nodes closer together, so several can try to take one claim, at two
-requests each; the estimate assumes that the flag is raised to 200 ms for each node.
+before it. Above 300 nodes, `--node-deployment-max-delay` brings the turns of nodes closer together, so several can try to
+take one claim, at two requests each; the estimate assumes that the flag is raised to 200 ms for each node.
 
 `interop/cluster/run fleet --write` repeats this and writes this section.
 """

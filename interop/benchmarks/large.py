@@ -47,7 +47,10 @@ def measure() -> str:
     ]
     with ThreadPoolExecutor(THREADS) as pool:
         list(pool.map(lambda first: copy(originals, range(first, NODES, THREADS)), range(1, THREADS + 1)))
+        copied = time.monotonic()
         list(pool.map(lambda first: add_users(range(first, USERS, THREADS)), range(THREADS)))
+    # In its first minute, a node that is not ready is no problem.
+    time.sleep(max(0, copied + 62 - time.monotonic()))
 
     times, sizes, screens = zip(*(run_status() for _ in range(RUNS)), strict=True)
     seconds, screen = statistics.median(times), screens[0]

@@ -35,7 +35,7 @@ against the originals, built from their source:
 A pod can start up to 10 s after its volume is attached, with either: the kubelet first has to report that it uses the volume.
 The times include the scheduler, the controller manager and the kubelet, which share the cores. Both have their defaults,
 except for `--strict-topology` and that neither has a limit on requests. Memory is the `VmRSS` of all processes at rest,
-{pause} s after their start. For that, both run at once without leader election, and see the same bound volumes, none attached.
+{pause} s after their start. For that, both run at once, each with its own Leases, and see the same bound volumes, none attached.
 
 `interop/cluster/run many --write` repeats this and writes this section.
 """
@@ -44,10 +44,6 @@ except for `--strict-topology` and that neither has a limit on requests. Memory 
 class Driver(NetworkDriver):
     # The tests make the attacher compare its volumes with the driver's far more often than it does by default.
     options = SIDECARS | {"attacher": []}
-
-
-class IdleDriver(Driver):
-    election = ()
 
 
 def measure() -> str:
@@ -101,9 +97,8 @@ def seconds_until_attached(names: list[str]) -> float:
 
 def memory() -> list[float]:
     """The megabytes of the sidecars and of csi-identity."""
-    driver = IdleDriver(ours=False)
-    driver.start()
-    driver.ours = True
+    driver = start(ours=False)
+    driver.ours, driver.election = True, (*driver.election, "--leader-election-namespace=kube-system")
     driver.start_controllers()
     time.sleep(PAUSE)
     if any(it.poll() is not None for it in driver.processes):
