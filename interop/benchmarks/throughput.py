@@ -52,8 +52,8 @@ The other steps and sizes, with external-provisioner and external-attacher first
 | volumes | seconds | requests | CPU seconds | peak memory, MB |
 | --- | --- | --- | --- | --- |
 {rows}
-These are means of 3 alternating runs for 1,000, and one run for 10,000, the originals first. Deleting needs both programs, and has their sum. Our
-attacher sends more requests, because it reads the attachment and the volume afresh where the original keeps all in memory.
+These are means of 3 alternating runs for 1,000, and one run for 10,000, the originals first.
+Deleting needs both programs, and has their sum. Ours read each volume again before they delete it.
 
 The objects wait before the programs start. The time is from the first call to the driver until the API server has the last
 result; requests and CPU seconds include the start.
