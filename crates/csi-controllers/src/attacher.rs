@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::{ControllerPublishVolumeRequest, ControllerUnpublishVolumeRequest};
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -41,7 +41,9 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let protected = Index::default();
     let (known, ours) = (protected.clone(), finalizer(&context.driver));
     watches.volumes.push(Box::new(move |event| {
-        known.update(event, |volume| volume.finalizers().contains(&ours).then_some(()));
+        known.update(event, |volume| {
+            volume.finalizers().contains(&ours).then(|| Handle::of(volume).ok())?
+        });
     }));
     let attachments = Arc::new(Attachments {
         context: context.clone(),
@@ -96,6 +98,21 @@ fn finalizer(driver: &Driver) -> String {
     format!("external-attacher/{}", object_name(&driver.name))
 }
 
+/// What it takes to detach a volume. A PersistentVolume cannot change it.
+#[derive(Clone)]
+struct Handle {
+    id: Box<str>,
+    secret: Option<Box<SecretReference>>,
+}
+
+impl Handle {
+    fn of(volume: &PersistentVolume) -> Result<Self, Error> {
+        let (_, csi) = access::csi_volume(volume)?;
+        let secret = csi.controller_publish_secret_ref.map(Box::new);
+        Ok(Self { id: csi.volume_handle.into(), secret })
+    }
+}
+
 struct Attachments {
     context: Context,
     /// Attachments that are there for Kubernetes, but were not for the driver at the last comparison.
@@ -103,7 +120,7 @@ struct Attachments {
     latest: Mutex<Latest>,
     node_ids: NodeIds,
     /// PersistentVolumes that have our finalizer.
-    protected: Index<()>,
+    protected: Index<Handle>,
 }
 
 impl Worker for Attachments {
@@ -223,8 +240,11 @@ impl Attachments {
         let Context { client, plugin, driver, .. } = &self.context;
         let node = &attachment.spec.node_name;
         if driver.can(ControllerCapability::PublishUnpublishVolume) {
-            let volume = self.volume(&attachment, false).await?;
-            let (_, csi) = access::csi_volume(&volume)?;
+            let name = attachment.spec.source.persistent_volume_name.as_deref();
+            let handle = match name.and_then(|name| self.protected.get(name)) {
+                Some(handle) => handle,
+                None => Handle::of(&self.volume(&attachment, false).await?)?,
+            };
             let node_id = self
                 .node_ids
                 .get(&self.context, node)
@@ -233,10 +253,10 @@ impl Attachments {
             let node_id =
                 node_id.ok_or_else(|| format!("node {node} is gone, and its ID is not known"))?;
             let request = ControllerUnpublishVolumeRequest {
-                volume_id: csi.volume_handle,
+                volume_id: handle.id.into(),
                 node_id,
                 // Without it, a driver could look in another account and find nothing attached.
-                secrets: secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await?,
+                secrets: secrets::read(client, handle.secret.as_deref()).await?,
                 ..ControllerUnpublishVolumeRequest::default()
             };
             plugin.call(plugin.controller().controller_unpublish_volume(request)).await?;

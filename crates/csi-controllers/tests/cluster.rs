@@ -161,7 +161,7 @@ pub(crate) fn attachment(cluster: &Cluster) -> Value {
 #[tokio::test]
 async fn a_node_is_not_read_for_each_attachment() {
     let mut cluster = start_with_attachment().await;
-    cluster.set("--worker-threads=1");
+    cluster.set("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
     let add = |name: &str| {
         cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}))
@@ -192,7 +192,7 @@ async fn an_attachment_costs_as_many_requests_as_with_the_original() {
     let counts =
         |plural| ["GET", "PATCH"].map(|verb| cluster.api.count(&format!("{verb} {plural}")));
     // One read of each is the first list.
-    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [2, 1]]);
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [1, 1]]);
 }
 
 #[tokio::test]

@@ -1,11 +1,13 @@
 //! What the driver calls a node.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::Api;
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::api::error::Error;
@@ -16,17 +18,23 @@ const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The answers of the last moment. A watch would keep all nodes of the cluster.
 #[derive(Default)]
-pub(super) struct NodeIds(Mutex<HashMap<String, (Instant, String)>>);
+pub(super) struct NodeIds(Mutex<HashMap<String, (Instant, Answer)>>);
+
+/// Workers that ask at the same time share one request.
+type Answer = Arc<OnceCell<Option<String>>>;
 
 impl NodeIds {
     pub(super) async fn get(&self, context: &Context, node: &str) -> Result<Option<String>, Error> {
-        self.0.lock().retain(|_, (time, _)| time.elapsed() < MAX_AGE);
-        if let Some((_, id)) = self.0.lock().get(node) {
-            return Ok(Some(id.clone()));
-        }
-        let found = Api::<CSINode>::all(context.client.clone()).get_opt(node).await?;
-        let id = found.and_then(|it| Some(context.driver.entry_in(&it)?.node_id.clone()));
-        self.0.lock().extend(id.clone().map(|id| (node.to_owned(), (Instant::now(), id))));
-        Ok(id)
+        let answer = {
+            let mut all = self.0.lock();
+            all.retain(|_, (time, _)| time.elapsed() < MAX_AGE);
+            let new = || (Instant::now(), Answer::default());
+            Arc::clone(&all.entry(node.to_owned()).or_insert_with(new).1)
+        };
+        let read = || async {
+            let found = Api::<CSINode>::all(context.client.clone()).get_opt(node).await?;
+            Ok(found.and_then(|it| Some(context.driver.entry_in(&it)?.node_id.clone())))
+        };
+        answer.get_or_try_init(read).await.cloned()
     }
 }
