@@ -49,7 +49,7 @@ def measure() -> str:
         list(pool.map(lambda first: copy(originals, range(first, NODES, THREADS)), range(1, THREADS + 1)))
         copied = time.monotonic()
         list(pool.map(lambda first: add_users(range(first, USERS, THREADS)), range(THREADS)))
-    # In its first minute, a node that is not ready is no problem.
+    # A new node has a minute to become ready.
     time.sleep(max(0, copied + 62 - time.monotonic()))
 
     times, sizes, screens = zip(*(run_status() for _ in range(RUNS)), strict=True)

@@ -68,7 +68,7 @@ impl Orphans {
     }
 }
 
-/// None if the volume is no longer ours to finish.
+/// None if this replica should stop following the claim.
 fn next(seen: Instant, read: &Result<PersistentVolumeClaim, Error>, now: Instant) -> Option<Claim> {
     match read {
         Ok(claim) if is_pending(claim) => Some(Claim::Pending(now)),
