@@ -1,11 +1,11 @@
-//! A CSI driver: the storage code, and one call that does everything else.
+//! The lower level: a driver that implements the gRPC services itself.
 
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_identity::proto::csi::v1::node_server::Node;
-use csi_identity::{Check, Plugin};
+use csi_identity::{Check, ControllerCapability, Plugin};
 
 #[derive(Parser)]
 struct Args {
@@ -21,8 +21,8 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let disks = Disks::open(&args.data_dir)?;
     Plugin::new("disk.acme.io", env!("CARGO_PKG_VERSION"))?
-        .controller(disks.clone()) // reports CONTROLLER_SERVICE by itself
-        .node(disks)
+        .controller_with([ControllerCapability::CreateDeleteVolume], disks.clone())
+        .node_with([], disks)
         // An outage of the array shows in Probe, and does not restart the driver.
         .check("array", Check::tcp("192.0.2.10:3260")?)
         .run(args.plugin) // socket, kubelet registration, health, SIGTERM

@@ -9,12 +9,14 @@
 //! | answer GetPluginInfo, GetPluginCapabilities and Probe, and serve your services | [`Plugin`] |
 //! | say what the driver depends on | [`Check`], [`Readiness`] |
 //! | register a driver in another process, or call one | [`Agent`], [`Client`] |
-//! | format, mount and expand volumes on a node | the crate [`csi-node`] |
-//! | create, attach, expand and snapshot volumes without sidecars | the crate [`csi-controllers`] |
+//! | serve the Controller service, given how to find, create and delete a volume | the crate [`csi-volumes`] |
+//! | serve the Node service, given where a volume is | the crate [`csi-node`] |
+//! | start all of it with one call, and need no sidecars | the crate [`csi-controllers`] |
 //! | test a driver without a cluster | the crate [`csi-testkit`] |
 //!
 //! The [tutorial] uses them together, from an empty folder to a pod with a volume.
 //!
+//! [`csi-volumes`]: https://docs.rs/csi-volumes
 //! [`csi-node`]: https://docs.rs/csi-node
 //! [`csi-controllers`]: https://docs.rs/csi-controllers
 //! [`csi-testkit`]: https://docs.rs/csi-testkit
@@ -28,12 +30,15 @@
 //!
 //! # Storage calls
 //!
+//! [`Plugin::with`] adds the services of `csi-volumes` and `csi-node`. Below these, a driver can
+//! implement the gRPC services itself:
+//!
 //! ```no_run
 #![doc = include_str!("../examples/driver.rs")]
 //! ```
 //!
-//! Say what your services can do, with [`Plugin::controller_with`] and [`Plugin::node_with`]. Then the
-//! requests they get are complete, each volume has one operation at a time, and methods may block.
+//! With [`Plugin::controller_with`] and [`Plugin::node_with`], the requests that they get are complete,
+//! each volume has one operation at a time, and methods may block.
 //!
 //! # Two instances
 //!
@@ -87,6 +92,7 @@ mod registration;
 mod service;
 mod signals;
 mod storage;
+mod storage_service;
 
 pub use agent::Agent;
 pub use agent_options::{AgentOptions, RegisterWhen, parse_duration};
@@ -104,4 +110,5 @@ pub use node::{check_label, check_node};
 pub use plugin::{Options, Plugin};
 pub use readiness::{Readiness, ReadinessHandle};
 pub use registration::{State, Status};
-pub use storage::{ControllerCapability, NodeCapability};
+pub use storage::{ControllerCapability, Lock, Locks, NodeCapability};
+pub use storage_service::{Declared, StorageService};

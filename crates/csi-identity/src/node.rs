@@ -79,6 +79,13 @@ pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     topology.try_for_each(|(key, value)| check_label(key, value))
 }
 
+/// The label of nodes that says where a local volume is. CSI allows 63 characters before the slash.
+pub(crate) fn node_key(driver: &str) -> String {
+    let prefix = format!("topology.{driver}");
+    let prefix = if prefix.len() > 63 { driver } else { &prefix };
+    format!("{}/node", prefix.to_lowercase())
+}
+
 /// What Kubernetes accepts in a topology, although CSI does not.
 pub(crate) fn topology_warnings(node: &NodeGetInfoResponse) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -155,6 +162,14 @@ mod tests {
     use csi_proto::csi::v1::Topology;
 
     use super::*;
+
+    #[test]
+    fn keys_for_local_volumes_are_valid() {
+        assert_eq!(node_key("Disk.acme.io"), "topology.disk.acme.io/node");
+        let (fits, long) = ("a".repeat(54), "a".repeat(63));
+        assert_eq!(node_key(&fits), format!("topology.{fits}/node"));
+        assert_eq!(node_key(&long), format!("{long}/node"));
+    }
 
     #[test]
     fn node_ids_have_1_to_256_bytes() {

@@ -1,8 +1,11 @@
 //! Build a plugin, bind its socket, run it.
 
+use std::convert::Infallible;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::{Request, Response};
 use axum::middleware;
 use csi_proto::csi::v1::NodeGetInfoResponse;
 use csi_proto::csi::v1::controller_server::{Controller, ControllerServer};
@@ -14,18 +17,20 @@ use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::server::NamedService;
 use tonic::service::Routes;
 
 use crate::capabilities::Capabilities;
-use crate::node::{NodeInfoService, topology_warnings};
+use crate::node::{NodeInfoService, node_key, topology_warnings};
 use crate::prober::Prober;
 use crate::service::{IdentityService, gate};
 use crate::signals::until_signal;
 use crate::storage::{Locks, Managed};
 use crate::{
-    Agent, AgentOptions, Check, ControllerCapability, Error, InvalidValue, Metrics, Monitor,
-    NodeCapability, PluginInfo, Readiness, ReadinessHandle, Service, VolumeExpansion, check_label,
-    check_node,
+    Agent, AgentOptions, Check, ControllerCapability, Declared, Error, InvalidValue, Metrics,
+    Monitor, NodeCapability, PluginInfo, Readiness, ReadinessHandle, Service, StorageService,
+    VolumeExpansion, check_label, check_node,
 };
 
 /// Where a plugin listens, and what runs next to it. Flatten it into your own arguments, or fill
@@ -85,7 +90,11 @@ pub struct Plugin {
     info: PluginInfo,
     capabilities: Capabilities,
     services: Routes,
+    /// They are added at the start.
+    libraries: Vec<Box<dyn StorageService>>,
     node: Option<Arc<dyn Node>>,
+    node_capabilities: Option<Vec<NodeCapability>>,
+    has_local_volumes: bool,
     /// What NodeGetInfo returns. The node ID is empty until it is known.
     node_info: NodeGetInfoResponse,
     /// Of all services with declared capabilities.
@@ -108,7 +117,10 @@ impl Plugin {
             info,
             capabilities: Capabilities::default(),
             services: Routes::default(),
+            libraries: Vec::new(),
             node: None,
+            node_capabilities: None,
+            has_local_volumes: false,
             node_info: NodeGetInfoResponse::default(),
             locks: Locks::default(),
             monitor: Monitor::with_prober(Prober::new(metrics, Some(readiness.clone()))),
@@ -125,7 +137,17 @@ impl Plugin {
         Ok(self)
     }
 
-    /// Serves the Controller service, and reports CONTROLLER_SERVICE.
+    /// Serves a `ControllerService` of `csi-volumes`, or a `NodeService` or `InlineService` of
+    /// `csi-node`, with the capabilities that follow from it. Its calls are taken care of as with
+    /// [`controller_with`](Self::controller_with).
+    pub fn with(mut self, service: impl StorageService) -> Self {
+        self.capabilities.expansion = self.capabilities.expansion.or(service.volume_expansion());
+        self.libraries.push(Box::new(service));
+        self
+    }
+
+    /// Serves a Controller service as it is, and reports CONTROLLER_SERVICE. This is the lowest
+    /// level: the service declares its capabilities, checks its requests and locks its volumes itself.
     pub fn controller(mut self, service: impl Controller) -> Self {
         self.services = self.services.add_service(ControllerServer::new(service));
         self.served_elsewhere(Service::Controller)
@@ -166,15 +188,16 @@ impl Plugin {
     /// [`controller_with`](Self::controller_with) does. NodePublishVolume and NodeUnpublishVolume wait
     /// up to 20 s for their turn, because the pods of one volume start and end together.
     pub fn node_with(
-        self,
+        mut self,
         capabilities: impl IntoIterator<Item = NodeCapability>,
         service: impl Node,
     ) -> Self {
-        let service = Managed::new(service, capabilities, &self.locks);
+        let capabilities = self.node_capabilities.insert(capabilities.into_iter().collect());
+        let service = Managed::new(service, capabilities.clone(), &self.locks);
         self.node(service)
     }
 
-    /// Serves the Node service.
+    /// Serves a Node service as it is, like [`controller`](Self::controller).
     ///
     /// NodeGetInfo is answered with [`Options::node_id`], [`topology`](Self::topology) and
     /// [`max_volumes`](Self::max_volumes), unless the service implements it.
@@ -197,6 +220,18 @@ impl Plugin {
         self.served_elsewhere(Service::SnapshotMetadata)
     }
 
+    /// Serves any other gRPC service on the plugin's socket, such as reflection. It takes a server
+    /// that tonic has generated.
+    pub fn service<S>(mut self, service: S) -> Self
+    where
+        S: tonic::codegen::Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+        S: NamedService + Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+    {
+        self.services = self.services.add_service(service);
+        self
+    }
+
     /// Declares a service that another instance of the same version serves.
     ///
     /// All instances have to report the same capabilities. A driver that runs its Controller service
@@ -214,6 +249,21 @@ impl Plugin {
     pub fn accessibility_constraints(mut self) -> Self {
         self.capabilities.accessibility_constraints = true;
         self
+    }
+
+    /// Declares that a volume can only be used on the node that has created it. The plugin then needs
+    /// a node ID.
+    ///
+    /// The node gets the segment `topology.NAME/node` with its ID, unless the driver's own
+    /// [`topology`](Self::topology) has that value.
+    pub fn local_volumes(mut self) -> Self {
+        self.has_local_volumes = true;
+        self.accessibility_constraints()
+    }
+
+    /// Whether [`local_volumes`](Self::local_volumes) was called.
+    pub fn has_local_volumes(&self) -> bool {
+        self.has_local_volumes
     }
 
     /// Declares when volumes can be expanded.
@@ -309,7 +359,7 @@ impl Plugin {
         if let Some(node_id) = &options.node_id {
             self = self.node_id(node_id)?;
         }
-        self.check_topology()?;
+        self = self.complete()?;
         let listener = Listener::bind(&options.endpoint, &options.bind)?;
         self.allow_probes(&listener, &options.agent);
         if options.agent.is_idle() {
@@ -336,9 +386,41 @@ impl Plugin {
         listener: Listener,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), Error> {
-        self.check_topology()?;
-        self.allow_probes(&listener, &AgentOptions::default());
-        self.serve_with(listener, ServeOptions::default(), shutdown).await
+        let plugin = self.complete()?;
+        plugin.allow_probes(&listener, &AgentOptions::default());
+        plugin.serve_with(listener, ServeOptions::default(), shutdown).await
+    }
+
+    /// Adds what depends on the node ID, or on all declarations.
+    fn complete(mut self) -> Result<Self, InvalidValue> {
+        if self.has_local_volumes {
+            self = self.add_node_to_topology()?;
+        }
+        let topology = self.node_info.accessible_topology.clone();
+        let declared = Declared {
+            expansion: self.capabilities.expansion,
+            local_topology: topology.filter(|_| self.has_local_volumes),
+            node_capabilities: self.node_capabilities.clone(),
+            locks: self.locks.clone(),
+        };
+        for service in take(&mut self.libraries) {
+            self = service.add_to(self, &declared);
+        }
+        self.check_topology().map(|()| self)
+    }
+
+    fn add_node_to_topology(self) -> Result<Self, InvalidValue> {
+        let node = self.node_info.node_id.clone();
+        if node.is_empty() {
+            let expected = "the name of this node, because volumes are local; set --node-id";
+            return Err(InvalidValue::new("node ID", "", expected));
+        }
+        let topology = self.node_info.accessible_topology.as_ref();
+        if topology.is_some_and(|it| it.segments.values().any(|value| *value == node)) {
+            return Ok(self);
+        }
+        let key = node_key(&self.info.0.name);
+        self.topology(&key, &node)
     }
 
     fn allow_probes(&self, listener: &Listener, options: &AgentOptions) {

@@ -305,17 +305,25 @@ fn check(fields: &[(&str, &dyn Field)]) -> Result<(), Status> {
 
 /// The volumes and snapshots that calls change or copy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Locks(Arc<Mutex<HashMap<String, Arc<RwLock<()>>>>>);
+pub struct Locks(Arc<Mutex<HashMap<String, Arc<RwLock<()>>>>>);
 
 /// Unlocks its volumes when it is dropped.
-#[derive(Default)]
-struct Lock {
+#[derive(Debug, Default)]
+#[must_use = "the volume is unlocked when this is dropped"]
+pub struct Lock {
     volumes: Vec<String>,
     changed: Vec<OwnedRwLockWriteGuard<()>>,
     copied: Vec<OwnedRwLockReadGuard<()>>,
 }
 
 impl Locks {
+    /// Locks one more volume or snapshot for a call that has found out its ID. Fails with ABORTED
+    /// while a call changes or copies it, also if that is the same call.
+    pub fn try_lock(&self, id: &str) -> Result<Lock, Status> {
+        let guard = self.of(id).try_write_owned().map_err(|_| in_use(id))?;
+        Ok(Lock { volumes: vec![id.to_owned()], changed: vec![guard], copied: Vec::new() })
+    }
+
     /// Keeps other calls from changing these volumes, and from copying those that are changed here.
     ///
     /// Calls that wait get a volume in the order in which they came.
@@ -333,19 +341,14 @@ impl Locks {
                 if lock.volumes.iter().any(|locked| locked == volume) {
                     continue;
                 }
-                let in_use = || {
-                    Status::aborted(format!(
-                        "another operation on {volume} is running; repeat the call later"
-                    ))
-                };
                 let guard = self.of(volume);
                 if !is_changed {
-                    lock.copied.push(guard.try_read_owned().map_err(|_| in_use())?);
+                    lock.copied.push(guard.try_read_owned().map_err(|_| in_use(volume))?);
                 } else if wait.is_zero() {
-                    lock.changed.push(guard.try_write_owned().map_err(|_| in_use())?);
+                    lock.changed.push(guard.try_write_owned().map_err(|_| in_use(volume))?);
                 } else {
                     let guard = timeout(wait, guard.write_owned()).await;
-                    lock.changed.push(guard.map_err(|_| in_use())?);
+                    lock.changed.push(guard.map_err(|_| in_use(volume))?);
                 }
                 lock.volumes.push(volume.to_owned());
             }
@@ -359,6 +362,10 @@ impl Locks {
         locks.retain(|_, volume| Arc::strong_count(volume) > 1);
         Arc::clone(locks.entry(volume.to_owned()).or_default())
     }
+}
+
+fn in_use(volume: &str) -> Status {
+    Status::aborted(format!("another operation on {volume} is running; repeat the call later"))
 }
 
 /// Runs a method on its own thread, where it may block. If it takes too long, the caller gets an

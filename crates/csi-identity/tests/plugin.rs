@@ -122,6 +122,33 @@ async fn node_info_comes_from_the_driver_or_the_options() {
 }
 
 #[tokio::test]
+async fn local_volumes_have_a_topology_that_names_the_node() {
+    let zone = || plugin().topology("acme.io/zone", "z1").unwrap();
+    for (plugin, expected) in [
+        (plugin(), vec!["topology.disk.acme.io/node"]),
+        (zone(), vec!["acme.io/zone", "topology.disk.acme.io/node"]),
+        (zone().topology("acme.io/host", "node-1").unwrap(), vec!["acme.io/host", "acme.io/zone"]),
+    ] {
+        let plugin = Running::start(plugin.local_volumes().node_id("node-1").unwrap());
+        let topology = plugin.client.node_info().await.unwrap().accessible_topology.unwrap();
+        let mut keys = Vec::from_iter(topology.segments.into_keys());
+        keys.sort();
+        assert_eq!(keys, expected);
+    }
+}
+
+#[tokio::test]
+async fn another_service_shares_the_socket_and_does_not_wait_for_readiness() {
+    let (_, service) = tonic_health::server::health_reporter();
+    let starting = plugin().check("never", csi_identity::Check::path("/nonexistent"));
+    let plugin = Running::start(starting.gate_on_readiness().service(service));
+    let channel = grpc_socket::Channel::new(plugin.endpoint.clone(), &Default::default());
+    let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
+    client.check(tonic_health::pb::HealthCheckRequest::default()).await.unwrap();
+    assert_eq!(plugin.client.probe().await.unwrap(), Some(false));
+}
+
+#[tokio::test]
 async fn contradictions_are_reported_before_there_is_a_socket() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
