@@ -1,0 +1,48 @@
+//! One way in which a volume is used.
+
+use std::fmt;
+
+use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
+
+/// One way in which a volume is used: CSI's volume capability, with defaults filled in.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Access {
+    /// How many nodes and pods read and write.
+    pub mode: Mode,
+    /// Whether pods get the device, and not a file system.
+    pub is_block: bool,
+    /// The file system of a disk, in lower case. `None` for a raw block volume or a directory.
+    pub fs_type: Option<String>,
+    /// The mount options of the StorageClass. They can have passwords.
+    pub mount_options: Vec<String>,
+}
+
+impl Access {
+    /// Whether several nodes use the volume at once.
+    pub fn is_multi_node(&self) -> bool {
+        use Mode::*;
+        matches!(self.mode, MultiNodeReaderOnly | MultiNodeSingleWriter | MultiNodeMultiWriter)
+    }
+
+    /// Whether the access mode lets no pod write.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
+    }
+}
+
+/// A directory that one node writes to, for a unit test.
+impl Default for Access {
+    fn default() -> Self {
+        let (is_block, fs_type, mount_options) = Default::default();
+        Self { mode: Mode::SingleNodeWriter, is_block, fs_type, mount_options }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = formatter.debug_struct("Access");
+        fields.field("mode", &self.mode).field("is_block", &self.is_block);
+        fields.field("fs_type", &self.fs_type).finish_non_exhaustive()
+    }
+}

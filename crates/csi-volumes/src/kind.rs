@@ -1,0 +1,251 @@
+//! What the volumes of a driver are, and so which sizes and uses are possible.
+
+use csi_identity::proto::csi::v1::volume_capability::AccessType;
+use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
+use csi_identity::proto::csi::v1::{CapacityRange, VolumeCapability};
+use tonic::Status;
+
+use crate::Access;
+use crate::parameters::one_of;
+
+/// For claims without a size.
+const DEFAULT_SIZE: u64 = 1 << 30;
+
+/// Sizes are signed numbers in CSI.
+const LARGEST: u64 = i64::MAX as u64;
+
+/// Below these, `mkfs` fails, or the journal leaves no room.
+const SMALLEST: [(&str, u64); 2] = [("ext4", 16 << 20), ("xfs", 300 << 20)];
+
+/// What the volumes of a driver are. The service refuses each claim that does not fit.
+///
+/// By default, a volume is used on one node at a time, and can have any size.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Kind {
+    /// None for directories.
+    file_systems: Option<Vec<String>>,
+    has_raw_block: bool,
+    is_multi_node: bool,
+    min: u64,
+    max: u64,
+    unit: u64,
+}
+
+impl Kind {
+    /// Disks, with one of these file systems. The first is for claims that name none.
+    ///
+    /// Sizes are multiples of 4 KiB, and at least 16 MiB with ext4 and 300 MiB with XFS.
+    pub fn disk(file_systems: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        let names = file_systems.into_iter().map(|name| name.as_ref().to_lowercase());
+        Self { file_systems: Some(names.collect()), unit: 4096, ..Self::directory() }
+    }
+
+    /// Directories or shares, for which the `fsType` of a claim does not count.
+    pub fn directory() -> Self {
+        let (file_systems, has_raw_block, is_multi_node) = Default::default();
+        Self { file_systems, has_raw_block, is_multi_node, min: 1, max: LARGEST, unit: 1 }
+    }
+
+    /// Allows claims with `volumeMode: Block`. Only disks can have that.
+    pub fn raw_block(mut self) -> Self {
+        self.has_raw_block = true;
+        self
+    }
+
+    /// Allows ReadOnlyMany and ReadWriteMany. The file system of a disk still takes no writer while
+    /// several nodes use it.
+    pub fn multi_node(mut self) -> Self {
+        self.is_multi_node = true;
+        self
+    }
+
+    /// Gives smaller claims so many bytes.
+    pub fn min_size(mut self, bytes: u64) -> Self {
+        self.min = bytes.max(1);
+        self
+    }
+
+    /// Refuses claims for more than so many bytes.
+    pub fn max_size(mut self, bytes: u64) -> Self {
+        self.max = bytes.min(LARGEST);
+        self
+    }
+
+    /// Rounds sizes up to a multiple of so many bytes.
+    pub fn size_unit(mut self, bytes: u64) -> Self {
+        self.unit = bytes.max(1);
+        self
+    }
+
+    /// The size that a volume grows to, for a driver that expands volumes in its Node service. One
+    /// that is large enough keeps its size.
+    pub fn grown_size(&self, size: u64, range: CapacityRange) -> Result<u64, Status> {
+        let range = Range::read(Some(range))?;
+        if size >= range.required { Ok(size) } else { self.size(range, size) }
+    }
+
+    /// The size of a new volume that needs at least so many bytes for its content.
+    pub(crate) fn size(&self, range: Range, content: u64) -> Result<u64, Status> {
+        let wanted = match range.required {
+            0 => DEFAULT_SIZE.min(range.limit.min(self.max) / self.unit * self.unit),
+            required => required,
+        };
+        let size = wanted.max(content).max(self.min).checked_next_multiple_of(self.unit);
+        let (size, limit) = (size.unwrap_or(u64::MAX), range.limit.min(self.max));
+        if size > limit {
+            let reason = format!("the volume needs {size} bytes, but at most {limit} are allowed");
+            return Err(Status::out_of_range(reason));
+        }
+        Ok(size)
+    }
+
+    pub(crate) fn is_disk(&self) -> bool {
+        self.file_systems.is_some()
+    }
+
+    /// Fails with INVALID_ARGUMENT for a use that these volumes cannot have. `class_fs_type` counts if
+    /// the capability names no file system.
+    pub(crate) fn access(
+        &self,
+        capability: &VolumeCapability,
+        class_fs_type: &str,
+    ) -> Result<Access, Status> {
+        let mode = capability.access_mode.unwrap_or_default().mode();
+        let mut access = Access { mode, ..Access::default() };
+        match &capability.access_type {
+            _ if mode == Mode::Unknown => return refuse("volume_capability has no access mode"),
+            None => return refuse("volume_capability has no access type"),
+            Some(AccessType::Block(_)) if self.has_raw_block && self.is_disk() => {
+                access.is_block = true;
+            }
+            Some(AccessType::Block(_)) => {
+                return refuse("raw block volumes are not supported; use volumeMode Filesystem");
+            }
+            Some(AccessType::Mount(mount)) => {
+                let name = if mount.fs_type.is_empty() { class_fs_type } else { &mount.fs_type };
+                access.fs_type = self.file_system(name)?;
+                access.mount_options = mount.mount_flags.clone();
+            }
+        }
+        let reason = match &access.fs_type {
+            _ if !access.is_multi_node() => return Ok(access),
+            _ if !self.is_multi_node => "a volume can only be used on one node".to_owned(),
+            Some(fs) if !access.is_read_only() => format!("{fs} breaks on several nodes"),
+            _ => return Ok(access),
+        };
+        let mode = mode.as_str_name();
+        refuse(format!("access mode {mode} does not work: {reason}; use ReadWriteOnce"))
+    }
+
+    fn file_system(&self, name: &str) -> Result<Option<String>, Status> {
+        let Some(known) = &self.file_systems else { return Ok(None) };
+        match known.iter().find(|it| name.is_empty() || it.eq_ignore_ascii_case(name)) {
+            Some(found) => Ok(Some(found.clone())),
+            None if known.is_empty() => refuse("volumes have no file system; use volumeMode Block"),
+            None => refuse(format!("invalid fs_type {name:?}: expected {}", one_of(known))),
+        }
+    }
+}
+
+/// The bytes that an empty file system needs.
+pub(crate) fn smallest(fs_type: Option<&str>) -> u64 {
+    SMALLEST.iter().find(|(name, _)| Some(*name) == fs_type).map_or(0, |(_, size)| *size)
+}
+
+/// The sizes that a caller accepts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Range {
+    required: u64,
+    limit: u64,
+}
+
+impl Range {
+    pub(crate) fn read(range: Option<CapacityRange>) -> Result<Self, Status> {
+        let CapacityRange { required_bytes, limit_bytes } = range.unwrap_or_default();
+        let (Ok(required), Ok(limit)) = (required_bytes.try_into(), limit_bytes.try_into()) else {
+            return refuse(format!(
+                "invalid capacity_range {required_bytes} to {limit_bytes}: expected 0 or more bytes"
+            ));
+        };
+        Ok(Self { required, limit: if limit == 0 { u64::MAX } else { limit } })
+    }
+
+    /// A size of 0 is not known, and so may fit.
+    pub(crate) fn allows(self, size: u64) -> bool {
+        size == 0 || (self.required..=self.limit).contains(&size)
+    }
+}
+
+fn refuse<T>(reason: impl Into<String>) -> Result<T, Status> {
+    Err(Status::invalid_argument(reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use tonic::Code;
+
+    use super::*;
+
+    fn range(required_bytes: i64, limit_bytes: i64) -> CapacityRange {
+        CapacityRange { required_bytes, limit_bytes }
+    }
+
+    #[test]
+    fn sizes_of_new_volumes() {
+        let kind = Kind::disk(["ext4"]).min_size(8192).max_size(1 << 40);
+        for (required, limit, content, expected) in [
+            (0, 0, 0, Ok(1 << 30)),
+            (1, 0, 0, Ok(8192)),
+            (16_777_217, 0, 0, Ok(16_781_312)),
+            (0, 20_000_001, 0, Ok(19_996_672)),
+            (8192, 0, 1 << 20, Ok(1 << 20)),
+            (8192, 8192, 1 << 20, Err(Code::OutOfRange)),
+            (16_777_217, 16_777_218, 0, Err(Code::OutOfRange)),
+            (1 << 20, 8192, 0, Err(Code::OutOfRange)),
+            (i64::MAX, 0, 0, Err(Code::OutOfRange)),
+            (-1, 0, 0, Err(Code::InvalidArgument)),
+            (1, -1, 0, Err(Code::InvalidArgument)),
+        ] {
+            let size = Range::read(Some(range(required, limit)));
+            let size = size.and_then(|range| kind.size(range, content));
+            assert_eq!(size.map_err(|it| it.code()), expected, "{required} {limit} {content}");
+        }
+    }
+
+    #[test]
+    fn volumes_never_shrink() {
+        let kind = Kind::disk(["ext4"]).max_size(1 << 20);
+        for (required, limit, expected) in [
+            (0, 0, Ok(8192)),
+            (4096, 4096, Ok(8192)),
+            (8193, 0, Ok(12288)),
+            (1 << 21, 0, Err(Code::OutOfRange)),
+        ] {
+            let size = kind.grown_size(8192, range(required, limit));
+            assert_eq!(size.map_err(|it| it.code()), expected, "{required} {limit}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_size_is_refused_only_if_none_fits(
+            [required, limit, content, min, max, unit] in prop::array::uniform6(0..40_u64),
+        ) {
+            let kind = Kind::directory().min_size(min).max_size(max).size_unit(unit);
+            let range = Range::read(Some(range(required as i64, limit as i64))).unwrap();
+            let fits = |size: u64| {
+                range.allows(size) && (min.max(content).max(1)..=max).contains(&size)
+                    && size.is_multiple_of(unit.max(1))
+            };
+            match kind.size(range, content) {
+                Ok(size) => prop_assert!(fits(size), "{size}"),
+                Err(_) => prop_assert!(!(1..100).any(fits)),
+            }
+        }
+    }
+}

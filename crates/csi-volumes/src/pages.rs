@@ -1,0 +1,62 @@
+//! Pages of ListVolumes and ListSnapshots.
+
+use tonic::Status;
+
+/// One page of a list, and the token for the next.
+///
+/// The token has the last ID of the page, so the list may change in the meantime.
+pub(crate) fn page<T>(
+    mut all: Vec<T>,
+    id: impl Fn(&T) -> &str,
+    token: &str,
+    max: i32,
+) -> Result<(Vec<T>, String), Status> {
+    let after = match token.strip_prefix("after:") {
+        Some(id) => id,
+        None if token.is_empty() => "",
+        None => return Err(Status::aborted(format!("invalid starting_token {token:?}"))),
+    };
+    let max = usize::try_from(max).map_err(|_| {
+        Status::invalid_argument(format!("invalid max_entries {max}: expected 0 or more"))
+    })?;
+    all.retain(|it| id(it) > after);
+    all.sort_unstable_by(|a, b| id(a).cmp(id(b)));
+    if max == 0 || all.len() <= max {
+        return Ok((all, String::new()));
+    }
+    all.truncate(max);
+    let next = format!("after:{}", id(&all[max - 1]));
+    Ok((all, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::hash_set;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn each_entry_comes_once_while_those_before_it_are_deleted(
+            ids in hash_set("(after:)?[a-cé:]{1,3}", 0..20),
+            max in 0..5,
+        ) {
+            let (mut left, mut seen, mut token) = (Vec::from_iter(ids.clone()), vec![], String::new());
+            loop {
+                let (entries, next) = page(left.clone(), |it| it, &token, max).unwrap();
+                prop_assert!(max == 0 || entries.len() <= max as usize);
+                left.retain(|it| Some(it) != entries.last());
+                seen.extend(entries);
+                token = next;
+                if token.is_empty() {
+                    break;
+                }
+            }
+            prop_assert!(seen.is_sorted() && seen.len() == ids.len(), "{seen:?}");
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! Reads the parameters of a class, which are all text, into the driver's own type.
+
+use std::collections::HashMap;
+use std::fmt::{self, Display};
+
+use serde::de::{self, DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
+use serde::forward_to_deserialize_any;
+use tonic::Status;
+
+/// Keys with this prefix are Kubernetes' own, such as the name of the claim.
+const RESERVED: &str = "csi.storage.k8s.io/";
+pub(crate) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+
+/// Fails with INVALID_ARGUMENT, and names the key. `others` are keys that the caller obeys itself.
+pub(crate) fn parse<T: DeserializeOwned>(
+    parameters: &HashMap<String, String>,
+    others: &[&str],
+) -> Result<T, Status> {
+    let mut entries: Vec<_> = parameters.iter().map(|(key, text)| Value { key, text }).collect();
+    // So that the same mistake is reported each time.
+    entries.sort_unstable_by_key(|entry| entry.key);
+    T::deserialize(Class { entries, others })
+        .map_err(|Error(reason)| Status::invalid_argument(reason))
+}
+
+/// The file system that a StorageClass names. The provisioner passes on only the old key, but the
+/// request for a capacity has the new one.
+pub(crate) fn fs_type(parameters: &HashMap<String, String>) -> &str {
+    parameters.iter().find(|(key, _)| is_fs_type(key)).map_or("", |(_, name)| name)
+}
+
+/// `a, b or c`
+pub(crate) fn one_of(names: &[impl AsRef<str>]) -> String {
+    let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
+    match names.split_last() {
+        None => "none".to_owned(),
+        Some((only, [])) => (*only).to_owned(),
+        Some((last, others)) => format!("{} or {last}", others.join(", ")),
+    }
+}
+
+fn is_fs_type(key: &str) -> bool {
+    key.strip_prefix(RESERVED).unwrap_or(key).eq_ignore_ascii_case("fstype")
+}
+
+#[derive(Debug)]
+struct Error(String);
+
+impl de::Error for Error {
+    fn custom<T: Display>(reason: T) -> Self {
+        Self(reason.to_string())
+    }
+
+    fn missing_field(key: &'static str) -> Self {
+        Self(format!("parameter {key:?} is missing"))
+    }
+
+    fn unknown_variant(_: &str, expected: &'static [&'static str]) -> Self {
+        Self(format!("expected {}", one_of(expected)))
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl Display for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(formatter)
+    }
+}
+
+/// All parameters.
+struct Class<'a> {
+    entries: Vec<Value<'a>>,
+    others: &'a [&'a str],
+}
+
+impl Class<'_> {
+    /// Leaves the entries that have a field, and refuses those that would be ignored.
+    fn keep(&mut self, fields: &[&str]) -> Result<(), Error> {
+        let is_known =
+            |key: &str| fields.contains(&key) || key.starts_with(RESERVED) || is_fs_type(key);
+        if let Some(Value { key, .. }) = self.entries.iter().find(|entry| !is_known(entry.key)) {
+            let own = fields.iter().filter(|field| !field.starts_with(RESERVED));
+            let expected = one_of(&Vec::from_iter(self.others.iter().chain(own)));
+            return Err(Error(format!("unknown parameter {key:?}; expected {expected}")));
+        }
+        self.entries.retain(|entry| fields.contains(&entry.key));
+        Ok(())
+    }
+}
+
+impl<'de> Deserializer<'de> for Class<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_map(Entries { rest: self.entries.into_iter(), current: None })
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        mut self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.keep(fields)?;
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
+        self.keep(&[])?;
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_unit(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option seq
+        tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+/// Adds the key to each error about a value, also to those of the driver's own types.
+struct Entries<'a> {
+    rest: std::vec::IntoIter<Value<'a>>,
+    current: Option<Value<'a>>,
+}
+
+impl<'de> de::MapAccess<'de> for Entries<'_> {
+    type Error = Error;
+
+    fn next_key_seed<K: de::DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
+        self.current = self.rest.next();
+        self.current.map(|entry| seed.deserialize(entry.key.into_deserializer())).transpose()
+    }
+
+    fn next_value_seed<V: de::DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        let entry = self.current.ok_or_else(|| Error("a value has no key".to_owned()))?;
+        let Value { key, text } = entry;
+        seed.deserialize(entry).map_err(|error| Error(format!("invalid {key} {text:?}: {error}")))
+    }
+}
+
+/// One parameter.
+#[derive(Clone, Copy)]
+struct Value<'a> {
+    key: &'a str,
+    text: &'a str,
+}
+
+macro_rules! numbers {
+    ($($method:ident $visit:ident $type:ident;)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            let expected = || format!("expected a whole number from {} to {}", $type::MIN, $type::MAX);
+            visitor.$visit(self.text.trim().parse().map_err(|_| Error(expected()))?)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Value<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_str(self.text)
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let value = self.text.trim().to_lowercase().parse();
+        visitor.visit_bool(value.map_err(|_| Error("expected \"true\" or \"false\"".to_owned()))?)
+    }
+
+    numbers! {
+        deserialize_i8 visit_i8 i8; deserialize_i16 visit_i16 i16; deserialize_i32 visit_i32 i32;
+        deserialize_i64 visit_i64 i64; deserialize_u8 visit_u8 u8; deserialize_u16 visit_u16 u16;
+        deserialize_u32 visit_u32 u32; deserialize_u64 visit_u64 u64;
+    }
+
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_f64(visitor)
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let number = self.text.trim().parse().ok().filter(|it: &f64| it.is_finite());
+        visitor.visit_f64(number.ok_or_else(|| Error("expected a number".to_owned()))?)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_enum(self.text.into_deserializer())
+    }
+
+    forward_to_deserialize_any! {
+        i128 u128 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map struct
+        identifier ignored_any
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[derive(Debug, Default, PartialEq, Deserialize)]
+    #[serde(rename_all = "camelCase", deny_unknown_fields)]
+    struct Disk {
+        pool: String,
+        #[serde(default)]
+        thin: bool,
+        #[serde(alias = "iops")]
+        max_iops: Option<u16>,
+        tier: Option<Tier>,
+        server: Option<IpAddr>,
+        #[serde(rename = "csi.storage.k8s.io/pvc/name")]
+        claim: Option<String>,
+    }
+
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    enum Tier {
+        Fast,
+        Slow,
+    }
+
+    fn read<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+        let entries = text.split_whitespace().filter_map(|entry| entry.split_once('='));
+        let parameters = entries.map(|(key, value)| (key.into(), value.into())).collect();
+        parse(&parameters, &[]).map_err(|error| error.message().to_owned())
+    }
+
+    #[test]
+    fn accepted() {
+        let disk = || Disk { pool: "1".into(), ..Disk::default() };
+        for (text, expected) in [
+            ("fsType=xfs csi.storage.k8s.io/pv/name=pv", disk()),
+            ("thin=True iops=7", Disk { thin: true, max_iops: Some(7), ..disk() }),
+            ("tier=slow", Disk { tier: Some(Tier::Slow), ..disk() }),
+            ("csi.storage.k8s.io/pvc/name=data", Disk { claim: Some("data".into()), ..disk() }),
+        ] {
+            assert_eq!(read(&format!("pool=1 {text}")), Ok(expected));
+        }
+        assert_eq!(read("csi.storage.k8s.io/pv/name=pv"), Ok(()));
+        assert_eq!(read("any=1"), Ok(HashMap::from([("any".to_owned(), 1)])));
+    }
+
+    #[test]
+    fn rejected() {
+        for (text, expected) in [
+            ("", r#"parameter "pool" is missing"#),
+            (
+                "pol=a",
+                r#"unknown parameter "pol"; expected pool, thin, iops, maxIops, tier or server"#,
+            ),
+            ("thin=yes", r#"invalid thin "yes": expected "true" or "false""#),
+            ("maxIops=-1", r#"invalid maxIops "-1": expected a whole number from 0 to 65535"#),
+            ("tier=Fast", r#"invalid tier "Fast": expected fast or slow"#),
+            ("server=nas", r#"invalid server "nas": invalid IP address syntax"#),
+        ] {
+            assert_eq!(read::<Disk>(text).unwrap_err(), expected);
+        }
+        assert_eq!(read::<()>("a=b").unwrap_err(), r#"unknown parameter "a"; expected none"#);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_parameter_is_obeyed_or_named(
+            key in "thin|tier|server|maxIops|\\PC{0,8}",
+            value in "true|fast|[0-9]{1,6}|\\PC{0,8}",
+        ) {
+            let parameters = [("pool".into(), "a".into()), (key.clone(), value.clone())].into();
+            match parse::<Disk>(&parameters, &[]) {
+                Ok(disk) => prop_assert_ne!(disk, Disk { pool: "a".into(), ..Disk::default() }),
+                Err(error) => {
+                    let names = [format!("{key:?};"), format!("{key} {value:?}")];
+                    prop_assert!(names.iter().any(|name| error.message().contains(name)));
+                }
+            }
+        }
+    }
+}

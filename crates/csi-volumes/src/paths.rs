@@ -1,0 +1,24 @@
+//! Keeps an ID from leading out of a driver's directory.
+
+use std::path::{Path, PathBuf};
+
+use tonic::Status;
+
+/// The file in `dir` that has the name or ID of a volume.
+///
+/// Fails with INVALID_ARGUMENT for one that is empty, has more than 200 bytes, has a `/` or begins
+/// with a dot. So names with a dot at the start are free for work in progress.
+///
+/// ```
+/// # use std::path::Path;
+/// assert_eq!(csi_volumes::path_in("/data", "pvc-1")?, Path::new("/data/pvc-1"));
+/// assert!(csi_volumes::path_in("/data", "../etc").is_err());
+/// # Ok::<(), tonic::Status>(())
+/// ```
+pub fn path_in(dir: impl AsRef<Path>, id: &str) -> Result<PathBuf, Status> {
+    if id.is_empty() || id.len() > 200 || id.starts_with('.') || id.contains(['/', '\0']) {
+        let expected = "1 to 200 bytes without '/', and no '.' at the start";
+        return Err(Status::invalid_argument(format!("invalid name {id:?}: expected {expected}")));
+    }
+    Ok(dir.as_ref().join(id))
+}

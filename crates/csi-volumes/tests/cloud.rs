@@ -1,0 +1,230 @@
+//! A driver with all capabilities. The ID of what it creates is `id-` and the name.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use csi_identity::proto::csi::v1::Topology;
+use csi_volumes::*;
+use parking_lot::{Mutex, MutexGuard};
+use serde::Deserialize;
+use tokio::sync::Barrier;
+use tonic::{Code, Status};
+
+#[derive(Clone, Default)]
+pub(crate) struct Cloud(Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) volumes: BTreeMap<String, Volume>,
+    pub(crate) snapshots: BTreeMap<String, Snapshot>,
+    /// Volume and node
+    pub(crate) attached: Vec<(String, String)>,
+    pub(crate) speeds: HashMap<String, u32>,
+    /// All that the driver was asked to create.
+    pub(crate) orders: Vec<NewVolume<Class>>,
+    /// For the next creation.
+    pub(crate) fault: Option<Fault>,
+    pub(crate) cannot_find: bool,
+    pub(crate) cannot_delete: bool,
+}
+
+pub(crate) enum Fault {
+    FailsHalfway(Code),
+    FailsAtTheEnd(Code),
+    TakesLong,
+    /// Meets the test twice.
+    Waits(Arc<Barrier>),
+    OtherId,
+}
+
+#[derive(Clone, Deserialize)]
+pub(crate) struct Class {
+    #[serde(default)]
+    pub(crate) thin: bool,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Speed {
+    iops: u32,
+}
+
+impl Cloud {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+}
+
+#[tonic::async_trait]
+impl Volumes for Cloud {
+    type Parameters = Class;
+
+    async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>, Status> {
+        Ok(Some(format!("id-{name}")))
+    }
+
+    async fn find_volume(&self, id: &str, _: &Call) -> Result<Option<Volume>, Status> {
+        let state = self.state();
+        if state.cannot_find {
+            return Err(Status::internal("damaged"));
+        }
+        Ok(state.volumes.get(id).cloned())
+    }
+
+    async fn create_volume(&self, new: &NewVolume<Class>, _: &Call) -> Result<Volume, Status> {
+        let (id, fault) = (format!("id-{}", new.name), self.state().fault.take());
+        self.state().orders.push(new.clone());
+        let finished = Volume::finished(&id, new.size).origin(new.origin.clone());
+        let (volume, error) = match fault {
+            Some(Fault::FailsHalfway(code)) => (Volume::unfinished(&id), Some(code)),
+            Some(Fault::FailsAtTheEnd(code)) => (finished, Some(code)),
+            Some(Fault::TakesLong) => (Volume::unfinished(&id), None),
+            Some(Fault::OtherId) => (Volume::finished("other", new.size), None),
+            Some(Fault::Waits(test)) => {
+                test.wait().await;
+                test.wait().await;
+                (finished, None)
+            }
+            None => (finished, None),
+        };
+        self.state().volumes.insert(id, volume.clone());
+        error.map_or(Ok(volume), |code| Err(Status::new(code, "the cloud fails")))
+    }
+
+    async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
+        let mut state = self.state();
+        if state.cannot_delete {
+            return Err(Status::internal("cannot delete"));
+        }
+        state.volumes.remove(id).map(drop).ok_or_else(|| Status::internal("no such disk"))
+    }
+
+    async fn check_access(
+        &self,
+        access: &Access,
+        _: Option<&Volume>,
+        _: &Call,
+    ) -> Result<(), Status> {
+        match access.mount_options.first() {
+            Some(option) => Err(Status::invalid_argument(format!("unknown option {option}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Expansion for Cloud {
+    async fn expand_volume(&self, volume: &Volume, size: u64, _: &Call) -> Result<u64, Status> {
+        self.state().volumes.get_mut(&volume.id).unwrap().size = size;
+        Ok(size)
+    }
+}
+
+#[tonic::async_trait]
+impl Clones for Cloud {
+    async fn clone_volume(
+        &self,
+        new: &NewVolume<Class>,
+        _: &Volume,
+        call: &Call,
+    ) -> Result<Volume, Status> {
+        self.create_volume(new, call).await
+    }
+}
+
+#[tonic::async_trait]
+impl Snapshots for Cloud {
+    type SnapshotParameters = ();
+
+    async fn find_snapshot(&self, id: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
+        Ok(self.state().snapshots.get(id).cloned())
+    }
+
+    async fn create_snapshot(
+        &self,
+        new: &NewSnapshot,
+        of: &Volume,
+        _: &Call,
+    ) -> Result<Snapshot, Status> {
+        let mut state = self.state();
+        if let Some(Fault::FailsHalfway(code)) = state.fault.take() {
+            state.snapshots.insert(new.name.clone(), Snapshot::unfinished(&new.name));
+            return Err(Status::new(code, "the cloud fails"));
+        }
+        let snapshot = Snapshot::finished(&new.name, &of.id, of.size, SystemTime::now());
+        state.snapshots.insert(new.name.clone(), snapshot.clone());
+        Ok(snapshot)
+    }
+
+    async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<(), Status> {
+        self.state().snapshots.remove(id).map(drop).ok_or_else(|| Status::internal("no snapshot"))
+    }
+
+    /// Does not store the origin.
+    async fn restore_snapshot(
+        &self,
+        new: &NewVolume<Class>,
+        _: &Snapshot,
+        _: &Call,
+    ) -> Result<Volume, Status> {
+        let volume = Volume::finished(format!("id-{}", new.name), new.size);
+        self.state().volumes.insert(volume.id.clone(), volume.clone());
+        Ok(volume)
+    }
+}
+
+#[tonic::async_trait]
+impl Attachment for Cloud {
+    async fn attach_volume(
+        &self,
+        volume: &Volume,
+        node: &str,
+        _: &Access,
+        call: &Call,
+    ) -> Result<HashMap<String, String>, Status> {
+        self.detach_volume(volume, node, call).await?;
+        self.state().attached.push((volume.id.clone(), node.to_owned()));
+        Ok(call.secrets.clone())
+    }
+
+    async fn detach_volume(&self, volume: &Volume, node: &str, _: &Call) -> Result<(), Status> {
+        self.state().attached.retain(|it| *it != (volume.id.clone(), node.to_owned()));
+        Ok(())
+    }
+
+    async fn attached_nodes(&self, volume: &Volume, _: &Call) -> Result<Vec<String>, Status> {
+        let attached = self.state().attached.clone().into_iter();
+        Ok(attached.filter(|(id, _)| *id == volume.id).map(|(_, node)| node).collect())
+    }
+}
+
+#[tonic::async_trait]
+impl Modification for Cloud {
+    type Attributes = Speed;
+
+    async fn modify_volume(&self, volume: &Volume, speed: &Speed, _: &Call) -> Result<(), Status> {
+        self.state().speeds.insert(volume.id.clone(), speed.iops);
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl Capacity for Cloud {
+    async fn capacity(&self, class: Option<&Class>, _: Option<&Topology>) -> Result<Space, Status> {
+        Ok(Space::new(if class.is_some_and(|it| it.thin) { u64::MAX } else { 100 }))
+    }
+}
+
+#[tonic::async_trait]
+impl VolumeList for Cloud {
+    async fn list_volumes(&self) -> Result<Vec<Volume>, Status> {
+        Ok(self.state().volumes.values().rev().cloned().collect())
+    }
+}
+
+#[tonic::async_trait]
+impl SnapshotList for Cloud {
+    async fn list_snapshots(&self, _: &Call) -> Result<Vec<Snapshot>, Status> {
+        Ok(self.state().snapshots.values().cloned().collect())
+    }
+}

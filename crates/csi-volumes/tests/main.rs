@@ -1,0 +1,116 @@
+//! The Controller service on a socket, with a driver whose volumes are in memory.
+
+#![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
+
+mod cloud;
+mod creation;
+mod optional;
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::controller_client::ControllerClient;
+use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
+use csi_identity::proto::csi::v1::volume_capability::{
+    AccessMode, AccessType, BlockVolume, MountVolume,
+};
+use csi_identity::proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use csi_identity::proto::csi::v1::*;
+use csi_identity::{Endpoint, Listener, Plugin};
+use csi_volumes::{ControllerService, Kind};
+use grpc_socket::Channel;
+use tempfile::TempDir;
+use tonic::{Code, Status};
+
+use crate::cloud::{Cloud, Fault};
+
+const MIB: i64 = 1 << 20;
+
+struct Served {
+    cloud: Cloud,
+    client: ControllerClient<Channel>,
+    endpoint: Endpoint,
+    _folder: TempDir,
+}
+
+impl Served {
+    /// Disks with all capabilities.
+    async fn start() -> Self {
+        Self::start_with(|plugin, cloud| plugin.with(full(cloud))).await
+    }
+
+    async fn start_with(build: impl FnOnce(Plugin, Cloud) -> Plugin) -> Self {
+        let (cloud, folder) = (Cloud::default(), tempfile::tempdir().unwrap());
+        let plugin = build(Plugin::new("disk.acme.io", "1.2.3").unwrap(), cloud.clone());
+        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+        let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+        tokio::spawn(plugin.serve(listener, pending()));
+        let client = ControllerClient::new(Channel::new(endpoint.clone(), &Default::default()));
+        Self { cloud, client, endpoint, _folder: folder }
+    }
+
+    async fn create(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
+        Ok(self.client.clone().create_volume(request).await?.into_inner().volume.unwrap())
+    }
+
+    async fn delete(&self, id: &str) -> Result<(), Status> {
+        let request = DeleteVolumeRequest { volume_id: id.into(), ..Default::default() };
+        self.client.clone().delete_volume(request).await.map(drop)
+    }
+
+    async fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Status> {
+        let (name, source_volume_id) = (name.into(), volume.into());
+        let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
+        Ok(self.client.clone().create_snapshot(request).await?.into_inner().snapshot.unwrap())
+    }
+}
+
+fn full(cloud: Cloud) -> ControllerService<Cloud> {
+    let kind = Kind::disk(["ext4", "xfs"]).raw_block().multi_node().max_size(1 << 40);
+    let service = ControllerService::new(cloud, kind).expansion().clones().attachment();
+    service.modification().capacity().volume_list().snapshot_list()
+}
+
+/// 32 MiB with the default file system.
+fn request(name: &str) -> CreateVolumeRequest {
+    CreateVolumeRequest {
+        name: name.into(),
+        capacity_range: range(32 * MIB),
+        volume_capabilities: vec![used_as("", Mode::SingleNodeWriter)],
+        ..Default::default()
+    }
+}
+
+fn range(required_bytes: i64) -> Option<CapacityRange> {
+    Some(CapacityRange { required_bytes, limit_bytes: 0 })
+}
+
+/// `raw` for a raw block volume.
+fn used_as(fs_type: &str, mode: Mode) -> VolumeCapability {
+    let access = match fs_type {
+        "raw" => AccessType::Block(BlockVolume {}),
+        _ => AccessType::Mount(MountVolume { fs_type: fs_type.into(), ..Default::default() }),
+    };
+    let access_mode = Some(AccessMode { mode: mode.into() });
+    VolumeCapability { access_type: Some(access), access_mode }
+}
+
+fn from_volume(id: &str) -> Option<VolumeContentSource> {
+    Some(VolumeContentSource { r#type: Some(Type::Volume(VolumeSource { volume_id: id.into() })) })
+}
+
+fn from_snapshot(id: &str) -> Option<VolumeContentSource> {
+    let source = Type::Snapshot(SnapshotSource { snapshot_id: id.into() });
+    Some(VolumeContentSource { r#type: Some(source) })
+}
+
+fn map(key: &str, value: &str) -> HashMap<String, String> {
+    [(key.to_owned(), value.to_owned())].into()
+}
+
+#[track_caller]
+fn assert_fails<T>(result: Result<T, Status>, code: Code, text: &str) {
+    let error = result.map(drop).unwrap_err();
+    assert!(error.code() == code && error.message().contains(text), "{error}");
+}
