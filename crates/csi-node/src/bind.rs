@@ -29,6 +29,10 @@ pub(crate) fn bind(
     limit: Duration,
 ) -> Result<(), Status> {
     let bind = |from: &Path, to: &Path| {
+        // The mount would land on what the link leads to.
+        if to.is_symlink() {
+            fs::remove_file(to).at(to)?;
+        }
         if view.is_device {
             File::options().create(true).append(true).open(to).at(to)?;
         } else {
@@ -58,8 +62,10 @@ pub(crate) fn remove(path: &Path, limit: Duration) -> Result<(), Status> {
     let unlink = |flags| despite_copies(path, |dir, name| unlinkat(dir, name, flags));
     let removed = match fs::symlink_metadata(path) {
         Ok(file) if file.is_dir() => unlink(AtFlags::REMOVEDIR),
-        // A device was mounted on an empty file.
-        Ok(file) if file.len() > 0 => Err(ErrorKind::DirectoryNotEmpty.into()),
+        // A device was mounted on an empty file, or another driver has published it as a link.
+        Ok(file) if file.len() > 0 && !file.is_symlink() => {
+            Err(ErrorKind::DirectoryNotEmpty.into())
+        }
         Ok(_) => unlink(AtFlags::empty()),
         Err(error) => Err(error),
     };
@@ -83,7 +89,8 @@ pub(crate) fn remove_copies(path: &Path) -> io::Result<()> {
     replaced.or_else(|error| fs::remove_dir(&new).and(Err(error)))
 }
 
-fn spare(path: &Path) -> PathBuf {
+/// Where a mount is prepared before it appears at `path`.
+pub(crate) fn spare(path: &Path) -> PathBuf {
     path.with_added_extension("csi-node")
 }
 

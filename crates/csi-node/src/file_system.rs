@@ -37,14 +37,19 @@ impl FileSystem {
     }
 
     /// Overwrites whatever the device has.
-    pub(crate) fn make(self, device: &Device, limit: Duration) -> Result<(), Status> {
+    pub(crate) fn make(
+        self,
+        device: &Device,
+        more: &[String],
+        limit: Duration,
+    ) -> Result<(), Status> {
         // A blank disk has nothing to discard, and that can take minutes.
         let options = match self {
             Self::Ext4 => &["-q", "-F", "-m0", "-Enodiscard"][..],
             Self::Xfs => &["-q", "-f", "-K"],
         };
         let mut mkfs = Command::new(format!("mkfs.{}", self.name()));
-        mkfs.args(options).arg(device.path()?);
+        mkfs.args(options).args(more).arg(device.path()?);
         match self {
             Self::Ext4 => run_with(&mut mkfs, Limit::Idle(limit))?,
             Self::Xfs => run_with_table(&mut mkfs, "", Limit::Idle(limit))?,

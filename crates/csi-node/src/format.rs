@@ -1,4 +1,4 @@
-//! The only way to `mkfs`: the driver's record says that a disk never had data, and the disk agrees.
+//! The only way to `mkfs`: the driver's record says that a disk may be blank, and the disk agrees.
 
 use std::process::Command;
 use std::time::Duration;
@@ -16,7 +16,10 @@ use crate::volume::Volume;
 /// How much is read at each end of a disk.
 const EDGE: u64 = 1 << 20;
 
-/// Formats a blank disk if the volume needs a file system. Afterwards the record says
+/// How much is read at each further place of a disk without a record.
+const SAMPLE: u64 = 64 << 10;
+
+/// Formats a blank disk if the volume needs a file system. Afterwards the record, if there is one, says
 /// [`Record::Used`], and only then may a pod get the disk.
 pub(crate) async fn prepare(
     storage: &dyn Storage,
@@ -30,9 +33,19 @@ pub(crate) async fn prepare(
         Status::unavailable(format!("cannot {verb} whether {id} ever had data: {error}"))
     };
     let record = storage.record(volume).await.map_err(|error| failed("read", error))?;
-    if record == Record::Used {
+    let has_record = record != Record::Unknown;
+    let is_used = match record {
+        // The mount says what is wrong if this is not a file system.
+        Record::Unknown => volume.is_block || !is_zero(&device.read(0, BLOCK)?),
+        record => record == Record::Used,
+    };
+    if is_used {
         return Ok(());
     }
+    let set_record = async |record| match has_record {
+        true => storage.set_record(volume, record).await.map_err(|error| failed("record", error)),
+        false => Ok(()),
+    };
     if !volume.is_block {
         let fs = FileSystem::parse(&volume.fs_type)?;
         if volume.is_read_only {
@@ -45,16 +58,18 @@ pub(crate) async fn prepare(
         }
         wait_until_free(device, limit)?;
         if let Some(found) = contradiction(device, record, fs, limit)? {
+            let claim = if has_record { "is recorded as blank" } else { "has no file system" };
             return Err(Status::failed_precondition(format!(
-                "{} is recorded as blank, but {device} has {found}; not formatting it",
+                "{} {claim}, but {device} has {found}; not formatting it",
                 volume.id
             )));
         }
-        storage.set_record(volume, Record::Formatting).await.map_err(|it| failed("record", it))?;
-        fs.make(device, limit)?;
-        tracing::info!(volume = volume.id, %device, fs = fs.name(), "blank disk formatted");
+        let options = storage.mkfs_options(volume).await?;
+        set_record(Record::Formatting).await?;
+        fs.make(device, &options, limit)?;
+        tracing::info!(volume = volume.id, %device, fs = fs.name(), has_record, "blank disk formatted");
     }
-    storage.set_record(volume, Record::Used).await.map_err(|error| failed("record", error))
+    set_record(Record::Used).await
 }
 
 /// What a disk has, but cannot have if its record is right.
@@ -70,6 +85,11 @@ fn contradiction(
     for offset in [0, size - edge] {
         has_data |= !is_zero(&device.read(offset, edge as usize)?);
     }
+    if record == Record::Unknown {
+        for offset in samples(size) {
+            has_data |= !is_zero(&device.read(offset, SAMPLE as usize)?);
+        }
+    }
     if Superblock::parse(&device.read(0, BLOCK)?).is_ok_and(|found| found.was_mounted) {
         return Ok(Some("a file system that was in use".into()));
     }
@@ -77,8 +97,14 @@ fn contradiction(
     let mut wipefs = Command::new("wipefs");
     wipefs.args(["--no-act", "--noheadings", "--output=TYPE"]).arg(device.path()?);
     let signatures = run_with(&mut wipefs, Limit::Idle(limit))?;
-    let is_blank = record == Record::Blank;
+    let is_blank = record != Record::Formatting;
     let signature = signatures.split_whitespace().find(|name| is_blank || *name != fs.name());
     let signature = signature.map(|name| format!("the signature of {name}"));
     Ok(signature.or_else(|| (is_blank && has_data).then(|| "data".into())))
+}
+
+/// Among them are the places where ext4 and XFS keep copies of their superblock.
+fn samples(size: u64) -> impl Iterator<Item = u64> {
+    let parts = (1..32).map(move |part| size / 32 * part / SAMPLE * SAMPLE);
+    (20..64).map(|power| 1 << power).chain(parts).filter(move |offset| offset + SAMPLE <= size)
 }

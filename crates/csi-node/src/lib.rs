@@ -4,7 +4,6 @@
 //! publishes, expands and unmounts them, and reports their usage:
 //!
 //! ```
-//! use csi_identity::NodeCapability::{GetVolumeStats, StageUnstageVolume};
 //! use csi_identity::Plugin;
 //! use csi_node::{Disk, NodeService, Source, Storage};
 //! use tonic::Status;
@@ -18,16 +17,17 @@
 //!     }
 //! }
 //!
-//! let plugin = Plugin::new("disk.acme.io", "1.2.3")?
-//!     .node_with([StageUnstageVolume, GetVolumeStats], NodeService::new(Cloud));
+//! let plugin = Plugin::new("disk.acme.io", "1.2.3")?.with(NodeService::new(Cloud));
 //! # Ok::<(), csi_identity::InvalidValue>(())
 //! ```
 //!
 //! Each step reads what is mounted from the kernel, so it can be repeated, also after a kill or a
 //! reboot.
 //!
-//! A disk is formatted only if the driver's [`Record`] says that it never had data, and the disk
-//! does not contradict that. By default, nothing is formatted.
+//! A disk is formatted only if the driver's [`Record`] allows it, and the disk does not contradict
+//! that. By default, nothing is formatted.
+//!
+//! A driver that makes the content of a volume for each pod implements [`Inline`] instead.
 //!
 //! The driver's image needs `mount` and util-linux, and e2fsprogs for ext4 or xfsprogs for XFS.
 
@@ -43,6 +43,7 @@ mod flags;
 mod format;
 mod health;
 mod holders;
+mod inline;
 mod lost_disk;
 mod mount_options;
 mod mounts;
@@ -63,10 +64,11 @@ mod volume;
 mod wrong_options;
 
 pub use error::At;
+pub use inline::{Inline, InlineService, InlineVolume};
 pub use service::NodeService;
 pub use source::{Disk, Source};
 pub use storage::{Record, Storage};
 pub use superblock::sector_size;
-pub use tool::run;
+pub use tool::{Tool, run};
 pub use volume::Volume;
 pub use wrong_options::{check_mount_options, try_mount_options};

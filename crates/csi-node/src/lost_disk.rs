@@ -30,20 +30,39 @@ pub(crate) fn remember(path: &Path, mount: &Mount, limit: Duration) -> Result<()
 
 /// Fails while the remembered disk is in use, unless it is the one that the caller knows.
 pub(crate) fn wait(path: &Path, known: Option<&Device>, limit: Duration) -> Result<(), Status> {
-    let link = link(path);
-    let note = match fs::read_link(&link) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        note => note.at(&link)?,
-    };
-    if let Some(device) = note.parent().map(Device::open).transpose()?.flatten()
-        && describe(&device) == note
-    {
-        if known.is_some_and(|known| known.number == device.number) {
-            return Ok(());
-        }
-        wait_until_free(&device, limit)?;
+    match find(path)? {
+        Some(device) if known.is_some_and(|known| known.number == device.number) => return Ok(()),
+        Some(device) => wait_until_free(&device, limit)?,
+        None => {}
     }
-    fs::remove_file(&link).at(link)
+    forget(path)
+}
+
+/// Fails while the remembered disk is in use, and then returns it. The note stays for a repeated call.
+pub(crate) fn wait_for_release(path: &Path, limit: Duration) -> Result<Option<Device>, Status> {
+    let Some(device) = find(path)? else { return forget(path).map(|()| None) };
+    wait_until_free(&device, limit)?;
+    // Before Linux 5.15, the note would fit the next disk with this name too.
+    if !device.sysfs().join("diskseq").exists() {
+        forget(path)?;
+    }
+    Ok(Some(device))
+}
+
+pub(crate) fn forget(path: &Path) -> Result<(), Status> {
+    if !link(path).is_symlink() {
+        return Ok(());
+    }
+    fs::remove_file(link(path)).at(link(path))
+}
+
+fn find(path: &Path) -> Result<Option<Device>, Status> {
+    let note = match fs::read_link(link(path)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        note => note.at(link(path))?,
+    };
+    let device = note.parent().map(Device::open).transpose()?.flatten();
+    Ok(device.filter(|device| describe(device) == note))
 }
 
 fn link(staging_path: &Path) -> PathBuf {

@@ -125,6 +125,10 @@ impl Options {
 }
 
 impl Item {
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+
     pub(crate) fn name(&self) -> &str {
         self.text.split_once('=').map_or(&self.text, |(name, _)| name)
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
+use csi_identity::{Declared, NodeCapability, Plugin, StorageService};
 use tonic::{Request, Response, Status};
 
 use crate::caller::Caller;
@@ -18,12 +19,12 @@ use crate::volume::Volume;
 
 /// Serves the Node service for a [`Storage`].
 ///
-/// Give it to [`Plugin::node_with`](csi_identity::Plugin::node_with), with the capability
-/// `StageUnstageVolume`, and any of `GetVolumeStats`, `ExpandVolume` and `SingleNodeMultiWriter`.
-/// A driver that implements `Node` itself can call individual steps instead.
+/// Give it to [`Plugin::with`], which declares its capabilities. It expands volumes if the Controller
+/// service does, or after [`Plugin::volume_expansion`]. A driver that implements `Node` itself can call
+/// individual steps instead.
 ///
-/// Steps block their thread, and only one at a time may change a volume. `node_with` takes care of
-/// both, and answers for a step that is stuck in the kernel.
+/// Steps block their thread, and only one at a time may change a volume. `Plugin::with` and
+/// [`Plugin::node_with`] take care of both, and answer for a step that is stuck in the kernel.
 pub struct NodeService {
     storage: Box<dyn Storage>,
     limit: Duration,
@@ -94,6 +95,15 @@ impl NodeService {
     pub async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), Status> {
         let path = request.staging_target_path.as_ref();
         unstage(&*self.storage, &request.volume_id, path, self.limit).await
+    }
+}
+
+impl StorageService for NodeService {
+    fn add_to(self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin {
+        use NodeCapability::*;
+        let expands = declared.expansion.map(|_| ExpandVolume);
+        let others = [StageUnstageVolume, GetVolumeStats, SingleNodeMultiWriter];
+        plugin.node_with(others.into_iter().chain(expands), *self)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tonic::Status;
@@ -39,6 +39,26 @@ impl Source {
     pub fn options(mut self, options: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.extend(options.into_iter().map(Into::into));
         self
+    }
+
+    /// The disk, if it is one.
+    pub fn as_disk(&self) -> Option<&Disk> {
+        if let Kind::Disk(disk) = &self.kind { Some(disk) } else { None }
+    }
+
+    /// The path of the directory, if it is one.
+    pub fn as_directory(&self) -> Option<&Path> {
+        if let Kind::Directory(path) = &self.kind { Some(path) } else { None }
+    }
+
+    /// The arguments of [`mount`](Self::mount), if it was made with that.
+    pub fn as_mount(&self) -> Option<(&str, &str)> {
+        if let Kind::Share { fs_type, from } = &self.kind { Some((fs_type, from)) } else { None }
+    }
+
+    /// What [`options`](Self::options) has added.
+    pub fn mount_options(&self) -> &[String] {
+        &self.options
     }
 }
 
@@ -97,6 +117,16 @@ impl Disk {
     pub fn local(mut self) -> Self {
         self.is_local = true;
         self
+    }
+
+    /// The argument of [`at`](Self::at). `None` for a disk that was made from an open file.
+    pub fn path(&self) -> Option<&Path> {
+        if let Address::Path(path) = &self.address { Some(path) } else { None }
+    }
+
+    /// The argument of [`serial`](Self::serial).
+    pub fn serial_number(&self) -> Option<&str> {
+        self.serial.as_deref()
     }
 
     /// Waits for the disk, and fails if it is another one.

@@ -22,11 +22,18 @@ pub(crate) async fn stats(
     path: &Path,
     limit: Duration,
 ) -> Result<Vec<VolumeUsage>, Status> {
-    let missing = || Status::not_found(format!("{id} is not mounted at {}", path.display()));
-    let point = Point::at(path)?.ok_or_else(missing)?;
-    let usage = ask(&point, limit, measure)?.at(path)?;
+    let usage = usage_at(id, path, limit)?;
     // Last, because the driver may look at storage that hangs, and has no time limit.
-    storage.find(id).await?.map(|_| usage).ok_or_else(missing)
+    storage.find(id).await?.map(|_| usage).ok_or_else(|| missing(id, path))
+}
+
+pub(crate) fn usage_at(id: &str, path: &Path, limit: Duration) -> Result<Vec<VolumeUsage>, Status> {
+    let point = Point::at(path)?.ok_or_else(|| missing(id, path))?;
+    ask(&point, limit, measure)?.at(path)
+}
+
+fn missing(id: &str, path: &Path) -> Status {
+    Status::not_found(format!("{id} is not mounted at {}", path.display()))
 }
 
 fn measure(path: &Path) -> io::Result<Vec<VolumeUsage>> {

@@ -1,5 +1,7 @@
 //! What a driver has to say about its volumes.
 
+use std::path::Path;
+
 use csi_identity::proto::csi::v1::CapacityRange;
 use tonic::Status;
 
@@ -32,6 +34,14 @@ pub trait Storage: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Like [`release`](Self::release), which it calls by default, for a driver that needs the device.
+    ///
+    /// `device` is the disk that [`find`](Self::find) names, or else the one whose file system was
+    /// staged. It is `None` if there is no such disk, or if its name may belong to another one by now.
+    async fn release_device(&self, volume_id: &str, _device: Option<&Path>) -> Result<(), Status> {
+        self.release(volume_id).await
+    }
+
     /// Makes a volume larger, or lets the node see that it is, and returns its new size in bytes.
     ///
     /// The service then waits until the disk has that size, and grows its file system. By default,
@@ -54,6 +64,12 @@ pub trait Storage: Send + Sync + 'static {
     async fn set_record(&self, _volume: &Volume, _record: Record) -> Result<(), Status> {
         Err(Status::unimplemented("the driver has Storage::record, but not Storage::set_record"))
     }
+
+    /// Further arguments of `mkfs` for a blank disk, such as `-i` and `4096`. They come after the
+    /// service's own, and before the device.
+    async fn mkfs_options(&self, _volume: &Volume) -> Result<Vec<String>, Status> {
+        Ok(Vec::new())
+    }
 }
 
 /// Whether a disk ever had data. The driver stores this outside the disk, such as in a label.
@@ -68,4 +84,10 @@ pub enum Record {
     Formatting,
     /// It may have data, and is never formatted. Right for copies, and for disks without a record.
     Used,
+    /// The driver has no place for a record. The disk is formatted if its serial number matches, all
+    /// samples of it read as zeros, and it has no signature. `set_record` is not called.
+    ///
+    /// This erases a full disk whose backend answers with zeros for a while. Answer `Used` where you
+    /// know better, such as for copies.
+    Unknown,
 }

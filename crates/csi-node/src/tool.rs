@@ -1,11 +1,14 @@
 //! Runs the system's tools, and kills those that hang.
 
+use std::fs::File;
+use std::io::{Seek, Write};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
 use tonic::{Code, Status};
 
@@ -28,7 +31,54 @@ const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 /// It may leave a daemon, such as a FUSE server. What that prints later is dropped, and if the driver
 /// is process 1, it is reaped when it ends.
 pub fn run(command: &mut Command) -> Result<String, Status> {
-    run_with(command, Limit::Idle(TIME_LIMIT))
+    Tool::new(command).run()
+}
+
+/// Like [`run`], for a command that needs input or a time limit, or whose exit code has a meaning.
+///
+/// ```
+/// use std::process::Command;
+///
+/// use csi_node::Tool;
+///
+/// let output = Tool::new(Command::new("grep").arg("key")).input("secret").output()?;
+/// assert_eq!(output.status.code(), Some(1));
+/// # Ok::<(), tonic::Status>(())
+/// ```
+#[must_use = "a tool does nothing until it runs"]
+pub struct Tool<'a> {
+    command: &'a mut Command,
+    input: Option<&'a [u8]>,
+    limit: Limit,
+}
+
+impl<'a> Tool<'a> {
+    /// A command without input, which is killed after a minute without activity.
+    pub fn new(command: &'a mut Command) -> Self {
+        Self { command, input: None, limit: Limit::Idle(TIME_LIMIT) }
+    }
+
+    /// Gives it these bytes as its standard input, such as a key. They are written to no disk.
+    pub fn input(self, bytes: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        Self { input: Some(bytes.as_ref()), ..self }
+    }
+
+    /// Kills it so long after its start, whether it is active or not.
+    pub fn time_limit(self, limit: Duration) -> Self {
+        Self { limit: Limit::Total(limit), ..self }
+    }
+
+    /// Returns what it printed, trimmed. Fails unless its exit code is 0.
+    pub fn run(self) -> Result<String, Status> {
+        let output = output_with(self.command, self.input, self.limit, Command::spawn)?;
+        printed(self.command, &output)
+    }
+
+    /// Returns its exit code and all that it printed. Fails only if it cannot start, or was killed for
+    /// its time limit.
+    pub fn output(self) -> Result<Output, Status> {
+        output_with(self.command, self.input, self.limit, Command::spawn)
+    }
 }
 
 /// When a tool is killed.
@@ -58,13 +108,13 @@ pub(crate) fn run_with_table(
         // In a chroot, the mounts cannot be made private.
         spawned.unwrap_or_else(|_| command.spawn())
     };
-    let output = output_with(command, limit, spawn)?;
+    let output = output_with(command, None, limit, spawn)?;
     printed(command, &output)
 }
 
 /// Runs a command whose exit code has a meaning.
 pub(crate) fn output(command: &mut Command, limit: Limit) -> Result<Output, Status> {
-    output_with(command, limit, Command::spawn)
+    output_with(command, None, limit, Command::spawn)
 }
 
 /// What a command says about its failure.
@@ -89,16 +139,18 @@ fn printed(command: &Command, output: &Output) -> Result<String, Status> {
 
 fn output_with(
     command: &mut Command,
+    input: Option<&[u8]>,
     limit: Limit,
     spawn: impl FnOnce(&mut Command) -> io::Result<Child>,
 ) -> Result<Output, Status> {
     let capture = || {
         let (stdout, stderr) = (Capture::new()?, Capture::new()?);
-        command.stdin(Stdio::null()).stdout(stdout.writer()?).stderr(stderr.writer()?);
+        command.stdin(input.map_or(Ok(Stdio::null()), in_memory)?);
+        command.stdout(stdout.writer()?).stderr(stderr.writer()?);
         daemons::prepare(command);
         let child = spawn(command);
-        // The command would keep its writers open.
-        command.stdout(Stdio::null()).stderr(Stdio::null());
+        // The command would keep its files open.
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let status = wait(child?, limit)?;
         let printed = (stdout.read(), stderr.read());
         daemons::look_after([stdout, stderr]);
@@ -110,6 +162,12 @@ fn output_with(
         let program = command.get_program().display();
         Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
     })
+}
+
+/// Unlike a pipe, it takes any amount before the tool reads.
+fn in_memory(bytes: &[u8]) -> io::Result<Stdio> {
+    let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+    file.write_all(bytes).and_then(|()| file.rewind()).map(|()| file.into())
 }
 
 /// None if it had to be killed.
@@ -198,6 +256,16 @@ mod tests {
         let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
         assert_eq!(sh(script, Limit::Idle(SECOND)).unwrap(), "done");
         assert_eq!(sh(script, Limit::Total(SECOND)).unwrap_err().code(), Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn a_tool_gets_input_and_shows_its_exit_code() {
+        let (input, mut command) = (vec![b'k'; 1 << 20], Command::new("sh"));
+        let output =
+            Tool::new(command.args(["-c", "cat; exit 15"])).input(&input).output().unwrap();
+        assert!(output.status.code() == Some(15) && output.stdout == input);
+        let slow = Tool::new(Command::new("sleep").arg("60")).time_limit(SECOND / 10).output();
+        assert_eq!(slow.unwrap_err().code(), Code::DeadlineExceeded);
     }
 
     #[test]

@@ -32,13 +32,20 @@ pub(crate) async fn unstage(
         _ => Ok(None),
     };
     // Also after an error, because the mount may be in the way of a repair.
-    take_down(path, disk.as_ref().ok().and_then(Option::as_ref), limit)?;
-    drop(disk?);
-    storage.release(id).await
+    let lost = take_down(path, disk.as_ref().ok().and_then(Option::as_ref), limit)?;
+    // Both are closed here, because the driver cannot remove an open device.
+    let device = disk?.or(lost).and_then(|device| device.path().ok().map(Path::to_owned));
+    storage.release_device(id, device.as_deref()).await?;
+    lost_disk::forget(path)
 }
 
-/// Unmounts a staging path, and waits until the kernel has let go of the volume's disk.
-pub(crate) fn take_down(path: &Path, disk: Option<&Device>, limit: Duration) -> Result<(), Status> {
+/// Unmounts a staging path, and waits until the kernel has let go of the volume's disk. Returns the
+/// disk that was mounted, if that is not the one that the driver finds.
+pub(crate) fn take_down(
+    path: &Path,
+    disk: Option<&Device>,
+    limit: Duration,
+) -> Result<Option<Device>, Status> {
     let (point, mounts) = (Point::at(path)?, mounts()?);
     let staged = point.and_then(|point| mounts.iter().find(|mount| mount.id == point.id));
     let staged = staged.filter(|it| is_on_disk(it) && it.root.parent().is_none());
@@ -63,6 +70,7 @@ pub(crate) fn take_down(path: &Path, disk: Option<&Device>, limit: Duration) -> 
     unmount_all(path, limit)?;
     // If this fails, the copies are named as holders.
     let _ = remove_copies(path);
-    lost_disk::wait(path, None, limit)?;
-    disk.map_or(Ok(()), |disk| wait_until_free(disk, limit))
+    let lost = lost_disk::wait_for_release(path, limit)?;
+    disk.map_or(Ok(()), |disk| wait_until_free(disk, limit))?;
+    Ok(lost)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use csi_identity::proto::csi::v1::NodeStageVolumeRequest;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
@@ -15,6 +15,8 @@ use crate::mount_options::Options;
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 
 /// A volume that is being staged.
+///
+/// For a unit test, build one with [`new`](Self::new), or from a `NodeStageVolumeRequest`.
 #[non_exhaustive]
 pub struct Volume {
     /// The ID that CreateVolume returned.
@@ -36,6 +38,42 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// A volume with a file system that one node writes to. Set the public fields as needed.
+    pub fn new(id: impl Into<String>) -> Self {
+        Self {
+            id: id.into(),
+            context: HashMap::new(),
+            publish_context: HashMap::new(),
+            secrets: HashMap::new(),
+            is_block: false,
+            is_read_only: false,
+            staging_path: PathBuf::new(),
+            mode: Mode::SingleNodeWriter,
+            fs_type: String::new(),
+            options: Options::default(),
+        }
+    }
+
+    /// The file system that its PersistentVolume names, if any.
+    pub fn fs_type(&self) -> Option<&str> {
+        Some(&*self.fs_type).filter(|name| !name.is_empty())
+    }
+
+    /// How many nodes and pods read and write.
+    pub fn access_mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Its mount options, one in each entry. They can have passwords.
+    pub fn mount_options(&self) -> Vec<&str> {
+        self.options.iter().map(|option| option.text()).collect()
+    }
+
+    /// Where the service mounts it.
+    pub fn staging_path(&self) -> &Path {
+        &self.staging_path
+    }
+
     pub(crate) fn parse(request: NodeStageVolumeRequest) -> Result<Self, Status> {
         let capability = request.volume_capability.unwrap_or_default();
         let (is_block, mount) = match capability.access_type {
@@ -60,7 +98,7 @@ impl Volume {
         }
         let mode = capability.access_mode.unwrap_or_default().mode();
         let mut options = Options::parse(&mount.mount_flags)?;
-        if matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly) {
+        if is_reader_only(mode) {
             options = options.with("ro");
         }
         Ok(Self {
@@ -78,9 +116,21 @@ impl Volume {
     }
 }
 
+impl TryFrom<NodeStageVolumeRequest> for Volume {
+    type Error = Status;
+
+    fn try_from(request: NodeStageVolumeRequest) -> Result<Self, Status> {
+        Self::parse(request)
+    }
+}
+
 /// Contexts and mount options can have secrets too.
 impl fmt::Debug for Volume {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Volume").field("id", &self.id).finish_non_exhaustive()
     }
+}
+
+pub(crate) fn is_reader_only(mode: Mode) -> bool {
+    matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
 }

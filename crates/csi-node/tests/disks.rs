@@ -279,3 +279,48 @@ async fn the_target_of_an_earlier_version_is_published_again() {
         node.end_pod("pod").await;
     }
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_raw_volume_that_another_driver_has_published_as_a_link_is_taken_over() {
+    let mut node = Node::blank("ext4");
+    node.mount = None;
+    node.stage().await.unwrap();
+    node.sh("ln -s disk old; ln -s disk running");
+    node.unpublish("old").await.unwrap();
+    node.publish("running", false).await.unwrap();
+    assert_eq!(node.mounts(), [Path::new("running")]);
+    node.end_pod("running").await;
+    assert_eq!(node.sh("test -b disk; ls").replace("staging", "").trim(), "disk\nimage");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_driver_that_cannot_find_its_disk_gets_it_for_the_release() {
+    /// The first release fails.
+    struct Forgetful(PathBuf, Arc<Mutex<Vec<Option<PathBuf>>>>);
+    #[tonic::async_trait]
+    impl Storage for Forgetful {
+        async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
+            Ok(None)
+        }
+
+        async fn release_device(&self, _: &str, device: Option<&Path>) -> Result<(), Status> {
+            self.1.lock().push(device.map(Path::to_owned));
+            fs::remove_file(&self.0).map_or(Ok(()), |()| Err(Status::internal("logout fails")))
+        }
+    }
+
+    let (node, released) = (Node::filled("ext4").await, Arc::default());
+    node.stage().await.unwrap();
+    node.sh("touch fails");
+    let service = NodeService::new(Forgetful(node.path("fails"), Arc::clone(&released)));
+    let (volume_id, staging_target_path) = ("volume".into(), node.text("staging"));
+    let request = NodeUnstageVolumeRequest { volume_id, staging_target_path };
+    assert_fails(service.unstage(request.clone()).await, Code::Internal, "logout fails");
+    for _ in 0..2 {
+        service.unstage(request.clone()).await.unwrap();
+    }
+    let device = Some(PathBuf::from(&node.devices[0]));
+    assert_eq!(*released.lock(), [device.clone(), device, None]);
+}

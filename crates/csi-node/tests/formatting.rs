@@ -132,3 +132,50 @@ async fn another_disk_is_not_formatted() {
     assert_fails(node.stage().await, Code::FailedPrecondition, "is not a block device");
     assert_eq!(node.sh("stat --format=%b image other"), "0\n0");
 }
+
+fn without_record(fs_type: &str) -> Node {
+    let node = Node::blank(fs_type);
+    *node.storage.records.lock() = vec![Record::Unknown];
+    node
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_with_an_unknown_past_is_formatted_once_with_the_options_of_the_driver() {
+    for fs_type in FILE_SYSTEMS {
+        let mut node = without_record(fs_type);
+        node.storage.mkfs_options = "--wrong";
+        assert_fails(node.stage().await, Code::Internal, "mkfs");
+        node.storage.mkfs_options = "-L mine";
+        node.fill().await;
+        node.assert_intact().await;
+        assert_eq!(node.sh("blkid -p -o value -s LABEL disk"), "mine");
+        assert_eq!(*node.storage.records.lock(), [Record::Unknown]);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_with_an_unknown_past_is_not_formatted_after_it_has_lost_both_ends() {
+    for fs_type in FILE_SYSTEMS {
+        let node = without_record(fs_type);
+        node.fill().await;
+        node.sh(
+            "for at in 0 298; do dd if=/dev/zero of=disk bs=1M seek=$at count=2 conv=fsync; done",
+        );
+        let before = node.sh("cksum image");
+        assert_fails(node.stage().await, Code::FailedPrecondition, "has data; not formatting");
+        assert_eq!(node.sh("cksum image"), before);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_with_an_unknown_past_needs_its_serial_number() {
+    let mut node = without_record("ext4");
+    node.storage.source = |dir| Disk::at(dir.join("disk")).into();
+    assert_fails(node.stage().await, Code::FailedPrecondition, "no serial number");
+    node.storage.source = |dir| Disk::at(dir.join("disk")).serial("other").into();
+    assert_fails(node.stage().await, Code::FailedPrecondition, "another disk");
+    assert_eq!(node.sh("stat --format=%b image"), "0");
+}

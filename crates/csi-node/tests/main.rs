@@ -6,6 +6,7 @@ mod daemons;
 mod disks;
 mod formatting;
 mod holders;
+mod inline;
 #[cfg(feature = "virtual-machine")]
 mod machine;
 mod options;
@@ -55,6 +56,7 @@ struct TestStorage {
     /// Setting the record to this fails.
     refused: Option<Record>,
     releases: Arc<Mutex<usize>>,
+    mkfs_options: &'static str,
 }
 
 #[tonic::async_trait]
@@ -79,13 +81,18 @@ impl Storage for TestStorage {
         self.records.lock().push(record);
         Ok(())
     }
+
+    async fn mkfs_options(&self, _: &Volume) -> Result<Vec<String>, Status> {
+        Ok(self.mkfs_options.split_whitespace().map(str::to_owned).collect())
+    }
 }
 
 impl Node {
     fn new(source: fn(&Path) -> Source) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (dir, records) = (folder.path().to_owned(), Arc::new(vec![Record::Blank].into()));
-        let storage = TestStorage { dir, source, records, refused: None, releases: Arc::default() };
+        let (refused, releases, mkfs_options) = Default::default();
+        let storage = TestStorage { dir, source, records, refused, releases, mkfs_options };
         let (mount, limit) = (Some(MountVolume::default()), Duration::from_secs(30));
         Self { folder, storage, mount, mode: Mode::SingleNodeWriter, limit, devices: Vec::new() }
     }

@@ -152,3 +152,23 @@ async fn a_disk_that_hangs_does_not_block_the_next_mount() {
     assert_fails(published, Code::DeadlineExceeded, "the disk /dev/loop");
     staged.unwrap();
 }
+
+#[test]
+fn a_driver_can_test_its_storage_without_a_node() {
+    let mut node = Node::new(|dir| Disk::at(dir).serial("1").into());
+    node.mount = Some(MountVolume { fs_type: "xfs".into(), ..Default::default() });
+    node.set_options("noatime, discard");
+    node.mode = Mode::MultiNodeReaderOnly;
+    let (staging_target_path, volume_capability) = ("/staging".into(), node.capability());
+    let request =
+        NodeStageVolumeRequest { staging_target_path, volume_capability, ..Default::default() };
+    let volume = Volume::try_from(request).unwrap();
+    assert_eq!((volume.fs_type(), volume.access_mode()), (Some("xfs"), node.mode));
+    assert_eq!(volume.mount_options(), ["noatime", "discard", "ro"]);
+    assert_eq!(Volume::new("volume").fs_type(), None);
+
+    let source = (node.storage.source)(Path::new("/dev/sda"));
+    let disk = source.as_disk().unwrap();
+    assert_eq!((disk.path(), disk.serial_number()), (Some(Path::new("/dev/sda")), Some("1")));
+    assert_eq!(Source::mount("nfs", "nas:/a").as_mount(), Some(("nfs", "nas:/a")));
+}

@@ -1,0 +1,210 @@
+//! Volumes without staging: each pod gets a new tmpfs, which the driver fills.
+
+use std::collections::HashMap;
+use std::ffi::CString;
+use std::path::Path;
+use std::{fmt, fs};
+
+use csi_identity::proto::csi::v1::node_server::Node;
+use csi_identity::proto::csi::v1::volume_capability::AccessType;
+use csi_identity::proto::csi::v1::*;
+use csi_identity::{Declared, NodeCapability, Plugin, StorageService};
+use rustix::mount::{MountFlags, mount, mount_bind, mount_remount};
+use tonic::{Request, Response, Status};
+
+use crate::bind::{remove_spare, spare};
+use crate::caller::Caller;
+use crate::error::{At, undone, unfinished};
+use crate::mount_options::Options;
+use crate::point::Point;
+use crate::publish::unpublish;
+use crate::stats::usage_at;
+use crate::tool::TIME_LIMIT;
+use crate::volume::is_reader_only;
+use crate::{health, wrong_options};
+
+/// The kubelet puts this before what it says about the pod.
+const RESERVED: &str = "csi.storage.k8s.io/";
+
+const TMPFS_MAGIC: u32 = 0x0102_1994;
+
+/// A driver that makes the content of a volume for each pod, such as certificates or settings.
+#[tonic::async_trait]
+pub trait Inline: Send + Sync + 'static {
+    /// Writes the files of a volume into an empty directory. It may block.
+    ///
+    /// The pod gets the directory only after this has succeeded, and at another path, so links in it
+    /// have to be relative. After a failure or a kill, it is called again with a new directory.
+    async fn fill(&self, volume: &InlineVolume, dir: &Path) -> Result<(), Status>;
+}
+
+/// A volume that a pod is about to get. `InlineVolume::default()` is one for a unit test.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct InlineVolume {
+    /// Chosen by the kubelet for an inline volume, and by CreateVolume for a claim.
+    pub id: String,
+    /// The `volumeAttributes` of the pod, or the context that CreateVolume returned. Everyone who can
+    /// create a pod can choose them.
+    pub attributes: HashMap<String, String>,
+    /// What the kubelet says about the pod, such as `pod.name`, `pod.namespace` and
+    /// `serviceAccount.name`. Only with `podInfoOnMount: true` in the CSIDriver can a pod not forge these.
+    pub pod: HashMap<String, String>,
+    /// The pod's `nodePublishSecretRef`.
+    pub secrets: HashMap<String, String>,
+}
+
+/// Attributes can have secrets too, and the pod's facts a token.
+impl fmt::Debug for InlineVolume {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("InlineVolume").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// Serves the Node service for an [`Inline`] driver. Give it to [`Plugin::with`].
+///
+/// A volume is in memory, and ends with its pod. The service removes it, also after a kill.
+///
+/// ```no_run
+#[doc = include_str!("../examples/inline.rs")]
+/// ```
+pub struct InlineService {
+    driver: Box<dyn Inline>,
+    size_limit: u64,
+}
+
+impl InlineService {
+    /// A service for the volumes of this driver.
+    pub fn new(driver: impl Inline) -> Self {
+        Self { driver: Box::new(driver), size_limit: 16 << 20 }
+    }
+
+    /// Sets how many bytes driver and pod can write to a volume. 16 MiB by default.
+    #[must_use]
+    pub fn size_limit(mut self, bytes: u64) -> Self {
+        // For tmpfs, 0 is no limit.
+        self.size_limit = bytes.max(1);
+        self
+    }
+
+    async fn publish(
+        &self,
+        caller: Caller,
+        request: NodePublishVolumeRequest,
+    ) -> Result<(), Status> {
+        let flags = flags(&request)?;
+        let (volume, target) = (parse(&request), Path::new(&request.target_path));
+        remove_spare(target, TIME_LIMIT).map_err(unfinished)?;
+        if Point::at(target)?.is_some() {
+            // A pod may be using it.
+            return check(&volume.id, target, flags, caller).map_err(unfinished);
+        }
+        let published = self.fill_and_mount(&volume, target, flags).await;
+        published
+            .and_then(|()| check(&volume.id, target, flags, caller))
+            .map_err(|error| undone(error, unpublish(target, TIME_LIMIT)))
+    }
+
+    /// The volume is filled next to the target, so that a mount at the target is always complete.
+    async fn fill_and_mount(
+        &self,
+        volume: &InlineVolume,
+        target: &Path,
+        flags: MountFlags,
+    ) -> Result<(), Status> {
+        let spare = spare(target);
+        fs::create_dir_all(&spare).at(&spare)?;
+        let options = CString::new(format!("size={},mode=0755", self.size_limit)).at(&spare)?;
+        mount("tmpfs", &spare, "tmpfs", MountFlags::empty(), &*options).at(&spare)?;
+        self.driver.fill(volume, &spare).await?;
+        // Other mount namespaces get the flags with the copy, but no later change.
+        mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare)?;
+        fs::create_dir_all(target).at(target)?;
+        mount_bind(&spare, target).at(target)?;
+        remove_spare(target, TIME_LIMIT)
+    }
+}
+
+impl StorageService for InlineService {
+    fn add_to(self: Box<Self>, plugin: Plugin, _: &Declared) -> Plugin {
+        let capabilities = [NodeCapability::GetVolumeStats, NodeCapability::SingleNodeMultiWriter];
+        plugin.node_with(capabilities, *self)
+    }
+}
+
+#[tonic::async_trait]
+impl Node for InlineService {
+    async fn node_publish_volume(
+        &self,
+        request: Request<NodePublishVolumeRequest>,
+    ) -> Result<Response<NodePublishVolumeResponse>, Status> {
+        self.publish(Caller::of(&request), request.into_inner()).await?;
+        Ok(Response::new(NodePublishVolumeResponse {}))
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<NodeGetVolumeStatsRequest>,
+    ) -> Result<Response<NodeGetVolumeStatsResponse>, Status> {
+        let request = request.into_inner();
+        let usage = usage_at(&request.volume_id, request.volume_path.as_ref(), TIME_LIMIT)?;
+        Ok(Response::new(NodeGetVolumeStatsResponse { usage }))
+    }
+
+    async fn node_unpublish_volume(
+        &self,
+        request: Request<NodeUnpublishVolumeRequest>,
+    ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
+        unpublish(request.get_ref().target_path.as_ref(), TIME_LIMIT)?;
+        Ok(Response::new(NodeUnpublishVolumeResponse {}))
+    }
+}
+
+fn parse(request: &NodePublishVolumeRequest) -> InlineVolume {
+    let (id, secrets) = (request.volume_id.clone(), request.secrets.clone());
+    let mut volume = InlineVolume { id, secrets, ..InlineVolume::default() };
+    for (key, value) in &request.volume_context {
+        match key.strip_prefix(RESERVED) {
+            Some(key) => volume.pod.insert(key.to_owned(), value.clone()),
+            // The provisioner's mark on each PersistentVolume
+            None if key == "storage.kubernetes.io/csiProvisionerIdentity" => None,
+            None => volume.attributes.insert(key.clone(), value.clone()),
+        };
+    }
+    volume
+}
+
+/// The flags of the pod's mount. Refuses what a tmpfs cannot be.
+fn flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
+    let capability = request.volume_capability.clone().unwrap_or_default();
+    let Some(AccessType::Mount(wanted)) = capability.access_type else {
+        return Err(Status::invalid_argument("raw block volumes are not supported"));
+    };
+    let mut options = Options::parse(&wanted.mount_flags)?;
+    wrong_options::check_bind(&options)?;
+    if request.readonly || is_reader_only(capability.access_mode.unwrap_or_default().mode()) {
+        options = options.with("ro");
+    }
+    if !["", "tmpfs"].contains(&&*wanted.fs_type) {
+        let (volume, wanted) = (&request.volume_id, &wanted.fs_type);
+        tracing::warn!(volume, wanted, found = "tmpfs", "mounted another fs_type");
+    }
+    Ok(options.flags().apply(MountFlags::NODEV | MountFlags::NOSUID))
+}
+
+/// Fails unless the target has a volume as the pod wants it, also for the kubelet.
+fn check(id: &str, target: &Path, flags: MountFlags, caller: Caller) -> Result<(), Status> {
+    let wrong = |what: &str| format!("{} does not show {id}: {what}", target.display());
+    let point = Point::at(target)?;
+    let point = point.ok_or_else(|| Status::unavailable(wrong("nothing is mounted there")))?;
+    let view =
+        health::look(&point, TIME_LIMIT)?.map_err(|reason| Status::unavailable(wrong(&reason)))?;
+    if view.magic != TMPFS_MAGIC {
+        return Err(Status::already_exists(wrong("something else is mounted there")));
+    }
+    if view.is_read_only() != flags.contains(MountFlags::RDONLY) {
+        let how = if view.is_read_only() { "read-only" } else { "for writing" };
+        return Err(Status::already_exists(format!("{id} is published {how}")));
+    }
+    caller.check(&point, view, TIME_LIMIT)
+}
