@@ -7,6 +7,7 @@ lint:
     cargo clippy --workspace --all-targets --locked -- --deny warnings
     cargo clippy --workspace --all-targets --features csi-identity-cli/kubernetes,csi-node/virtual-machine,csi-driver-loop/virtual-machine --locked -- --deny warnings
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
+    cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
     RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps --locked
     cargo deny --locked check licenses bans sources
 

@@ -196,11 +196,7 @@ impl Attachments {
             node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
         let request = ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle,
-            volume_capability: Some(access::capability(
-                &spec,
-                driver,
-                &config.cluster.default_fstype,
-            )?),
+            volume_capability: Some(access::capability(&spec, driver, &config.default_fstype)?),
             node_id,
             readonly: csi.read_only == Some(true)
                 && driver.can(ControllerCapability::PublishReadonly),

@@ -1,29 +1,86 @@
-//! What follows from options and settings together, decided once at the start.
+//! The one value of each setting, decided at the start from options, flags and defaults.
 
 mod features;
+mod warnings;
 
-use std::num::NonZeroUsize;
+use std::fs;
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use csi_identity::AgentOptions;
 
 pub(crate) use self::features::Features;
-use crate::settings::{ATTACHER, CAPACITY, ELECTION, PLACEMENT, PROVISIONER, RESIZER, SNAPSHOTTER};
-use crate::{ClusterOptions, Controller, Options, Settings};
+use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
+/// Most fields have the name of their flag, whose help says what they do.
 #[derive(Debug)]
 pub(crate) struct Config {
     pub(crate) deployment: Deployment,
-    pub(crate) options: Options,
-    /// With what the settings change in them. On a node too.
-    pub(crate) cluster: ClusterOptions,
-    pub(crate) settings: Settings,
+    pub(crate) node_deployment: bool,
+    pub(crate) controllers: Vec<Controller>,
     pub(crate) features: Features,
+    pub(crate) identity: IdentityOptions,
+    pub(crate) state_dir: Option<PathBuf>,
+    pub(crate) node_name: Option<String>,
+    pub(crate) pod_name: Option<String>,
+    pub(crate) pod_uid: Option<String>,
     /// Tells the volumes of this process from those of others, as with external-provisioner.
     pub(crate) process_id: String,
     /// What is not obeyed, or is dangerous.
     pub(crate) warnings: Vec<String>,
+
+    pub(crate) api_server: Option<kube::Config>,
+    pub(crate) kube_api_qps: Option<f64>,
+    pub(crate) kube_api_burst: NonZeroU32,
+    pub(crate) retry_interval_start: Duration,
+    pub(crate) longest_backoff: Duration,
+    pub(crate) gate_on_readiness: bool,
+    pub(crate) probe_interval: Duration,
     timeout: Option<Duration>,
+    worker_threads: Option<NonZeroUsize>,
+
+    pub(crate) leader_election_namespace: Option<String>,
+    pub(crate) leader_election_lease_duration: Duration,
+    pub(crate) leader_election_renew_deadline: Duration,
+    pub(crate) leader_election_retry_period: Option<Duration>,
+    pub(crate) leader_election_labels: Vec<(String, String)>,
+
+    pub(crate) volume_names: Names,
+    pub(crate) default_fstype: String,
+    pub(crate) extra_create_metadata: bool,
+    pub(crate) controller_publish_readonly: bool,
+    pub(crate) ignore_topology: bool,
+    pub(crate) strict_topology: bool,
+    pub(crate) immediate_topology: bool,
+    pub(crate) prevent_volume_mode_conversion: bool,
+    pub(crate) cloning_protection_threads: NonZeroUsize,
+    pub(crate) snapshot_orphan_sweep_interval: Option<Duration>,
+    pub(crate) node_deployment_immediate_binding: bool,
+    pub(crate) node_deployment_base_delay: Option<Duration>,
+    pub(crate) node_deployment_max_delay: Duration,
+
+    /// None on a node, where it is published if the driver knows it.
+    pub(crate) enable_capacity: Option<bool>,
+    /// How many levels above the pod the owner is. None for the pod, if its UID is known.
+    pub(crate) capacity_owner: Option<u32>,
+    pub(crate) capacity_namespace: Option<String>,
+    pub(crate) capacity_poll_interval: Duration,
+    pub(crate) capacity_threads: NonZeroUsize,
+    pub(crate) capacity_for_immediate_binding: bool,
+    pub(crate) kube_api_capacity_qps: Option<f64>,
+    pub(crate) kube_api_capacity_burst: NonZeroU32,
+
+    pub(crate) reconcile_sync: Duration,
+    pub(crate) max_entries: i32,
+
+    pub(crate) resize_timeout: Option<Duration>,
+    pub(crate) modify_timeout: Option<Duration>,
+    pub(crate) handle_volume_inuse_error: bool,
+    pub(crate) extra_modify_metadata: bool,
+
+    pub(crate) snapshot_names: Names,
+    pub(crate) group_snapshot_names: Names,
 }
 
 /// How the processes of a driver share the work.
@@ -37,45 +94,120 @@ pub(crate) enum Deployment {
     Replicas,
 }
 
+/// How the name for the driver is made from a UID.
+#[derive(Debug)]
+pub(crate) struct Names {
+    pub(crate) prefix: String,
+    /// None for all, with dashes.
+    pub(crate) digits: Option<usize>,
+}
+
 impl Config {
-    pub(crate) fn new(agent: &AgentOptions, mut options: Options, settings: Settings) -> Self {
+    pub(crate) fn new(agent: &AgentOptions, options: Options, settings: Settings) -> Self {
         let deployment = match &options.cluster {
             None => Deployment::Node,
             Some(_) if settings.node_deployment => Deployment::Node,
             Some(cluster) if cluster.leader_election => Deployment::Replicas,
             Some(_) => Deployment::Single,
         };
-        for name in [&mut options.node_name, &mut options.pod_name] {
-            name.take_if(|name| name.is_empty());
-        }
+        let (mut features, mut warnings) = Features::parse(&settings.feature_gates);
+        features.group_snapshots &= settings.enable_volume_group_snapshots;
+        warnings.extend(warnings::about(deployment, &options, &settings, features));
+
         // Two of a kind would both hold the Lease.
-        options.controllers.sort_by_key(|it| *it as u8);
-        options.controllers.dedup();
-        let (features, warnings) = Features::parse(&settings.feature_gates);
+        let mut controllers = options.controllers;
+        controllers.sort_by_key(|it| *it as u8);
+        controllers.dedup();
+        let enable_capacity = options.cluster.as_ref().map(|it| it.enable_capacity);
+        let cluster = options.cluster.unwrap_or_default();
         let is_default = agent.timeout == AgentOptions::default().timeout;
-        let timeout = settings.timeout.or((!is_default).then_some(agent.timeout));
-        let on_node = || ClusterOptions { enable_capacity: true, ..ClusterOptions::default() };
-        let cluster = options.cluster.clone().unwrap_or_else(on_node);
+        let owner_level = settings.capacity_ownerref_level;
+        let digits = |length: i64| length.try_into().ok();
+        let given = |text: Option<String>| text.filter(|it| !it.is_empty());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let process_id = format!("{}-{}", now.as_millis(), now.subsec_nanos() % 10_000);
         let mut config = Self {
             deployment,
-            options,
-            cluster,
-            settings,
+            node_deployment: settings.node_deployment,
+            controllers,
             features,
-            process_id,
+            identity: settings.identity,
+            state_dir: options.state_dir,
+            node_name: given(options.node_name),
+            pod_name: given(options.pod_name),
+            pod_uid: options.pod_uid.filter(|_| owner_level.is_none_or(|level| level >= 0)),
+            process_id: format!("{}-{}", now.as_millis(), now.subsec_nanos() % 10_000),
             warnings,
-            timeout,
+
+            api_server: options.api_server,
+            kube_api_qps: settings.kube_api_qps,
+            kube_api_burst: settings.kube_api_burst,
+            retry_interval_start: settings.retry_interval_start,
+            longest_backoff: match settings.resync_period {
+                Duration::ZERO => settings.retry_interval_max,
+                period => period.min(settings.retry_interval_max),
+            },
+            gate_on_readiness: settings.gate_on_readiness,
+            probe_interval: settings.probe_interval,
+            timeout: settings.timeout.or((!is_default).then_some(agent.timeout)),
+            worker_threads: settings.worker_threads,
+
+            leader_election_namespace: cluster.leader_election_namespace,
+            leader_election_lease_duration: settings.leader_election_lease_duration,
+            leader_election_renew_deadline: settings.leader_election_renew_deadline,
+            leader_election_retry_period: settings.leader_election_retry_period,
+            leader_election_labels: settings.leader_election_labels,
+
+            volume_names: Names {
+                prefix: settings.volume_name_prefix.unwrap_or(cluster.volume_name_prefix),
+                digits: settings.volume_name_uuid_length.map_or(cluster.volume_name_digits, digits),
+            },
+            default_fstype: given(Some(settings.default_fstype)).unwrap_or(cluster.default_fstype),
+            extra_create_metadata: settings.extra_create_metadata || cluster.extra_create_metadata,
+            controller_publish_readonly: cluster.controller_publish_readonly,
+            ignore_topology: cluster.ignore_topology || !features.topology,
+            strict_topology: cluster.strict_topology,
+            immediate_topology: settings.immediate_topology.unwrap_or(cluster.immediate_topology),
+            prevent_volume_mode_conversion: settings.prevent_volume_mode_conversion,
+            cloning_protection_threads: settings.cloning_protection_threads,
+            snapshot_orphan_sweep_interval: settings.snapshot_orphan_sweep_interval,
+            node_deployment_immediate_binding: settings.node_deployment_immediate_binding,
+            node_deployment_base_delay: settings.node_deployment_base_delay,
+            node_deployment_max_delay: settings.node_deployment_max_delay,
+
+            enable_capacity,
+            capacity_owner: owner_level.map_or(cluster.capacity_owner, |it| it.try_into().ok()),
+            capacity_namespace: settings.capacity_namespace,
+            capacity_poll_interval: settings.capacity_poll_interval,
+            capacity_threads: settings.capacity_threads,
+            capacity_for_immediate_binding: settings.capacity_for_immediate_binding,
+            kube_api_capacity_qps: settings.kube_api_capacity_qps,
+            kube_api_capacity_burst: settings.kube_api_capacity_burst,
+
+            reconcile_sync: cluster.reconcile_sync,
+            max_entries: settings.max_entries,
+
+            resize_timeout: settings.resize_timeout,
+            modify_timeout: settings.modify_timeout,
+            handle_volume_inuse_error: settings.handle_volume_inuse_error,
+            extra_modify_metadata: cluster.extra_modify_metadata,
+
+            snapshot_names: Names {
+                prefix: settings.snapshot_name_prefix.unwrap_or(cluster.snapshot_name_prefix),
+                digits: settings
+                    .snapshot_name_uuid_length
+                    .map_or(cluster.snapshot_name_digits, digits),
+            },
+            group_snapshot_names: Names {
+                prefix: settings.groupsnapshot_name_prefix,
+                digits: digits(settings.groupsnapshot_name_uuid_length),
+            },
         };
-        config.warn_of_unused_flags();
-        config.merge();
         config.correct_times();
         config
     }
 
     pub(crate) fn runs(&self, controller: Controller) -> bool {
-        self.options.controllers.contains(&controller)
+        self.controllers.contains(&controller)
     }
 
     /// The time limit of a controller's calls. The defaults are those of the sidecars.
@@ -90,86 +222,25 @@ impl Config {
     /// On how many objects of one kind a controller works at once.
     pub(crate) fn workers(&self, controller: Controller) -> usize {
         let default = if controller == Controller::Provisioner { 100 } else { 10 };
-        self.settings.worker_threads.map_or(default, NonZeroUsize::get)
-    }
-
-    pub(crate) fn longest_backoff(&self) -> Duration {
-        match self.settings.resync_period {
-            Duration::ZERO => self.settings.retry_interval_max,
-            period => period.min(self.settings.retry_interval_max),
-        }
-    }
-
-    /// Some fields of [`ClusterOptions`] have their flag in [`Settings`].
-    fn merge(&mut self) {
-        fn set<T>(field: &mut T, value: Option<T>) {
-            if let Some(value) = value {
-                *field = value;
-            }
-        }
-        let Self { cluster, settings, features, options, .. } = self;
-        let digits = |length: Option<i64>| length.map(|it| it.try_into().ok());
-        set(&mut cluster.volume_name_prefix, settings.volume_name_prefix.clone());
-        set(&mut cluster.volume_name_digits, digits(settings.volume_name_uuid_length));
-        set(&mut cluster.snapshot_name_prefix, settings.snapshot_name_prefix.clone());
-        set(&mut cluster.snapshot_name_digits, digits(settings.snapshot_name_uuid_length));
-        set(&mut cluster.immediate_topology, settings.immediate_topology);
-        if let Some(level) = settings.capacity_ownerref_level {
-            cluster.capacity_owner = level.try_into().ok();
-            options.pod_uid.take_if(|_| level < 0);
-        }
-        cluster.ignore_topology |= !features.topology;
-        features.group_snapshots &= settings.enable_volume_group_snapshots;
-    }
-
-    fn warn_of_unused_flags(&mut self) {
-        let (settings, is_node) = (&self.settings, self.deployment == Deployment::Node);
-        let mut warnings = Vec::new();
-        for (flag, heading) in settings.changed() {
-            let missing = match (&*flag, &*heading) {
-                ("probe-interval", _) if self.needs_probes() => continue,
-                ("probe-interval", _) => "--gate-on-readiness or --publish-identity",
-                _ if self.options.controllers.is_empty() => "--controllers",
-                (_, ELECTION) if self.deployment != Deployment::Replicas => "--leader-election",
-                (_, PROVISIONER | CAPACITY | PLACEMENT) if !self.runs(Controller::Provisioner) => {
-                    "the provisioner"
-                }
-                (_, CAPACITY) if !self.cluster.enable_capacity => "--enable-capacity",
-                (_, PLACEMENT) if !is_node => "--node-deployment",
-                (_, ATTACHER) if !self.runs(Controller::Attacher) => "the attacher",
-                (_, RESIZER) if !self.runs(Controller::Resizer) => "the resizer",
-                (_, SNAPSHOTTER) if !self.runs(Controller::Snapshotter) => "the snapshotter",
-                ("kube-api-burst", _) if settings.kube_api_qps.is_none() => "--kube-api-qps",
-                ("kube-api-capacity-burst", _) if settings.kube_api_capacity_qps.is_none() => {
-                    "--kube-api-capacity-qps"
-                }
-                _ => continue,
-            };
-            warnings.push(format!("--{flag} has no effect without {missing}"));
-        }
-        if is_node && self.cluster.leader_election {
-            warnings.push("--leader-election has no effect with --node-deployment".to_owned());
-        }
-        if is_node && !self.features.topology {
-            warnings.push("Topology=false has no effect on a node".to_owned());
-        }
-        if self.deployment == Deployment::Single && !self.options.controllers.is_empty() {
-            let risk = "a second replica, also during a rolling update, would repeat each call";
-            warnings.push(format!("managing all volumes without --leader-election: {risk}"));
-        }
-        self.warnings.extend(warnings);
+        self.worker_threads.map_or(default, NonZeroUsize::get)
     }
 
     /// Whether Probe has to be called also when no health check asks for it.
     pub(crate) fn needs_probes(&self) -> bool {
-        self.settings.gate_on_readiness || !self.settings.identity.is_idle()
+        self.gate_on_readiness || !self.identity.is_idle()
+    }
+
+    /// The name of the pod, or of the host.
+    pub(crate) fn replica(&self) -> String {
+        let host = || fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        self.pod_name.clone().unwrap_or_else(|| host().trim().to_owned())
     }
 
     /// A leader has to stop before its Lease ends, and needs time to renew it before that.
     fn correct_times(&mut self) {
-        let Self { settings, warnings, cluster, .. } = self;
-        if cluster.reconcile_sync.is_zero() {
-            cluster.reconcile_sync = ClusterOptions::default().reconcile_sync;
+        let warnings = &mut self.warnings;
+        if self.reconcile_sync.is_zero() {
+            self.reconcile_sync = ClusterOptions::default().reconcile_sync;
             warnings.push("--reconcile-sync must be more than 0; using the default".to_owned());
         }
         let mut limit = |flag: &str, time: &mut Duration, longer: &str, limit: Duration| {
@@ -180,16 +251,18 @@ impl Config {
                 ));
             }
         };
-        let deadline = &mut settings.leader_election_renew_deadline;
-        limit(
-            "renew-deadline",
-            deadline,
-            "lease duration",
-            settings.leader_election_lease_duration,
-        );
-        if let Some(period) = &mut settings.leader_election_retry_period {
+        let deadline = &mut self.leader_election_renew_deadline;
+        limit("renew-deadline", deadline, "lease duration", self.leader_election_lease_duration);
+        if let Some(period) = &mut self.leader_election_retry_period {
             limit("retry-period", period, "renew deadline", *deadline);
         }
+    }
+}
+
+#[cfg(test)]
+impl Default for Config {
+    fn default() -> Self {
+        Self::new(&AgentOptions::default(), Options::default(), Settings::default())
     }
 }
 
@@ -254,8 +327,8 @@ mod tests {
     fn settings_change_the_options() {
         let flags =
             "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
-        let cluster = config(flags).cluster;
-        assert_eq!((&*cluster.volume_name_prefix, cluster.volume_name_digits), ("k8s", Some(10)));
-        assert!(cluster.ignore_topology && cluster.immediate_topology);
+        let Config { volume_names, ignore_topology, immediate_topology, .. } = config(flags);
+        assert_eq!((&*volume_names.prefix, volume_names.digits), ("k8s", Some(10)));
+        assert!(ignore_topology && immediate_topology);
     }
 }

@@ -7,40 +7,48 @@
 //!
 //! ```no_run
 //! use clap::Parser;
+//! use csi_controllers::Shared;
 //! use csi_identity::Plugin;
 //!
 //! #[derive(Parser)]
 //! struct Args {
 //!     #[command(flatten)]
-//!     plugin: csi_identity::Options,
-//!     #[command(flatten)]
-//!     controllers: csi_controllers::Options,
-//!     #[command(flatten)]
-//!     settings: csi_controllers::Settings,
+//!     csi: csi_controllers::Args<Shared>,
 //! }
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let args = Args::parse();
 //! let plugin = Plugin::new("disk.acme.io", "1.2.3")?; // and its storage services
-//! csi_controllers::start_with(plugin.monitor(), &args.plugin, args.controllers, args.settings).await?;
-//! plugin.run(args.plugin).await?;
+//! Args::parse().csi.serve(plugin).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! With `--controllers=provisioner --state-dir=DIR`, the driver on each node then creates and deletes
-//! the volumes of that node. The directory has to outlive the container: it records the volumes that
-//! are being created, so that a restart leaves none behind.
+//! The type says where volumes can be used, and `--controllers` which controllers this process runs:
 //!
-//! For network storage, set [`Options::cluster`] to [`ClusterOptions`] with `--leader-election`. Then
-//! one replica manages all volumes of the driver, and needs no directory. The attacher works only in
-//! this mode.
+//! | volumes | who manages them | flags |
+//! |---|---|---|
+//! | [`Shared`] | the replica that holds a Lease | `--controllers=provisioner,attacher` |
+//! | [`Local`] | the driver on each node | `--controllers=provisioner --state-dir=DIR` |
+//!
+//! The directory has to outlive the container: it records the volumes that are being created, so that a
+//! restart leaves none behind.
 //!
 //! The controllers call the driver over its socket, as the containers do, and run in a separate
 //! thread: if the API server is away, or after a panic here, volumes are still mounted.
 //!
 //! [`IdentityOptions`] publishes the driver's version and readiness in the cluster, and [`status`]
 //! reads what `csi-identity status` shows.
+//!
+//! [`start_with`] and [`run_with`] are the lower level, for controllers without a plugin in the process.
+//!
+//! # Features
+//!
+//! Both are on by default. Turn them off with `default-features = false`, and name the one that you keep.
+//!
+//! | feature | what it does | without it |
+//! |---|---|---|
+//! | `ring` | installs ring as the crypto provider of rustls, unless the process has one | your build has a provider |
+//! | `v1_33` | chooses this version feature of `k8s-openapi` | your build chooses one from `v1_33` to `v1_37` |
 
 mod api;
 mod attacher;
@@ -51,6 +59,7 @@ mod provisioner;
 mod replica;
 mod resizer;
 mod runtime;
+mod serve;
 mod settings;
 mod snapshotter;
 mod start;
@@ -60,5 +69,6 @@ mod volumes;
 pub use api::client::{ConnectError, connect, find_cluster, log_in};
 pub use identity::IdentityOptions;
 pub use options::{ClusterOptions, Controller, Options};
+pub use serve::{Args, Local, Reach, ServeError, Shared};
 pub use settings::Settings;
 pub use start::{Controllers, StartError, run, run_with, start, start_with};

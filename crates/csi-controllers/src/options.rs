@@ -1,14 +1,15 @@
 //! What can be set on the command line.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use csi_identity::parse_duration;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::Config;
 
-/// Which controllers run, and where the API server is. None run by default.
+use crate::settings::{ATTACHER, CAPACITY, PLACEMENT, PROVISIONER, RESIZER, SNAPSHOTTER};
+
+/// Which controllers run, and where the API server is. None run by default. Part of
+/// [`Args`](crate::Args).
 #[derive(Clone, Debug, Default, clap::Args)]
 // Without this, the text above would become the description of the driver's program.
 #[command(about = None, long_about = None)]
@@ -123,26 +124,6 @@ impl Default for ClusterOptions {
     }
 }
 
-impl Options {
-    /// The name of the pod, or of the host.
-    pub(crate) fn replica(&self) -> String {
-        let host = || fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        self.pod_name.clone().unwrap_or_else(|| host().trim().to_owned())
-    }
-
-    /// The pod of the driver. Its UID is empty if it is not set.
-    pub(crate) fn pod(&self) -> Option<OwnerReference> {
-        Some(OwnerReference {
-            api_version: "v1".to_owned(),
-            kind: "Pod".to_owned(),
-            name: self.pod_name.clone()?,
-            uid: self.pod_uid.clone().unwrap_or_default(),
-            controller: Some(true),
-            block_owner_deletion: None,
-        })
-    }
-}
-
 /// A job around a driver, named as in Kubernetes' own plan for one program (KEP-4958).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Controller {
@@ -157,6 +138,23 @@ pub enum Controller {
 }
 
 impl Controller {
+    /// Whether a flag of [`ClusterOptions`] or [`Settings`](crate::Settings) is for this controller,
+    /// for a program that runs only one. True for all other flags.
+    pub fn has_flag(self, flag: &clap::Arg) -> bool {
+        use Controller::*;
+        let controllers: &[_] = match flag.get_help_heading().unwrap_or(flag.get_id().as_str()) {
+            PROVISIONER | PLACEMENT | CAPACITY => &[Provisioner],
+            "strict_topology" | "enable_capacity" | "controller_publish_readonly" => &[Provisioner],
+            ATTACHER | "reconcile_sync" => &[Attacher],
+            RESIZER | "extra_modify_metadata" => &[Resizer],
+            SNAPSHOTTER => &[Snapshotter],
+            "default_fstype" => &[Provisioner, Attacher],
+            "extra_create_metadata" => &[Provisioner, Snapshotter],
+            _ => return true,
+        };
+        controllers.contains(&self)
+    }
+
     /// Name of the Lease, as the sidecar of Kubernetes with this job has it.
     pub(crate) fn lease(self, driver: &str) -> String {
         match self {

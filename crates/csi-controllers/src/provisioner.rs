@@ -40,8 +40,7 @@ pub(crate) struct Provisioner {
 
 impl Provisioner {
     pub(crate) fn open(config: &Config, capacity_client: Client) -> io::Result<Self> {
-        let dir =
-            config.options.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
+        let dir = config.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
         let unfinished = Unfinished::open(dir.map(|dir| dir.join(UNFINISHED_VOLUMES)))?;
         Ok(Self { unfinished, orphans: Orphans::default(), capacity_client })
     }

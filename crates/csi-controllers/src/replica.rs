@@ -48,7 +48,7 @@ pub(crate) struct Replica {
 impl Replica {
     /// Runs until `stop` is set.
     pub(crate) async fn run(&self) {
-        let controllers = &self.config.options.controllers;
+        let controllers = &self.config.controllers;
         if self.config.deployment == Deployment::Replicas {
             let identity = unique_identity(&self.config);
             let leads = controllers.iter().map(|controller| self.lead(controller, &identity));
@@ -173,7 +173,7 @@ impl Replica {
 
     fn events(&self, driver: &Driver) -> Events {
         let node = driver.node().map(|node| node.name.clone());
-        let instance = node.unwrap_or_else(|| self.config.options.replica());
+        let instance = node.unwrap_or_else(|| self.config.replica());
         Events::start(self.client.clone(), driver.name.clone(), instance)
     }
 

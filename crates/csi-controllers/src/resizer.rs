@@ -14,6 +14,6 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
         let plugin = limit.map_or(context.plugin.clone(), |it| context.plugin.with_time_limit(it));
         Context { plugin, ..context.clone() }
     };
-    expansion::start(&limited(context.config.settings.resize_timeout), watches);
-    modification::start(&limited(context.config.settings.modify_timeout), watches);
+    expansion::start(&limited(context.config.resize_timeout), watches);
+    modification::start(&limited(context.config.modify_timeout), watches);
 }

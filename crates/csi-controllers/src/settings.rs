@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::identity::IdentityOptions;
 
 // The heading of a flag in the help also says what has to run for the flag to have an effect.
-const ALL: &str = "Controllers";
+pub(crate) const ALL: &str = "Controllers";
 pub(crate) const ELECTION: &str = "Leader election";
 pub(crate) const PROVISIONER: &str = "Provisioner";
 pub(crate) const CAPACITY: &str = "Storage capacity";
@@ -20,10 +20,10 @@ pub(crate) const ATTACHER: &str = "Attacher";
 pub(crate) const RESIZER: &str = "Resizer";
 pub(crate) const SNAPSHOTTER: &str = "Snapshotter";
 
-/// Limits, intervals and feature gates, for [`start_with`](crate::start_with). The names are those of
+/// Limits, intervals and feature gates, as part of [`Args`](crate::Args). The names are those of
 /// the flags of the Kubernetes sidecars.
 ///
-/// Flatten it into your arguments, or change the default:
+/// For [`start_with`](crate::start_with), flatten it into your arguments, or change the default:
 ///
 /// ```
 /// let mut settings = csi_controllers::Settings::default();
@@ -168,6 +168,15 @@ pub struct Settings {
     /// and else 10 s, or 15 s for the attacher and 1 min for the snapshotter.
     #[arg(skip)]
     pub timeout: Option<Duration>,
+    /// [`ClusterOptions::extra_create_metadata`](crate::ClusterOptions), for controllers on a node.
+    #[arg(skip)]
+    pub extra_create_metadata: bool,
+    /// [`ClusterOptions::default_fstype`](crate::ClusterOptions), for controllers on a node.
+    #[arg(skip)]
+    pub default_fstype: String,
+    /// Whether the driver's code has said if volumes are local, so that no flag can.
+    #[arg(skip)]
+    pub(crate) is_mode_fixed: bool,
 }
 
 impl Default for Settings {

@@ -42,7 +42,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     if has_snapshots || is_central {
         manage(context, watches, &[Kind::Single]);
     }
-    if config.settings.node_deployment {
+    if config.node_deployment {
         tracing::info!(
             "managing only contents with the label {MANAGED_BY}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
         );
@@ -67,7 +67,7 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
         }
     };
     // csi-snapshotter has no right to read volumes or nodes.
-    let adopts = context.driver.node().is_some() && !context.config.settings.node_deployment;
+    let adopts = context.driver.node().is_some() && !context.config.node_deployment;
     let adoption = adopts.then(|| adoption::start(watches, Arc::clone(&snapshots)));
     let peers = adopts.then(|| watches.peers());
     watches.spawn(async move {

@@ -85,6 +85,8 @@ pub async fn start(
 
 /// Starts the controllers that were asked for, in a separate thread. They wait until the plugin is
 /// ready. The same thread does what [`Settings::identity`] asks for.
+///
+/// This is the level below [`Args::serve`](crate::Args::serve).
 pub async fn start_with(
     monitor: Monitor,
     plugin: &csi_identity::Options,
@@ -93,8 +95,8 @@ pub async fn start_with(
 ) -> Result<Controllers, StartError> {
     let stop = watch::Sender::new(false);
     let config = configure(plugin, options, settings)?;
-    let has_controllers = !config.options.controllers.is_empty();
-    if !has_controllers && config.settings.identity.is_idle() {
+    let has_controllers = !config.controllers.is_empty();
+    if !has_controllers && config.identity.is_idle() {
         return Ok(Controllers { stop, thread: None });
     }
     let server = match api_server(&config) {
@@ -155,7 +157,7 @@ pub async fn run_with(
     settings: Settings,
 ) -> Result<Infallible, StartError> {
     let config = configure(plugin, options, settings)?;
-    if config.options.controllers.is_empty() && config.settings.identity.is_idle() {
+    if config.controllers.is_empty() && config.identity.is_idle() {
         return pending().await;
     }
     let server = api_server(&config)?;
@@ -181,8 +183,8 @@ fn configure(
         if config.runs(Controller::Attacher) {
             return Err(StartError::AttacherOnNode);
         }
-        let needs_dir = config.runs(Controller::Provisioner) && !config.settings.node_deployment;
-        if needs_dir && config.options.state_dir.is_none() {
+        let needs_dir = config.runs(Controller::Provisioner) && !config.node_deployment;
+        if needs_dir && config.state_dir.is_none() {
             return Err(StartError::NoStateDir);
         }
     }
@@ -198,25 +200,23 @@ async fn run_until(
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let Config { options, settings, .. } = &**config;
     let identity = async {
-        if !settings.identity.is_idle() {
+        if !config.identity.is_idle() {
             // A separate client, so that news of an outage does not queue behind the controllers' requests.
             let client = server.client(FEW_REQUESTS, None)?;
-            let (node, pod) = (options.node_name.as_deref(), options.pod_name.as_deref());
-            identity::run(&settings.identity, node, pod, client, monitor, plugin, stop.clone())
-                .await;
+            let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
+            identity::run(&config.identity, node, pod, client, monitor, plugin, stop.clone()).await;
         }
         Ok(())
     };
     let controllers = async {
-        if options.controllers.is_empty() {
+        if config.controllers.is_empty() {
             return Ok(());
         }
         run_controllers(config, server, monitor, stats, plugin, stop.clone()).await
     };
     tokio::select! {
-        never = monitor.keep_probing(settings.probe_interval), if config.needs_probes() => match never {},
+        never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
         result = try_join(Box::pin(identity), Box::pin(controllers)) => result.map(drop),
     }
 }
@@ -229,13 +229,12 @@ async fn run_controllers(
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let settings = &config.settings;
     let at_once = if config.deployment == Deployment::Node { FEW_REQUESTS } else { MANY_REQUESTS };
     let connect = |rate, burst| server.client(at_once, Throttle::new(rate, burst));
-    let client = connect(settings.kube_api_qps, settings.kube_api_burst)?;
-    let capacity_client = match settings.kube_api_capacity_qps {
+    let client = connect(config.kube_api_qps, config.kube_api_burst)?;
+    let capacity_client = match config.kube_api_capacity_qps {
         None => client.clone(),
-        rate => connect(rate, settings.kube_api_capacity_burst)?,
+        rate => connect(rate, config.kube_api_capacity_burst)?,
     };
     let limit = config.timeout(Controller::Provisioner);
     let plugin = Plugin::new(plugin.endpoint.clone(), limit, monitor.metrics());
@@ -243,7 +242,7 @@ async fn run_controllers(
     let replica = Replica {
         config: Arc::clone(config),
         client,
-        lease_client: connect(None, settings.kube_api_burst)?,
+        lease_client: connect(None, config.kube_api_burst)?,
         plugin: plugin.clone(),
         presence,
         stats: stats.clone(),
@@ -258,7 +257,7 @@ async fn run_controllers(
 }
 
 fn api_server(config: &Config) -> Result<Arc<Server>, StartError> {
-    let config = config.options.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
+    let config = config.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
     if config.accept_invalid_certs {
         tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
     }

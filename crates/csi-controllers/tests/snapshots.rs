@@ -164,6 +164,37 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
 }
 
 #[tokio::test]
+async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
+    let cluster = start(|content| content["metadata"]["labels"] = json!({})).await;
+    let place = json!({"key": driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let put_volume = |name: &str| {
+        let spec = json!({
+            "csi": {"driver": driver::NAME, "volumeHandle": name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+        });
+        cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    };
+    let put_content = |name: &str| {
+        let mut other = content(&cluster);
+        other["metadata"] = json!({"name": name});
+        other["spec"]["source"] = json!({"volumeHandle": name});
+        cluster.api.put(CONTENTS, other);
+    };
+    let is_taken = |name| !cluster.api.get(CONTENTS, name).unwrap()["metadata"]["labels"].is_null();
+    cluster.run_controllers();
+    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 2).await;
+    ["gone", "first", "second"].into_iter().for_each(put_volume);
+    put_content("first");
+    eventually("the node knows its volumes", || is_taken("first")).await;
+
+    cluster.api.delete("persistentvolumes", "gone");
+    ["gone", "second"].into_iter().for_each(put_content);
+    let is_ready = || cluster.api.get(CONTENTS, "second").unwrap()["status"]["readyToUse"] == true;
+    eventually("the later one is ready", is_ready).await;
+    assert!(!is_taken("gone"));
+}
+
+#[tokio::test]
 async fn an_imported_member_keeps_its_id_and_its_group() {
     let cluster = start(|content| {
         // The driver answers with another spelling.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use clap::builder::Resettable::Reset;
 use csi_controllers::{ClusterOptions, Options, Settings};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
@@ -11,6 +12,9 @@ use kube::Config;
 /// Which controllers run, and for which volumes.
 #[derive(Debug, Default, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "Controllers")]
+// These work on a node too.
+#[command(mut_arg("extra_create_metadata", |flag| flag.requires(Reset)))]
+#[command(mut_arg("default_fstype", |flag| flag.requires(Reset)))]
 pub(crate) struct Controllers {
     #[command(flatten)]
     pub(crate) options: Options,
@@ -41,9 +45,12 @@ impl Controllers {
         agent: AgentOptions,
         monitor: Monitor,
     ) -> anyhow::Result<csi_controllers::Controllers> {
-        let mut options = self.options;
+        let (mut options, mut settings) = (self.options, self.settings);
         if self.cluster.leader_election {
             options.cluster = Some(self.cluster);
+        } else {
+            settings.extra_create_metadata = self.cluster.extra_create_metadata;
+            settings.default_fstype = self.cluster.default_fstype;
         }
         if let Some(file) = self.kubeconfig {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
@@ -53,6 +60,6 @@ impl Controllers {
             options.api_server.get_or_insert(Config::new(url()?)).cluster_url = url()?;
         }
         let plugin = csi_identity::Options { endpoint, agent, ..Default::default() };
-        Ok(csi_controllers::start_with(monitor, &plugin, options, self.settings).await?)
+        Ok(csi_controllers::start_with(monitor, &plugin, options, settings).await?)
     }
 }

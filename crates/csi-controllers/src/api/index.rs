@@ -55,6 +55,16 @@ impl<V: Clone> Index<V> {
         self.0.lock().values.values().any(matches)
     }
 
+    /// The name of an object with such a value.
+    pub(crate) fn find(&self, matches: impl Fn(&V) -> bool) -> Option<String> {
+        self.0.lock().values.iter().find(|(_, value)| matches(value)).map(|(name, _)| name.clone())
+    }
+
+    /// For an object whose deletion the watch has not shown.
+    pub(crate) fn remove(&self, name: &str) {
+        self.0.lock().values.remove(name);
+    }
+
     pub(crate) fn values(&self) -> Vec<V> {
         self.0.lock().values.values().cloned().collect()
     }

@@ -31,7 +31,7 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
     watches.spawn(async move {
         let context = &attachments.context;
         loop {
-            sleep(context.config.cluster.reconcile_sync).await;
+            sleep(context.config.reconcile_sync).await;
             if context.presence.check_ready().is_err() {
                 continue;
             }
@@ -83,7 +83,7 @@ fn expected(attachment: &VolumeAttachment, driver: &Driver) -> Option<(Id, Strin
 /// The nodes on which the driver has each volume.
 async fn list_volumes(context: &Context) -> Result<HashMap<String, HashSet<String>>, Error> {
     let plugin = &context.plugin;
-    let max_entries = context.config.settings.max_entries;
+    let max_entries = context.config.max_entries;
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };
     let mut volumes = HashMap::new();
     loop {

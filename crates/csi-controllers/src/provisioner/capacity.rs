@@ -42,11 +42,11 @@ pub(super) fn start(
     locations: Arc<Locations>,
 ) {
     let Context { driver, config, space, .. } = context;
-    if !config.cluster.enable_capacity {
+    if config.enable_capacity == Some(false) {
         return;
     }
     if !driver.can(ControllerCapability::GetCapacity) {
-        if config.options.cluster.is_some() {
+        if config.enable_capacity.is_some() {
             tracing::warn!(
                 "--enable-capacity has no effect: the driver does not have GET_CAPACITY"
             );
@@ -59,7 +59,7 @@ pub(super) fn start(
         Event::InitDone => changes.add(Change::Everything),
         _ => {}
     }));
-    let namespace = config.settings.capacity_namespace.as_deref();
+    let namespace = config.capacity_namespace.as_deref();
     let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
     let (watched, changes) = (Api::namespaced(client.clone(), &namespace), Arc::clone(space));
     // When the driver's pod is replaced, the objects of the old one go with it.
@@ -112,8 +112,7 @@ type State<'a> = (Objects<'a>, Vec<Topology>);
 impl Capacity {
     async fn run(&self) -> Infallible {
         let Context { config, space, mut presence, .. } = self.context.clone();
-        let (first, interval) =
-            (config.settings.retry_interval_start, config.settings.capacity_poll_interval);
+        let (first, interval) = (config.retry_interval_start, config.capacity_poll_interval);
         let (mut state, mut backoff, mut next_poll) = (None, first, Instant::now());
         loop {
             let changes = tokio::select! {
@@ -141,7 +140,7 @@ impl Capacity {
                     next_poll = next_poll.min(Instant::now() + backoff);
                     // The scheduler needs the objects soon after an outage.
                     if !matches!(error, Error::Unreachable(_)) || backoff == first {
-                        backoff = (backoff * 2).min(config.longest_backoff());
+                        backoff = (backoff * 2).min(config.longest_backoff);
                     }
                 }
             }
@@ -165,7 +164,7 @@ impl Capacity {
         let mut classes = self.classes.all().await?;
         classes.retain(|it| driver.replaces(&it.provisioner).is_none());
         // The scheduler does not look if volumes are created at once.
-        classes.retain(|it| !is_immediate(it) || config.settings.capacity_for_immediate_binding);
+        classes.retain(|it| !is_immediate(it) || config.capacity_for_immediate_binding);
         let mut wanted = BTreeMap::<Subject, _>::new();
         for class in &classes {
             for segment in &segments {
@@ -180,7 +179,7 @@ impl Capacity {
             !objects.has(subject) || changes.iter().any(|change| concerns(change, class, segment))
         });
         let (subjects, questions): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
-        let threads = config.settings.capacity_threads.get();
+        let threads = config.capacity_threads.get();
         for (subjects, questions) in subjects.chunks(threads).zip(questions.chunks(threads)) {
             let answers =
                 join_all(questions.iter().map(|(class, segment)| self.ask(class, segment))).await;

@@ -169,7 +169,7 @@ impl Worker for Claims {
                     None => id.read(client).await?,
                 };
                 // Kubernetes may not have bound its volume yet.
-                let name = volume_name(&claim, &config.cluster);
+                let name = volume_name(&claim, config);
                 let may_exist = !is_seen || self.seen.may_have_volume(&name);
                 if !needs_volume(&claim, driver)
                     || (may_exist && self.saved(&name).await?.is_some())
@@ -280,7 +280,7 @@ impl Claims {
             Some(kind) => kind.class_to_csi(class)?,
             None => class,
         };
-        let order = Order::new(claim, class, &config.cluster)?;
+        let order = Order::new(claim, class, config)?;
         let places = self.places(&order, attempts).await?;
         let attributes = match order.attributes_class() {
             Some(class) => attributes::parameters(client, driver, class).await?,
@@ -291,7 +291,7 @@ impl Claims {
             namespace: order.claim.namespace.as_deref().unwrap_or_default(),
             size: requested_bytes(&order.spec)?,
             mode: order.mode(),
-            may_convert: !config.settings.prevent_volume_mode_conversion,
+            may_convert: !config.prevent_volume_mode_conversion,
         };
         let source = match DataSource::of(&order.spec)? {
             DataSource::Copy(kind, name) => {
@@ -312,8 +312,8 @@ impl Claims {
             claim: order.claim.name.as_deref().unwrap_or_default(),
             node: order.node.as_deref(),
             allowed: order.class.allowed_topologies.as_deref().unwrap_or_default(),
-            is_strict: config.cluster.strict_topology,
-            is_immediate: config.cluster.immediate_topology,
+            is_strict: config.strict_topology,
+            is_immediate: config.immediate_topology,
         };
         let places = self.locations.choose(client, driver, request).await;
         if let (Err(Error::Failed(_)), Some(node)) = (&places, &order.node)

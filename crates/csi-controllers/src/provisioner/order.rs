@@ -17,13 +17,13 @@ use kube::{Resource, ResourceExt};
 use serde::{Deserialize, Serialize};
 
 use super::source::Source;
-use crate::ClusterOptions;
 use crate::api::key::{Id, Key};
 use crate::api::names::{
     BIND_COMPLETED, DELETION_SECRET, FINALIZER, MODIFY_SECRET, PROVISIONED_BY, SELECTED_NODE,
     STORAGE_CLASS, generated_name,
 };
 use crate::api::quantity;
+use crate::config::Config;
 use crate::volumes::access::{access_mode, access_type};
 use crate::volumes::driver::Driver;
 use crate::volumes::parameters::{for_driver, names_for_driver};
@@ -72,9 +72,9 @@ pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
     claim.annotations().get(STORAGE_CLASS).or(field).cloned().unwrap_or_default()
 }
 
-pub(super) fn volume_name(claim: &PersistentVolumeClaim, settings: &ClusterOptions) -> String {
+pub(super) fn volume_name(claim: &PersistentVolumeClaim, config: &Config) -> String {
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
-    generated_name(&settings.volume_name_prefix, uid, settings.volume_name_digits)
+    generated_name(&config.volume_names.prefix, uid, config.volume_names.digits)
 }
 
 pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, String> {
@@ -88,9 +88,9 @@ impl Order {
     pub(super) fn new(
         claim: PersistentVolumeClaim,
         class: StorageClass,
-        settings: &ClusterOptions,
+        config: &Config,
     ) -> Result<Self, String> {
-        let (key, name) = (Key::of(&claim), volume_name(&claim, settings));
+        let (key, name) = (Key::of(&claim), volume_name(&claim, config));
         let reference =
             ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
         let annotations = claim.metadata.annotations.unwrap_or_default();
@@ -129,15 +129,15 @@ impl Order {
     pub(super) fn request(
         &self,
         driver: &Driver,
-        settings: &ClusterOptions,
+        config: &Config,
     ) -> Result<CreateVolumeRequest, String> {
         let spec = &self.spec;
         if spec.selector.is_some() {
             return Err("a new volume cannot match a selector".to_owned());
         }
-        let fs_type = self.fs_type(settings)?;
+        let fs_type = self.fs_type(config)?;
         let mut parameters = for_driver(self.class.parameters.iter().flatten());
-        if settings.extra_create_metadata {
+        if config.extra_create_metadata {
             parameters.extend(names_for_driver(&self.id().key, &self.name));
         }
         let access =
@@ -166,13 +166,13 @@ impl Order {
     pub(super) fn volume(
         &self,
         driver: &Driver,
-        settings: &ClusterOptions,
+        config: &Config,
         created: Volume,
     ) -> PersistentVolume {
         let spec = &self.spec;
         let is_block = self.mode() == "Block";
         let modes = spec.access_modes.as_deref().unwrap_or_default();
-        let is_read_only = settings.controller_publish_readonly && modes == ["ReadOnlyMany"];
+        let is_read_only = config.controller_publish_readonly && modes == ["ReadOnlyMany"];
         let mut attributes = BTreeMap::from([(
             "storage.kubernetes.io/csiProvisionerIdentity".to_owned(),
             driver.identity.clone(),
@@ -207,7 +207,7 @@ impl Order {
                 claim_ref: Some(self.claim.clone()),
                 csi: Some(CSIPersistentVolumeSource {
                     driver: driver.name.clone(),
-                    fs_type: self.fs_type(settings).ok().filter(|fs| !fs.is_empty() && !is_block),
+                    fs_type: self.fs_type(config).ok().filter(|fs| !fs.is_empty() && !is_block),
                     volume_attributes: Some(attributes),
                     volume_handle: created.volume_id,
                     controller_expand_secret_ref: secrets.controller_expand,
@@ -241,13 +241,13 @@ impl Order {
     }
 
     /// Empty if the driver chooses.
-    fn fs_type(&self, settings: &ClusterOptions) -> Result<String, String> {
+    fn fs_type(&self, config: &Config) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
         let mut found = parameters
             .filter(|(key, _)| *key == FS_TYPE || key.eq_ignore_ascii_case("fstype"))
             .map(|(_, value)| value.clone())
             .filter(|value| !value.is_empty());
-        let fs_type = found.next().unwrap_or_else(|| settings.default_fstype.clone());
+        let fs_type = found.next().unwrap_or_else(|| config.default_fstype.clone());
         match found.next() {
             None => Ok(fs_type),
             Some(_) => {
@@ -330,12 +330,12 @@ mod tests {
         };
         merge(&mut claim["spec"], spec);
         merge(&mut all, class);
-        Order::new(from_value(claim).unwrap(), from_value(all).unwrap(), &ClusterOptions::default())
+        Order::new(from_value(claim).unwrap(), from_value(all).unwrap(), &Config::default())
             .unwrap()
     }
 
     fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
-        order(spec, class).request(&driver(), &ClusterOptions::default())
+        order(spec, class).request(&driver(), &Config::default())
     }
 
     #[test]
@@ -360,7 +360,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(order.request(&driver(), &ClusterOptions::default()), Ok(expected));
+        assert_eq!(order.request(&driver(), &Config::default()), Ok(expected));
 
         let created = Volume {
             volume_id: "pvc-f0e1.node-1".into(),
@@ -415,7 +415,7 @@ mod tests {
             },
         });
         assert_eq!(
-            to_value(order.volume(&driver(), &ClusterOptions::default(), created)).unwrap(),
+            to_value(order.volume(&driver(), &Config::default(), created)).unwrap(),
             expected
         );
     }
@@ -423,13 +423,12 @@ mod tests {
     #[test]
     fn raw_block_volumes_have_no_file_system() {
         let order = order(json!({"volumeMode": "Block"}), json!({}));
-        let request = order.request(&driver(), &ClusterOptions::default()).unwrap();
+        let request = order.request(&driver(), &Config::default()).unwrap();
         let access = request.volume_capabilities[0].access_type.clone();
         assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
         // The driver does not know the size, so it is the one of the claim.
         let volume =
-            to_value(order.volume(&driver(), &ClusterOptions::default(), Volume::default()))
-                .unwrap();
+            to_value(order.volume(&driver(), &Config::default(), Volume::default())).unwrap();
         assert_eq!(volume["spec"]["csi"].get("fsType"), None);
         assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
     }
@@ -449,7 +448,7 @@ mod tests {
             ],
             [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
         ] {
-            let request = order.request(&driver, &ClusterOptions::default()).unwrap();
+            let request = order.request(&driver, &Config::default()).unwrap();
             let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
             assert_eq!(modes.collect::<Vec<_>>(), expected);
             driver.capabilities.clear();
@@ -489,9 +488,10 @@ mod tests {
             (json!({}), "ext3", 0),
             (json!({"csi.storage.k8s.io/fstype": ""}), "ext3", 0),
         ] {
-            let settings = ClusterOptions { default_fstype: "ext3".into(), ..Default::default() };
+            let mut config = Config::default();
+            config.default_fstype = "ext3".into();
             let request = order(json!({}), json!({"parameters": parameters}))
-                .request(&driver(), &settings)
+                .request(&driver(), &config)
                 .unwrap();
             let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
                 panic!("{request:?}");

@@ -133,15 +133,14 @@ impl Placement {
     /// Takes a claim for this node, unless the scheduler will choose one.
     async fn take(&self, id: &Id, claim: &Claim, attempts: &mut Attempts) -> Result<(), Error> {
         let (Context { client, config, .. }, node) = (&self.context, &self.node.name);
-        let settings = &config.settings;
         let round =
-            settings.node_deployment_base_delay.unwrap_or(self.peers.round(TURN_INTERVAL).await);
-        let round = round.min(settings.node_deployment_max_delay);
+            config.node_deployment_base_delay.unwrap_or(self.peers.round(TURN_INTERVAL).await);
+        let round = round.min(config.node_deployment_max_delay);
         // After this node has failed, the others come first.
         let backoff = round
-            .max(settings.retry_interval_start)
+            .max(config.retry_interval_start)
             .saturating_mul(2_u32.saturating_pow(claim.refusals) - 1);
-        let turn = round.mul_f64(claim.turn) + backoff.min(config.longest_backoff());
+        let turn = round.mul_f64(claim.turn) + backoff.min(config.longest_backoff);
         attempts.delay(turn)?;
 
         let reason = match self.can_take(claim).await {
@@ -194,7 +193,7 @@ impl Placement {
         let class = classes.find(|class| class.name_any() == claim.class);
         let class =
             class.ok_or_else(|| format!("the driver has no StorageClass {}", claim.class))?;
-        if !is_immediate(&class) || !config.settings.node_deployment_immediate_binding {
+        if !is_immediate(&class) || !config.node_deployment_immediate_binding {
             return Ok(false);
         }
         allows(&class, &self.node.topology)?;

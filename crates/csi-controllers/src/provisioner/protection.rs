@@ -51,7 +51,7 @@ pub(super) fn start(
     watches: &mut Watches,
     unfinished: &Unfinished,
 ) -> Arc<Protection> {
-    let settings = &context.config.settings;
+    let config = &context.config;
     let protection = Protection::new(context, unfinished, true);
     let queue = Queue::start(&protection.context, watches, Arc::clone(&protection));
     let driver = Arc::clone(&protection.context.driver);
@@ -70,7 +70,7 @@ pub(super) fn start(
             queue.wake(&Id { key: Key { name, ..Key::of(clone) }, uid: None });
         }
     }));
-    let interval = settings.snapshot_orphan_sweep_interval.unwrap_or(default);
+    let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default);
     let has_snapshots = protection.context.driver.can(CreateDeleteSnapshot);
     if has_snapshots && !interval.is_zero() {
         let protection = Arc::clone(&protection);
@@ -125,7 +125,7 @@ impl Worker for Protection {
 
 impl Protection {
     pub(super) fn new(context: &Context, unfinished: &Unfinished, is_leader: bool) -> Arc<Self> {
-        let workers = context.config.settings.cloning_protection_threads.get();
+        let workers = context.config.cloning_protection_threads.get();
         let context = Context { workers, ..context.clone() };
         let (unfinished, locks) = (unfinished.clone(), Default::default());
         Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })

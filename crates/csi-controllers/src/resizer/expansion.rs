@@ -77,7 +77,7 @@ impl Worker for Expansion {
         // This fails for the kinds of in-tree volumes that need the original.
         access::csi_volume(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
-        let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff());
+        let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff);
         let job = Job { claim, volume, size };
         if expands_itself {
             attempts.begin("expand", &(&id.uid, &size.0, delay))?;
@@ -94,7 +94,7 @@ impl Worker for Expansion {
         attempts.delay(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {
             self.save(job, Progress::Infeasible(&reason)).await?;
-            attempts.pause_for(config.longest_backoff());
+            attempts.pause_for(config.longest_backoff);
             return Err(reason.into());
         }
         self.finish(Job { claim: &self.begin(job).await?, ..job }, true).await
@@ -109,7 +109,7 @@ impl Worker for Expansion {
 impl Expansion {
     async fn call_driver(&self, job: Job<'_>, attempts: &mut Attempts) -> Result<(), Error> {
         let Context { client, driver, plugin, config, .. } = &self.context;
-        if config.settings.handle_volume_inuse_error && was_in_use(job.claim) {
+        if config.handle_volume_inuse_error && was_in_use(job.claim) {
             self.check_unused(job.claim).await?;
         }
         let (spec, csi) = access::csi_volume(job.volume)?;
@@ -133,7 +133,7 @@ impl Expansion {
             Some(code) if UNCERTAIN.contains(&code) => {}
             Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => {
                 self.save(job, Progress::Infeasible(&error.to_string())).await?;
-                attempts.pause_for(config.longest_backoff());
+                attempts.pause_for(config.longest_backoff);
             }
             _ => self.save(job, Progress::Failed(&error.to_string())).await?,
         }

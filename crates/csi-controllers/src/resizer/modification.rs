@@ -82,7 +82,7 @@ impl Modification {
             patch_status(client, claim, patch(claim, class, Progress::Pending)).await?;
         }
         let names = names_for_driver(&Key::of(claim), &name);
-        let names = names.into_iter().filter(|_| config.cluster.extra_modify_metadata);
+        let names = names.into_iter().filter(|_| config.extra_modify_metadata);
         let mutable_parameters = parameters?.into_iter().chain(names).collect();
         let volume_id = access::csi_volume(volume)?.1.volume_handle;
         let secrets =
@@ -99,7 +99,7 @@ impl Modification {
                 .await?;
             if *code == Code::InvalidArgument {
                 // Until the user names another class
-                attempts.pause_for(config.longest_backoff());
+                attempts.pause_for(config.longest_backoff);
             }
         }
         answer?;

@@ -16,7 +16,6 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::election::{Action, Election};
-use crate::Settings;
 use crate::api::error::Error;
 use crate::api::names::object_name;
 use crate::config::Config;
@@ -31,7 +30,7 @@ const POD_NAMESPACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/names
 pub(crate) struct Candidate<'a> {
     leases: Api<Lease>,
     name: String,
-    settings: &'a Settings,
+    config: &'a Config,
     presence: &'a Presence,
     election: Election,
     /// From before the request, because its answer may be late.
@@ -43,7 +42,7 @@ pub(crate) struct Candidate<'a> {
 
 /// A name for this process. Pods with `hostNetwork` can have the same host name.
 pub(crate) fn unique_identity(config: &Config) -> String {
-    format!("{}_{:08x}", object_name(&config.options.replica()), fastrand::u32(..))
+    format!("{}_{:08x}", object_name(&config.replica()), fastrand::u32(..))
 }
 
 impl<'a> Candidate<'a> {
@@ -55,7 +54,7 @@ impl<'a> Candidate<'a> {
     ) -> Self {
         // In the order of the sidecars. Otherwise an old and a new replica would both lead.
         let namespaces = [
-            config.cluster.leader_election_namespace.clone(),
+            config.leader_election_namespace.clone(),
             env::var("POD_NAMESPACE").ok(),
             fs::read_to_string(POD_NAMESPACE).ok(),
         ];
@@ -64,19 +63,9 @@ impl<'a> Candidate<'a> {
             Some(namespace) => Api::namespaced(client, namespace),
             None => Api::default_namespaced(client),
         };
-        let settings = &config.settings;
-        let election = Election::new(identity.to_owned(), settings.leader_election_lease_duration);
+        let election = Election::new(identity.to_owned(), config.leader_election_lease_duration);
         let (name, renewed) = (String::new(), Instant::now());
-        Self {
-            leases,
-            name,
-            settings,
-            presence,
-            election,
-            renewed,
-            transitions: None,
-            holder: None,
-        }
+        Self { leases, name, config, presence, election, renewed, transitions: None, holder: None }
     }
 
     /// Waits until this replica holds a Lease. Returns whether another may have led since it last did.
@@ -86,7 +75,7 @@ impl<'a> Candidate<'a> {
         self.name.clone_from(&lease);
         let mut logged = None;
         loop {
-            let result = timeout(self.settings.leader_election_renew_deadline, self.update()).await;
+            let result = timeout(self.config.leader_election_renew_deadline, self.update()).await;
             let state = match result {
                 Ok(Ok(Action::Hold | Action::HandOver)) => break,
                 Ok(Ok(_) | Err(Error::Conflict)) => Ok(self.holder.clone()),
@@ -99,7 +88,7 @@ impl<'a> Candidate<'a> {
                 Err(error) => tracing::warn!(lease, "cannot take a Lease: {error}"),
             }
             logged = Some(state);
-            sleep(self.settings.leader_election_retry_period.unwrap_or(RETRY_INTERVAL)).await;
+            sleep(self.config.leader_election_retry_period.unwrap_or(RETRY_INTERVAL)).await;
         }
         tracing::info!(lease, identity = self.election.identity, "holding a Lease");
         !matches!(self.transitions.zip(before).map(|(now, before)| now - before), Some(0 | 1))
@@ -109,9 +98,9 @@ impl<'a> Candidate<'a> {
     ///
     /// Notifies `successor` if our driver is not ready, and a replica with a ready one waits or may wait.
     pub(crate) async fn keep(&mut self, successor: &Notify) {
-        let deadline = self.settings.leader_election_renew_deadline;
+        let deadline = self.config.leader_election_renew_deadline;
         let default = RENEW_INTERVAL.min(deadline / 3);
-        let interval = self.settings.leader_election_retry_period.unwrap_or(default);
+        let interval = self.config.leader_election_retry_period.unwrap_or(default);
         let mut pause = interval;
         loop {
             let result = timeout_at(self.renewed + deadline, async {
@@ -166,7 +155,7 @@ impl<'a> Candidate<'a> {
             Action::Wait => {}
             Action::Apply => self.write(&lease).await?,
             Action::Hold | Action::HandOver => {
-                lease.labels_mut().extend(self.settings.leader_election_labels.iter().cloned());
+                lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
                 self.write(&lease).await?;
                 self.renewed = now;
                 self.transitions = lease.spec.and_then(|spec| spec.lease_transitions);

@@ -212,7 +212,7 @@ impl Plugin {
     /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
     pub(crate) async fn describe(&self, config: &Config) -> Result<Driver, Error> {
         let mut identity = IdentityClient::new(self.connection());
-        if !config.settings.gate_on_readiness
+        if !config.gate_on_readiness
             && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false)
         {
             return Err("the driver is still starting".into());
@@ -246,7 +246,7 @@ impl Plugin {
             identity = format!("{identity}-{}", node.name);
             Scope::Node(node)
         } else {
-            Scope::Cluster { has_topology: has_topology && !config.cluster.ignore_topology }
+            Scope::Cluster { has_topology: has_topology && !config.ignore_topology }
         };
         let wants_groups = config.runs(Controller::Snapshotter) && config.features.group_snapshots;
         let has_groups = wants_groups && self.has_groups().await?;
@@ -272,10 +272,10 @@ impl Plugin {
     }
 
     async fn describe_node(&self, config: &Config, has_topology: bool) -> Result<Node, Error> {
-        let name = config.options.node_name.clone();
+        let name = config.node_name.clone();
         // csi-snapshotter finds the snapshots of its node by their label alone.
-        if config.settings.node_deployment
-            && config.options.controllers == [Controller::Snapshotter]
+        if config.node_deployment
+            && config.controllers == [Controller::Snapshotter]
             && let Some(name) = name
         {
             return Ok(Node { name, topology: Default::default() });

@@ -39,7 +39,7 @@ impl Presence {
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
         let (current, driver) = watch::channel(None);
         let (recovered, recoveries) = watch::channel(());
-        let readiness = config.settings.gate_on_readiness.then(|| monitor.readiness());
+        let readiness = config.gate_on_readiness.then(|| monitor.readiness());
         let presence = Self { driver, recoveries, readiness };
         let mut own = presence.clone();
         let follow = async move {

@@ -119,8 +119,8 @@ impl Queue {
 
     async fn run<W: Worker>(self, context: Context, worker: Arc<W>) -> Infallible {
         let Context { config, busy, workers, mut presence, .. } = context;
-        let first = config.settings.retry_interval_start;
-        let backoff = Backoff { first, longest: config.longest_backoff() };
+        let first = config.retry_interval_start;
+        let backoff = Backoff { first, longest: config.longest_backoff };
         let mut running = JoinSet::new();
         loop {
             while running.len() < workers {

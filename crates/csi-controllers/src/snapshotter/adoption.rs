@@ -4,9 +4,12 @@
 //! only does so with `--enable-distributed-snapshotting`, and never for groups.
 
 use std::collections::HashMap;
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::Api;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -61,10 +64,9 @@ impl Worker for Adoption {
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let Some(content) = self.contents.lock().get(id).cloned() else { return Ok(()) };
-        let has = |volume: &String| self.handles.any(|it| it == volume);
         let is_here = match content.source() {
-            Some(Source::New(Volumes::Single(volume))) => has(volume),
-            Some(Source::New(Volumes::Group(volumes))) => volumes.iter().all(has),
+            Some(Source::New(Volumes::Single(volume))) => self.has_all(from_ref(volume)).await?,
+            Some(Source::New(Volumes::Group(volumes))) => self.has_all(volumes).await?,
             // CSI wants IDs to be unique among all snapshots of a driver.
             Some(Source::Existing(handle)) => {
                 attempts.begin("adopt", &id.uid)?;
@@ -98,6 +100,21 @@ impl Worker for Adoption {
 }
 
 impl Adoption {
+    /// Reads the volumes again, because the watch for those without our labels shows no deletions.
+    async fn has_all(&self, handles: &[String]) -> Result<bool, Error> {
+        let volumes = Api::<PersistentVolume>::all(self.snapshots.context.client.clone());
+        for handle in handles {
+            loop {
+                let Some(name) = self.handles.find(|it| it == handle) else { return Ok(false) };
+                if volumes.get_opt(&name).await?.is_some() {
+                    break;
+                }
+                self.handles.remove(&name);
+            }
+        }
+        Ok(true)
+    }
+
     async fn wait_for_other_node(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         attempts.begin("adopt", &id.uid)?;
         let pause = attempts.wait(REPORT_INTERVAL / 4 + self.peers.turn(REPORT_INTERVAL).await);

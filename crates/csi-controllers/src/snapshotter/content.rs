@@ -149,14 +149,13 @@ impl Content {
         class: &BTreeMap<String, String>,
         config: &Config,
     ) -> Result<(String, HashMap<String, String>), String> {
-        let Config { cluster, settings, .. } = config;
         if let Some(key) = find_unknown(class, &[], &SECRETS) {
             return Err(format!("the class has an unknown parameter {key}"));
         }
         let object = self.names().object;
         let uid = self.user_uid().ok_or_else(|| format!("no {object} belongs to it"))?;
         let mut parameters = for_driver(class);
-        if cluster.extra_create_metadata {
+        if config.extra_create_metadata {
             let ObjectReference { name, namespace, .. } = self.spec.user.clone();
             let names = [
                 ("/name", name),
@@ -167,15 +166,9 @@ impl Content {
                 names.map(|(key, it)| (format!("{RESERVED}{object}{key}"), it.unwrap_or_default())),
             );
         }
-        let (prefix, digits) = if self.is_group() {
-            (
-                &settings.groupsnapshot_name_prefix,
-                settings.groupsnapshot_name_uuid_length.try_into().ok(),
-            )
-        } else {
-            (&cluster.snapshot_name_prefix, cluster.snapshot_name_digits)
-        };
-        Ok((generated_name(prefix, uid, digits), parameters))
+        let names =
+            if self.is_group() { &config.group_snapshot_names } else { &config.snapshot_names };
+        Ok((generated_name(&names.prefix, uid, names.digits), parameters))
     }
 
     /// The secret that the driver needs to create and delete it.
@@ -403,7 +396,7 @@ mod tests {
 
     #[test]
     fn requests() {
-        let config = Config::new(&Default::default(), Default::default(), Default::default());
+        let config = Config::default();
         let request = |key: &str| {
             content(|_| {}).request(&from_value(json!({"a": "b", key: "c"})).unwrap(), &config)
         };

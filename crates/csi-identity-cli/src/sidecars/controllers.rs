@@ -6,7 +6,7 @@ use std::env;
 use std::time::Duration;
 
 use clap::builder::Resettable::Reset;
-use clap::{Arg, CommandFactory, Parser, ValueEnum};
+use clap::{CommandFactory, Parser, ValueEnum};
 use csi_controllers::Controller::{self, Attacher, Provisioner, Resizer, Snapshotter};
 use csi_controllers::{ClusterOptions, Options, Settings};
 use csi_identity::{Endpoint, parse_duration};
@@ -53,24 +53,10 @@ pub(super) fn parse(program: &str, args: Vec<String>, notes: &mut Notes) -> Opti
     .find(|(name, _)| *name == program)?;
     let about = controller.to_possible_value()?.get_help()?.clone();
     let command = Sidecar::command().name(name).about(about).mut_args(|flag| {
-        let is_hidden = !is_for(&flag, controller);
+        let is_hidden = !controller.has_flag(&flag);
         flag.requires(Reset).conflicts_with(Reset).hide(is_hidden)
     });
     Some(parse_as::<Sidecar>(command, args, notes).into_agent(controller, notes))
-}
-
-fn is_for(flag: &Arg, controller: Controller) -> bool {
-    let controllers: &[_] = match flag.get_help_heading().unwrap_or(flag.get_id().as_str()) {
-        "Provisioner" | "Provisioner on a node" | "Storage capacity" => &[Provisioner],
-        "strict_topology" | "enable_capacity" | "controller_publish_readonly" => &[Provisioner],
-        "Attacher" | "reconcile_sync" => &[Attacher],
-        "Resizer" | "extra_modify_metadata" => &[Resizer],
-        "Snapshotter" => &[Snapshotter],
-        "default_fstype" => &[Provisioner, Attacher],
-        "extra_create_metadata" => &[Provisioner, Snapshotter],
-        _ => return true,
-    };
-    controllers.contains(&controller)
 }
 
 impl Sidecar {

@@ -31,6 +31,7 @@ pub(super) struct Tls {
 
 impl Tls {
     pub(super) fn new(config: &Config) -> Result<Self, ConnectError> {
+        let provider = provider()?;
         let name: Arc<dyn ResolveServerName + Send + Sync> = match config.tls_server_name.clone() {
             None => Arc::new(DefaultServerNameResolver::default()),
             Some(name) => {
@@ -39,14 +40,14 @@ impl Tls {
             }
         };
         let roots = config.root_cert.as_ref().filter(|_| !config.accept_invalid_certs);
-        let roots = roots.map(|it| root_store(it).map(|store| (it, store))).transpose()?;
+        let roots =
+            roots.map(|it| root_store(it, &provider).map(|store| (it, store))).transpose()?;
         // With credentials, kube would run the login plugin.
         let mut anonymous = config.clone();
         anonymous.auth_info = Default::default();
         let mut tls = anonymous.rustls_client_config().map_err(|it| ConnectError::of(&it))?;
         // The file of a pod stays with kube, which reads it again each minute.
         if let (Some((trusted, store)), None) = (roots, &config.root_cert_file) {
-            let provider = Arc::clone(tls.crypto_provider());
             let chains =
                 WebPkiServerVerifier::builder_with_provider(store.into(), provider).build();
             let chains = chains.map_err(|it| ConnectError::of(&it))?;
@@ -111,7 +112,27 @@ pub(super) fn certificates(
         .ok_or_else(|| ConnectError(format!("cannot read {what}: expected certificates in PEM")))
 }
 
-fn root_store(certificates: &[Vec<u8>]) -> Result<RootCertStore, ConnectError> {
+/// The provider of the process, which kube uses too. rustls would panic if none is installed and the
+/// build has two.
+fn provider() -> Result<Arc<CryptoProvider>, ConnectError> {
+    if CryptoProvider::get_default().is_none() {
+        // It fails if another thread was faster.
+        #[cfg(feature = "ring")]
+        #[allow(deprecated, reason = "no post-quantum key exchange, but small, and easy to build")]
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // This installs the only provider of the build. rustls has no way to ask for it.
+        #[cfg(not(feature = "ring"))]
+        let _ = std::panic::catch_unwind(ClientConfig::builder);
+    }
+    let advice = "install one in main, or turn on the feature ring of csi-controllers";
+    let provider = CryptoProvider::get_default().cloned();
+    provider.ok_or_else(|| ConnectError(format!("rustls has no crypto provider; {advice}")))
+}
+
+fn root_store(
+    certificates: &[Vec<u8>],
+    provider: &CryptoProvider,
+) -> Result<RootCertStore, ConnectError> {
     let mut store = RootCertStore::empty();
     store.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(&it[..])));
     if store.is_empty() {
@@ -121,7 +142,9 @@ fn root_store(certificates: &[Vec<u8>]) -> Result<RootCertStore, ConnectError> {
     let is_p521 = |it: &TrustAnchor<'_>| {
         it.subject_public_key_info.get(2..).is_some_and(|it| it.starts_with(&alg_id::ECDSA_P521))
     };
-    if store.roots.iter().all(is_p521) {
+    let algorithms = provider.signature_verification_algorithms.all;
+    let has_p521 = algorithms.iter().any(|it| it.public_key_alg_id() == alg_id::ECDSA_P521);
+    if !has_p521 && store.roots.iter().all(is_p521) {
         return Err(ConnectError(format!(
             "the certificate authority has a key on the curve P-521, which is not supported; \
              expected {ALGORITHMS}"

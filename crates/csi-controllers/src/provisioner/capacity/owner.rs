@@ -19,7 +19,7 @@ pub(super) async fn find(
     namespace: &str,
     config: &Config,
 ) -> Option<OwnerReference> {
-    let (pod, levels) = (config.options.pod(), config.cluster.capacity_owner);
+    let (pod, levels) = (pod(config), config.capacity_owner);
     let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
     let Some(pod) = pod else {
         tracing::warn!("the CSIStorageCapacities get no owner: $POD_NAME is not set");
@@ -35,6 +35,18 @@ pub(super) async fn find(
             }
         }
     }
+}
+
+/// The pod of the driver. Its UID is empty if it is not set.
+fn pod(config: &Config) -> Option<OwnerReference> {
+    Some(OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Pod".to_owned(),
+        name: config.pod_name.clone()?,
+        uid: config.pod_uid.clone().unwrap_or_default(),
+        controller: Some(true),
+        block_owner_deletion: None,
+    })
 }
 
 async fn climb(

@@ -25,7 +25,7 @@ impl Claims {
     ) -> Result<bool, Error> {
         let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
         presence.check_ready()?;
-        let mut request = order.request(driver, &config.cluster)?;
+        let mut request = order.request(driver, config)?;
         request.secrets = secrets::read(client, order.secrets.provisioner.as_ref()).await?;
         self.protection.begin(order).await?;
         let place = driver.node().map(|node| format!(" on node {}", node.name));
@@ -63,11 +63,11 @@ impl Claims {
         };
         // It will stay invalid until the StorageClass is replaced, unless a node is in the way.
         if outcome == Outcome::Invalid && home.is_ok() {
-            attempts.pause_for(config.longest_backoff());
+            attempts.pause_for(config.longest_backoff);
         }
         // The scheduler cannot help a driver that copies only on the node of the source. One that was
         // written for external-provisioner may copy anywhere.
-        let mut can_leave = config.settings.node_deployment;
+        let mut can_leave = config.node_deployment;
         let reason = match home {
             Ok(None) if outcome != Outcome::NoSpace => return Err(error),
             Ok(None) => {
@@ -101,8 +101,7 @@ impl Claims {
     async fn save(&self, order: &Order, created: Volume) -> Result<bool, Error> {
         let Context { client, driver, config, events, space, .. } = &self.context;
         let (name, id) = (&order.name, created.volume_id.clone());
-        let volume =
-            check(order, &created).map(|()| order.volume(driver, &config.cluster, created));
+        let volume = check(order, &created).map(|()| order.volume(driver, config, created));
         let volume = match driver.replaces(&order.class.provisioner) {
             Some(kind) => volume.and_then(|volume| kind.volume_from_csi(volume)),
             None => volume,
