@@ -6,7 +6,7 @@ import pytest
 
 from harness.cluster import api, kubectl, until
 from harness.objects import LEASES, get, volume_of
-from harness.scripted import NetworkDriver
+from harness.scripted import KUBECONFIG, SIDECARS, NetworkDriver
 from harness.workloads import create, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("loop_driver")
@@ -83,6 +83,17 @@ def test_replicas_of_both_kinds_take_over():
     other.stop()
     driver.stop()
     print(f"the next replica works {times[0]:.1f} s after a crash and {times[1]:.1f} s after a stop")
+
+
+def test_a_driver_with_shared_volumes_takes_leases_without_a_flag():
+    driver = NetworkDriver(True)
+    driver.run_driver("--network", KUBECONFIG, f"--controllers={','.join(SIDECARS)}")
+    create("shared", "scripted", "1Gi")
+    wait_until_ready("shared")
+    assert len(api(LEASES)["items"]) == 4 and "none" not in leaders()
+    use("shared")
+    driver.stop()
+    assert leaders() == {"none"}
 
 
 def use(claim: str) -> None:

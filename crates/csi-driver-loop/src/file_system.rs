@@ -27,6 +27,10 @@ impl FileSystem {
         Ok(if &magic == b"XFSB" { Self::Xfs } else { Self::Ext4 })
     }
 
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::from_str(name, true).ok()
+    }
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",

@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::file_system::FileSystem;
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
-const SIZE_UNIT: u64 = 4096;
+pub(crate) const SIZE_UNIT: u64 = 4096;
 
 /// How much is allocated at once on a disk that is nearly full.
 const PIECE: u64 = 8 << 20;
@@ -76,6 +76,12 @@ pub(crate) struct Facts {
 pub(crate) enum Source {
     Volume(String),
     Snapshot(String),
+}
+
+impl Facts {
+    pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
+        Self { fs, thin, source, created: SystemTime::now(), reserved: 0, was_raw: false }
+    }
 }
 
 impl Source {
@@ -168,14 +174,19 @@ impl Images {
             file => file.at(&path)?,
         };
         Ok(Some(Image {
-            id: format!("{}/{name}", self.node),
+            id: self.id(name)?,
             name: name.to_owned(),
             path,
             // Images of version 0.1 may end in the middle of a sector.
-            size: round_up(file.len()),
+            size: file.len().next_multiple_of(SIZE_UNIT),
             holes: holes(&file),
             facts,
         }))
+    }
+
+    /// The ID that an image with this name has, or would have.
+    pub(crate) fn id(&self, name: &str) -> Result<String, Status> {
+        check_name(name).map(|()| format!("{}/{name}", self.node))
     }
 
     /// The name of the image with this ID, if it can be the ID of one.
@@ -191,6 +202,10 @@ impl Images {
     /// The image with this ID, if there is one.
     pub(crate) fn find(&self, id: &str) -> Result<Option<Image>, Status> {
         self.name(id)?.map_or(Ok(None), |name| self.get(name))
+    }
+
+    pub(crate) fn existing(&self, id: &str) -> Result<Image, Status> {
+        self.find(id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))
     }
 
     /// All images that are whole, sorted by name.
@@ -385,15 +400,6 @@ pub(crate) fn allocate(file: &File, flags: FallocateFlags, size: u64) -> io::Res
             .try_for_each(|start| Ok(fallocate(file, flags, start, PIECE.min(size - start))?)),
         result => Ok(result?),
     }
-}
-
-/// The size that a volume gets when somebody asks for this one.
-pub(crate) fn round_up(size: u64) -> u64 {
-    round_down(size.saturating_add(SIZE_UNIT - 1))
-}
-
-pub(crate) fn round_down(size: u64) -> u64 {
-    size / SIZE_UNIT * SIZE_UNIT
 }
 
 /// The image and the extension of a file that only an interrupted call leaves.

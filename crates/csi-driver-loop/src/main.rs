@@ -3,7 +3,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `controller.rs` | the Controller service: volumes and snapshots |
+//! | `controller.rs` | how `csi-volumes` finds, creates, copies and deletes volumes and snapshots |
 //! | `node.rs` | where `csi-node` finds the volumes that it mounts |
 //! | `images.rs` | image files, and what is known about them |
 //! | `copy.rs`, `freeze.rs` | copies of volumes that are in use |
@@ -32,17 +32,18 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::Context;
-use clap::Parser;
-use csi_identity::proto::csi::v1::Topology;
-use csi_identity::{Check, ControllerCapability, NodeCapability, Plugin, VolumeExpansion};
+use clap::{Parser, ValueEnum};
+use csi_controllers::Local;
+use csi_identity::{Check, Plugin, VolumeExpansion};
 use csi_node::{At, NodeService};
+use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
 use tonic::Status;
 
 use crate::data_dir::Place;
 use crate::file_system::FileSystem;
 use crate::freeze::Freezes;
-use crate::images::Images;
+use crate::images::{Images, SIZE_UNIT};
 use crate::loop_device::{Device, Devices, create_device_files};
 use crate::mount_options::TriedOptions;
 use crate::space::{Disk, keep_blocks};
@@ -54,11 +55,7 @@ use crate::thick::Thick;
 #[command(version)]
 struct Args {
     #[command(flatten)]
-    plugin: csi_identity::Options,
-    #[command(flatten)]
-    controllers: csi_controllers::Options,
-    #[command(flatten)]
-    settings: csi_controllers::Settings,
+    csi: csi_controllers::Args<Local>,
     /// Directory for the images
     #[arg(long, env = "DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf,
@@ -78,14 +75,14 @@ async fn main() -> anyhow::Result<()> {
     let log = tracing_subscriber::fmt().with_writer(io::stderr);
     log.with_ansi(io::stderr().is_terminal()).init();
     let mut args = Args::parse();
-    let node = args.plugin.node_id.clone().context("the node's name is missing; set --node-id")?;
+    let options = &args.csi.plugin;
+    let node = options.node_id.clone().context("the node's name is missing; set --node-id")?;
     check_kernel(&uname().release().to_string_lossy())?;
-    let Some(_lock) = data_dir::lock(&args.data_dir, &args.name, &args.plugin).await? else {
+    let Some(_lock) = data_dir::lock(&args.data_dir, &args.name, options).await? else {
         return Ok(());
     };
 
-    let topology_key = topology_key(&args.name);
-    let kubelet_dir = args.plugin.endpoint.path().parent().unwrap_or(Path::new("/"));
+    let kubelet_dir = options.endpoint.path().parent().unwrap_or(Path::new("/"));
     let place = Place::find(&args.data_dir, kubelet_dir)?;
     let disk = Disk::new(&args.data_dir, kubelet_dir, args.keep_free)?;
     let driver = Driver {
@@ -96,7 +93,6 @@ async fn main() -> anyhow::Result<()> {
         tried_options: TriedOptions::default(),
         disk,
         place,
-        topology: Topology { segments: [(topology_key.clone(), node.clone())].into() },
         fs_type: args.fs_type,
     };
     keep_blocks([&driver.volumes, &driver.snapshots])?;
@@ -107,48 +103,21 @@ async fn main() -> anyhow::Result<()> {
     let is_empty = driver.volumes.names()?.is_empty() && driver.snapshots.names()?.is_empty();
     driver.place.set_used(!is_empty);
 
+    let volumes = ControllerService::new(driver.clone(), driver.kind());
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
-        .controller_with(
-            [
-                ControllerCapability::CreateDeleteVolume,
-                ControllerCapability::CreateDeleteSnapshot,
-                ControllerCapability::CloneVolume,
-                ControllerCapability::SingleNodeMultiWriter,
-                ControllerCapability::GetCapacity,
-                ControllerCapability::ListVolumes,
-                ControllerCapability::ListSnapshots,
-                ControllerCapability::GetSnapshot,
-            ],
-            driver.clone(),
-        )
-        .node_with(
-            [
-                NodeCapability::StageUnstageVolume,
-                NodeCapability::ExpandVolume,
-                NodeCapability::GetVolumeStats,
-                NodeCapability::SingleNodeMultiWriter,
-            ],
-            NodeService::new(driver.clone()),
-        )
+        .with(volumes.clones().capacity().volume_list().snapshot_list())
+        .with(NodeService::new(driver.clone()))
+        // On the node alone, so that the one resizer of the sidecars can do it for all nodes.
         .volume_expansion(VolumeExpansion::Online)
-        .topology(&topology_key, &node)?
         // The kernel's limit for loop devices. With `preventPodSchedulingIfMissing`, the scheduler
         // retries a pod at the registration only if that raises a limit, and else after five minutes.
         .max_volumes(1 << 20)
         // Not whether the disk is full: pods have to end then too.
         .check("loop devices", Check::path("/dev/loop-control"));
-    args.controllers.state_dir.get_or_insert(args.data_dir.clone());
-    let controllers = csi_controllers::start_with(
-        plugin.monitor(),
-        &args.plugin,
-        args.controllers,
-        args.settings,
-    )
-    .await?;
-    let stopped = plugin.run(args.plugin).await;
+    args.csi.controllers.state_dir.get_or_insert(args.data_dir);
+    let stopped = args.csi.serve(plugin).await;
     // A copy that did not finish in time would leave its volume frozen.
     driver.freezes.stop(&driver.volumes.dir);
-    controllers.stop().await;
     Ok(stopped?)
 }
 
@@ -162,12 +131,17 @@ struct Driver {
     tried_options: TriedOptions,
     disk: Disk,
     place: Place,
-    /// Where the volumes can be used.
-    topology: Topology,
     fs_type: FileSystem,
 }
 
 impl Driver {
+    fn kind(&self) -> Kind {
+        let mut all = FileSystem::value_variants().to_vec();
+        all.sort_by_key(|fs| *fs != self.fs_type);
+        let disk = Kind::disk(all.into_iter().map(FileSystem::name)).raw_block();
+        disk.min_size(1 << 20).size_unit(SIZE_UNIT)
+    }
+
     /// Ends what was interrupted on the loop devices, and takes over those that stay attached.
     fn recover_devices(&self) -> Result<(), Status> {
         let (devices, mut attached) = (Devices::read(), Vec::new());
@@ -221,22 +195,14 @@ impl Driver {
     fn free_space(&self) -> Result<u64, Status> {
         self.disk.free_space(&self.volumes, &self.snapshots)
     }
-}
 
-/// The label of nodes that says where a volume is. CSI allows 63 characters before the slash.
-fn topology_key(driver: &str) -> String {
-    let prefix = format!("topology.{driver}");
-    let prefix = if prefix.len() > 63 { driver } else { &prefix };
-    format!("{prefix}/node")
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn topology_keys_are_short_enough() {
-        assert_eq!(super::topology_key("loop.csi.internal"), "topology.loop.csi.internal/node");
-        let (fits, long) = ("a".repeat(54), "a".repeat(63));
-        assert_eq!(super::topology_key(&fits), format!("topology.{fits}/node"));
-        assert_eq!(super::topology_key(&long), format!("{long}/node"));
+    /// Fails before anything is written, if the disk has no room for so many more bytes.
+    fn check_space(&self, size: u64, thin: bool) -> Result<(), Status> {
+        let (free, needed) = (self.free_space()?, if thin { 1 } else { size });
+        if needed <= free {
+            return Ok(());
+        }
+        let reason = format!("{size} bytes are needed, but only {free} are free");
+        Err(Status::resource_exhausted(reason))
     }
 }

@@ -3,10 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use csi_identity::proto::csi::v1::VolumeCapability;
-use csi_identity::proto::csi::v1::volume_capability::AccessType;
-use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_node::try_mount_options;
+use csi_volumes::Access;
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -27,11 +25,10 @@ impl TriedOptions {
         name: &str,
         fs: FileSystem,
         thin: bool,
-        uses: &[VolumeCapability],
+        uses: &[Access],
     ) -> Result<(), Status> {
-        for capability in uses {
-            let Some(AccessType::Mount(mount)) = &capability.access_type else { continue };
-            let mut options = mount.mount_flags.clone();
+        for access in uses {
+            let mut options = access.mount_options.clone();
             if options.is_empty() {
                 continue;
             }
@@ -42,7 +39,7 @@ impl TriedOptions {
                     "the mount option discard only works for thin volumes"
                 );
             }
-            if capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeReaderOnly {
+            if access.is_read_only() {
                 options.push("ro".into());
             }
             let key = (fs, options);

@@ -7,7 +7,6 @@ use csi_identity::proto::csi::v1::CapacityRange;
 use csi_node::{At, Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
 
-use crate::controller::choose_size;
 use crate::file_system::FileSystem;
 use crate::images::Image;
 use crate::loop_device::Device;
@@ -55,7 +54,7 @@ impl Storage for Driver {
 
     async fn expand(&self, id: &str, range: CapacityRange) -> Result<u64, Status> {
         let image = self.volume(id)?;
-        let size = choose_size(Some(range), image.size, 0)?;
+        let size = self.kind().grown_size(image.size, range)?;
         // After any other code, the kubelet would not mount the volume again until it has grown.
         self.grow(image, size).map_err(|error| {
             let reason = format!("{}; the kubelet tries again for the next pod", error.message());

@@ -42,7 +42,11 @@ async fn only_thin_volumes_give_space_back() {
             |file| fs::read_to_string(format!("{queue}_{file}")).is_ok_and(|it| it == "0\n");
         if !is_killed {
             // Another test may have the device by now.
-            wait_for("other programs get discards", || !is_zero("bytes") || is_zero("hw_bytes"));
+            let image = device.replace("/dev", "/sys/block") + "/loop/backing_file";
+            let has_discards = || !is_zero("bytes") || is_zero("hw_bytes");
+            wait_for("other programs get discards", || {
+                has_discards() || Path::new(&image).exists()
+            });
         }
         node.delete(&volume).await.unwrap();
     }
