@@ -1,4 +1,4 @@
-"""The cluster as newcomers see it: they follow docs/driver.md, and the README of csi-driver-loop."""
+"""The cluster as newcomers see it: they follow docs/driver.md, docs/node.md and the README of csi-driver-loop."""
 
 import re
 from pathlib import Path
@@ -9,8 +9,10 @@ from harness import cluster
 from harness.build import DRIVER_PAGE, NEWCOMER
 from harness.cluster import kubectl, until
 from harness.leftovers import nothing_is_left
+from harness.objects import is_registered
 from harness.pages import ROOT, blocks
-from harness.processes import Failure
+from harness.processes import BUILT, Failure
+from harness.workloads import execute, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("loop_driver")
 
@@ -34,6 +36,28 @@ def test_driver_made_with_the_docs():
         follow(command, expected)
     nothing_is_left()
     assert not [file for file in DATA.rglob("*") if file.is_file()]
+
+
+def test_inline_volume_of_the_example():
+    [manifest] = blocks(ROOT / "docs/node.md", "yaml")
+    socket = cluster.KUBELET / "plugins/files.sock"
+    register = ["--register", f"--plugin-registration-path={cluster.KUBELET}/plugins_registry"]
+    flags = [f"--endpoint=unix://{socket}", f"--node-id={cluster.NODE}", *register]
+    driver = cluster.run(BUILT / "inline-driver", *flags, log="inline")
+    until("the driver is registered", lambda: is_registered("files.acme.io"), 30)
+    cluster.import_images(manifest)
+    kubectl("apply -f -", input=manifest)
+    wait_until_ready("hello")
+    assert execute("hello", "touch /files/new 2>/dev/null || cat /files/*").strip() == "hello, hello"
+    [volume] = cluster.KUBELET.glob("pods/*/volumes/kubernetes.io~csi/files")
+    assert [path for path in cluster.mounts() if path.startswith(str(volume))] == [f"{volume}/mount"]
+
+    kubectl("delete pod hello --timeout=60s")
+    until("the kubelet removes the volume", lambda: not volume.exists(), 30)
+    nothing_is_left()
+    kubectl("delete csidriver files.acme.io")
+    driver.terminate()
+    assert driver.wait() == 0
 
 
 def test_manifests_in_the_readme_of_csi_driver_loop():

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 from harness import cluster, ginkgo
@@ -68,19 +69,26 @@ def sidecar_suite() -> None:
 
 
 def newcomer() -> None:
-    """Builds the driver of the page with the libraries of this checkout. The cluster has no network for that."""
-    (NEWCOMER / "src").mkdir(parents=True, exist_ok=True)
-    library = re.compile('^(.*) = { git = ".*" }$', re.MULTILINE)
-    dependencies = library.sub(rf'\1 = {{ path = "{ROOT}/crates/\1" }}', "".join(blocks(DRIVER_PAGE, "toml")))
-    package = '[workspace]\n[package]\nname = "images"\nversion = "0.1.0"\nedition = "2024"\n'
-    update(NEWCOMER / "Cargo.toml", package + dependencies)
-    update(NEWCOMER / "src/main.rs", "".join(blocks(DRIVER_PAGE, "rust")))
-    # Without debug information, which would be most of the image
-    environment = os.environ | {"CARGO_TARGET_DIR": str(NEWCOMER / "target"), "CARGO_PROFILE_DEV_DEBUG": "0"}
-    subprocess.run(["cargo", "build", "--quiet"], cwd=NEWCOMER, env=environment, check=True)
-    install(NEWCOMER / "target/debug/images")
+    """Builds the driver of the page, and the example for inline volumes. The cluster has no network for that."""
+    install(tutorial_driver("images"))
+    install(cargo("csi-node", "examples/inline", "release", "--example=inline"), "inline-driver")
     # The cluster hides the machine's list of packages.
     update(NEWCOMER / "programs", "\n".join(programs_of_dockerfile()))
+
+
+def tutorial_driver(name: str, change_manifest: Callable[[str], str] = str) -> Path:
+    """Builds the driver of the page outside the workspace, with the libraries of this checkout."""
+    project = NEWCOMER / name
+    (project / "src").mkdir(parents=True, exist_ok=True)
+    library = re.compile('^(.*) = { git = ".*" }$', re.MULTILINE)
+    dependencies = library.sub(rf'\1 = {{ path = "{ROOT}/crates/\1" }}', "".join(blocks(DRIVER_PAGE, "toml")))
+    package = f'[workspace]\n[package]\nname = "{name}"\nversion = "0.1.0"\nedition = "2024"\n'
+    update(project / "Cargo.toml", package + change_manifest(dependencies))
+    update(project / "src/main.rs", "".join(blocks(DRIVER_PAGE, "rust")))
+    # Without debug information, which would be most of the image. The test of the docs shares this build.
+    environment = os.environ | {"CARGO_TARGET_DIR": str(NEWCOMER / "target"), "CARGO_PROFILE_DEV_DEBUG": "0"}
+    subprocess.run(["cargo", "build", "--quiet"], cwd=project, env=environment, check=True)
+    return NEWCOMER / "target/debug" / name
 
 
 def releases() -> None:

@@ -2,13 +2,12 @@
 
 import json
 import re
-import subprocess
 
 import pytest
 
-from harness.processes import accepts, cargo, go, pinned, running, serve, wait_for
+from harness.processes import cargo, go, pinned, running, serve
+from local.sanity import PACKAGE, sanity
 
-PACKAGE = "github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity"
 SANITY = """\
 ## csi-sanity
 
@@ -40,16 +39,6 @@ def program():
 @pytest.fixture(scope="module")
 def driver():
     return cargo("csi-driver-loop", "csi-driver-loop")
-
-
-def sanity(program, socket, *options):
-    """Returns the output of a run that passes."""
-    wait_for("the plugin starts", lambda: accepts(socket))
-    folders = [f"--csi.mountdir={socket.parent}/mount", f"--csi.stagingdir={socket.parent}/stage"]
-    command = [program, f"--csi.endpoint={socket}", *folders, "--ginkgo.no-color", *options]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stdout
-    return ended.stdout
 
 
 def test_sanity_of_serve(program, ours, folder, page):

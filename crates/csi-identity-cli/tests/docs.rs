@@ -105,6 +105,13 @@ fn pages_show_the_identity_example_as_it_is() {
     }
 }
 
+#[test]
+fn the_driver_of_the_tutorial_is_as_short_as_the_readme_says() {
+    let code = blocks(&root().join("docs/driver.md")).into_iter().filter(|(it, _)| it == "rust");
+    let lines = code.map(|(_, text)| text).collect::<Vec<_>>().join("\n").lines().count();
+    assert!((1..=120).contains(&lines), "{lines}");
+}
+
 /// What a crate's README shows is compiled as part of the crate's front page or of an example.
 #[test]
 fn readmes_of_crates_show_code_that_compiles() {
@@ -241,6 +248,9 @@ fn examples_with_cargo_work() {
     run("cargo new images", folder.path());
     let project = folder.path().join("images");
     let (manifest, mut code) = (project.join("Cargo.toml"), String::new());
+    // `interop` builds this driver too.
+    let target = root().join("target/interop/newcomer/target");
+    let shared_build = format!("export CARGO_TARGET_DIR={target:?} CARGO_PROFILE_DEV_DEBUG=0");
     for (language, text) in blocks(&root().join("docs/driver.md")) {
         match &*language {
             "toml" => {
@@ -250,7 +260,7 @@ fn examples_with_cargo_work() {
             "rust" => code += &text,
             "sh" => {
                 fs::write(project.join("src/main.rs"), &code).unwrap();
-                run(&text, &project);
+                run(&format!("{shared_build}\n{text}"), &project);
             }
             _ => {}
         }
