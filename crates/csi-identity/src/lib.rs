@@ -92,7 +92,6 @@ mod registration;
 mod service;
 mod signals;
 mod storage;
-mod storage_service;
 
 pub use agent::Agent;
 pub use agent_options::{AgentOptions, RegisterWhen, parse_duration};
@@ -107,8 +106,7 @@ pub use metrics::{Counted, Metrics};
 pub use monitor::Monitor;
 pub use mounts::{Mount, Mounts};
 pub use node::{check_label, check_node};
-pub use plugin::{Options, Plugin};
+pub use plugin::{Declared, Options, Plugin, StorageService};
 pub use readiness::{Readiness, ReadinessHandle};
 pub use registration::{State, Status};
 pub use storage::{ControllerCapability, Lock, Locks, NodeCapability};
-pub use storage_service::{Declared, StorageService};

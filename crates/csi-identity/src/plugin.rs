@@ -1,36 +1,30 @@
-//! Build a plugin, bind its socket, run it.
+//! What a driver declares about its plugin.
+
+mod run;
+mod storage_service;
 
 use std::convert::Infallible;
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{Request, Response};
-use axum::middleware;
 use csi_proto::csi::v1::NodeGetInfoResponse;
 use csi_proto::csi::v1::controller_server::{Controller, ControllerServer};
 use csi_proto::csi::v1::group_controller_server::{GroupController, GroupControllerServer};
-use csi_proto::csi::v1::identity_server::IdentityServer;
 use csi_proto::csi::v1::node_server::{Node, NodeServer};
 use csi_proto::csi::v1::snapshot_metadata_server::{SnapshotMetadata, SnapshotMetadataServer};
-use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use grpc_socket::{BindOptions, Endpoint, ServeOptions};
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
+pub use self::storage_service::{Declared, StorageService};
 use crate::capabilities::Capabilities;
-use crate::node::{NodeInfoService, node_key, topology_warnings};
 use crate::prober::Prober;
-use crate::service::{IdentityService, gate};
-use crate::signals::until_signal;
 use crate::storage::{Locks, Managed};
 use crate::{
-    Agent, AgentOptions, Check, ControllerCapability, Declared, Error, InvalidValue, Metrics,
-    Monitor, NodeCapability, PluginInfo, Readiness, ReadinessHandle, Service, StorageService,
-    VolumeExpansion, check_label, check_node,
+    AgentOptions, Check, ControllerCapability, InvalidValue, Metrics, Monitor, NodeCapability,
+    PluginInfo, Readiness, ReadinessHandle, Service, VolumeExpansion, check_label, check_node,
 };
 
 /// Where a plugin listens, and what runs next to it. Flatten it into your own arguments, or fill
@@ -94,6 +88,9 @@ pub struct Plugin {
     libraries: Vec<Box<dyn StorageService>>,
     node: Option<Arc<dyn Node>>,
     node_capabilities: Option<Vec<NodeCapability>>,
+    has_controller: bool,
+    /// The router would panic for it.
+    added_twice: Option<&'static str>,
     has_local_volumes: bool,
     /// What NodeGetInfo returns. The node ID is empty until it is known.
     node_info: NodeGetInfoResponse,
@@ -120,6 +117,8 @@ impl Plugin {
             libraries: Vec::new(),
             node: None,
             node_capabilities: None,
+            has_controller: false,
+            added_twice: None,
             has_local_volumes: false,
             node_info: NodeGetInfoResponse::default(),
             locks: Locks::default(),
@@ -149,6 +148,10 @@ impl Plugin {
     /// Serves a Controller service as it is, and reports CONTROLLER_SERVICE. This is the lowest
     /// level: the service declares its capabilities, checks its requests and locks its volumes itself.
     pub fn controller(mut self, service: impl Controller) -> Self {
+        if self.has_controller {
+            return Self { added_twice: Some("Controller"), ..self };
+        }
+        self.has_controller = true;
         self.services = self.services.add_service(ControllerServer::new(service));
         self.served_elsewhere(Service::Controller)
     }
@@ -202,6 +205,9 @@ impl Plugin {
     /// NodeGetInfo is answered with [`Options::node_id`], [`topology`](Self::topology) and
     /// [`max_volumes`](Self::max_volumes), unless the service implements it.
     pub fn node(mut self, service: impl Node) -> Self {
+        if self.node.is_some() {
+            return Self { added_twice: Some("Node"), ..self };
+        }
         let service = Arc::new(service);
         self.services = self.services.add_service(NodeServer::from_arc(Arc::clone(&service)));
         self.node = Some(service);
@@ -254,8 +260,8 @@ impl Plugin {
     /// Declares that a volume can only be used on the node that has created it. The plugin then needs
     /// a node ID.
     ///
-    /// The node gets the segment `topology.NAME/node` with its ID, unless the driver's own
-    /// [`topology`](Self::topology) has that value.
+    /// The node gets the segment `topology.NAME/node` with its ID. If the driver has a
+    /// [`topology`](Self::topology), the key has its prefix, and is left out if that names the node.
     pub fn local_volumes(mut self) -> Self {
         self.has_local_volumes = true;
         self.accessibility_constraints()
@@ -342,148 +348,5 @@ impl Plugin {
     /// Readiness and registration as callers see them. Its Probes wait until the plugin runs.
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
-    }
-
-    /// Serves the plugin until SIGTERM or SIGINT, then lets calls in flight finish. A second signal
-    /// ends it at once, with [`Error::Aborted`].
-    pub async fn run(self, options: Options) -> Result<(), Error> {
-        until_signal(|shutdown| self.run_until(options, shutdown)).await
-    }
-
-    /// Serves the plugin until `shutdown` completes, then lets calls in flight finish.
-    pub async fn run_until(
-        mut self,
-        options: Options,
-        shutdown: impl Future<Output = ()> + Send,
-    ) -> Result<(), Error> {
-        if let Some(node_id) = &options.node_id {
-            self = self.node_id(node_id)?;
-        }
-        self = self.complete()?;
-        let listener = Listener::bind(&options.endpoint, &options.bind)?;
-        self.allow_probes(&listener, &options.agent);
-        if options.agent.is_idle() {
-            return self.serve_with(listener, options.serve, shutdown).await;
-        }
-        let agent = Agent::bind_with(options.endpoint, options.agent, self.monitor()).await?;
-        let agent = agent.in_plugin();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let stopped = async { _ = stopped.await };
-        let mut serving = std::pin::pin!(self.serve_with(listener, options.serve, stopped));
-        let agent_result = tokio::select! {
-            result = &mut serving => return result,
-            // The kubelet forgets the plugin before it stops.
-            result = agent.run_until(shutdown) => result,
-        };
-        drop(stop);
-        serving.await.and(agent_result)
-    }
-
-    /// Serves the plugin on a socket that is already bound, until `shutdown` completes. For tests,
-    /// and for programs that do the rest themselves.
-    pub async fn serve(
-        self,
-        listener: Listener,
-        shutdown: impl Future<Output = ()> + Send,
-    ) -> Result<(), Error> {
-        let plugin = self.complete()?;
-        plugin.allow_probes(&listener, &AgentOptions::default());
-        plugin.serve_with(listener, ServeOptions::default(), shutdown).await
-    }
-
-    /// Adds what depends on the node ID, or on all declarations.
-    fn complete(mut self) -> Result<Self, InvalidValue> {
-        if self.has_local_volumes {
-            self = self.add_node_to_topology()?;
-        }
-        let topology = self.node_info.accessible_topology.clone();
-        let declared = Declared {
-            expansion: self.capabilities.expansion,
-            local_topology: topology.filter(|_| self.has_local_volumes),
-            node_capabilities: self.node_capabilities.clone(),
-            locks: self.locks.clone(),
-        };
-        for service in take(&mut self.libraries) {
-            self = service.add_to(self, &declared);
-        }
-        self.check_topology().map(|()| self)
-    }
-
-    fn add_node_to_topology(self) -> Result<Self, InvalidValue> {
-        let node = self.node_info.node_id.clone();
-        if node.is_empty() {
-            let expected = "the name of this node, because volumes are local; set --node-id";
-            return Err(InvalidValue::new("node ID", "", expected));
-        }
-        let topology = self.node_info.accessible_topology.as_ref();
-        if topology.is_some_and(|it| it.segments.values().any(|value| *value == node)) {
-            return Ok(self);
-        }
-        let key = node_key(&self.info.0.name);
-        self.topology(&key, &node)
-    }
-
-    fn allow_probes(&self, listener: &Listener, options: &AgentOptions) {
-        let endpoint = listener.endpoint().clone();
-        self.monitor.prober.set_target(endpoint, options.probe_timeout, Some(Handle::current()));
-    }
-
-    /// Without a topology on the nodes, Kubernetes finds no place for volumes with accessibility
-    /// constraints.
-    fn check_topology(&self) -> Result<(), InvalidValue> {
-        let is_missing = self.capabilities.accessibility_constraints
-            && self.node_info.accessible_topology.is_none();
-        // A driver's own Node service may know the topology.
-        if is_missing && self.node.is_none() && !self.node_info.node_id.is_empty() {
-            let expected = "at least one segment, because volumes have accessibility constraints";
-            return Err(InvalidValue::new("topology", "", expected));
-        }
-        Ok(())
-    }
-
-    async fn serve_with(
-        self,
-        listener: Listener,
-        options: ServeOptions,
-        shutdown: impl Future<Output = ()> + Send,
-    ) -> Result<(), Error> {
-        for warning in self.info.warnings().into_iter().chain(topology_warnings(&self.node_info)) {
-            tracing::warn!("{warning}");
-        }
-        tracing::info!(plugin = %self.info.0.name, endpoint = %listener.endpoint(), "serving");
-        let Self { readiness, .. } = self;
-        let mut services = self.services.add_service(IdentityServer::new(IdentityService {
-            info: self.info.0,
-            capabilities: self.capabilities.to_response(),
-            readiness: readiness.clone(),
-        }));
-        if self.node.is_some() {
-            let info = NodeInfoService { driver: self.node, info: self.node_info };
-            // The path of one call takes precedence over the driver's whole service.
-            let (router, path) = (services.into_axum_router(), "/csi.v1.Node/NodeGetInfo");
-            services = router.route_service(path, NodeServer::new(info)).into();
-        } else if !self.node_info.node_id.is_empty() {
-            let info = NodeInfoService { driver: None, info: self.node_info };
-            services = services.add_service(NodeServer::new(info));
-        }
-        if self.gate_on_readiness {
-            let gate = middleware::from_fn_with_state(readiness.clone(), gate);
-            services = services.into_axum_router().layer(gate).into();
-        }
-        // Dropped at the end, which stops them.
-        let mut tasks = JoinSet::new();
-        for (name, check) in self.checks {
-            tasks.spawn(check.run(name, readiness.clone()));
-        }
-        if self.grpc_health {
-            let (reporter, health) = tonic_health::server::health_reporter();
-            services = services.add_service(health);
-            tasks.spawn(readiness.clone().report_to(reporter));
-        }
-        let shutdown = async {
-            shutdown.await;
-            readiness.set("plugin", Readiness::NotReady("shutting down".into()));
-        };
-        Ok(grpc_socket::serve(listener, services.prepare(), options, shutdown).await?)
     }
 }

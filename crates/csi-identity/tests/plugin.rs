@@ -126,7 +126,7 @@ async fn local_volumes_have_a_topology_that_names_the_node() {
     let zone = || plugin().topology("acme.io/zone", "z1").unwrap();
     for (plugin, expected) in [
         (plugin(), vec!["topology.disk.acme.io/node"]),
-        (zone(), vec!["acme.io/zone", "topology.disk.acme.io/node"]),
+        (zone(), vec!["acme.io/node", "acme.io/zone"]),
         (zone().topology("acme.io/host", "node-1").unwrap(), vec!["acme.io/host", "acme.io/zone"]),
     ] {
         let plugin = Running::start(plugin.local_volumes().node_id("node-1").unwrap());

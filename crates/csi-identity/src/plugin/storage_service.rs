@@ -14,6 +14,11 @@ pub trait StorageService: Send + Sync + 'static {
         None
     }
 
+    /// The file system that this service promises for volumes that name none.
+    fn default_fs_type(&self) -> Option<&str> {
+        None
+    }
+
     /// Serves itself on the plugin. Called at the start, so the order of the driver's calls does not
     /// matter.
     fn add_to(self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin;
@@ -25,6 +30,8 @@ pub trait StorageService: Send + Sync + 'static {
 pub struct Declared {
     /// When volumes can be expanded, if they can.
     pub expansion: Option<VolumeExpansion>,
+    /// The file system for volumes that name none, if the Controller service has one.
+    pub default_fs_type: Option<String>,
     /// The topology of this node, if volumes are [local](Plugin::local_volumes).
     pub local_topology: Option<Topology>,
     /// What the driver has given to [`Plugin::node_with`], if it has called that.

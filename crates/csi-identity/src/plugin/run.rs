@@ -1,0 +1,176 @@
+//! Completes a plugin, binds its socket, and serves it.
+
+use std::mem::take;
+
+use axum::middleware;
+use csi_proto::csi::v1::identity_server::IdentityServer;
+use csi_proto::csi::v1::node_server::NodeServer;
+use grpc_socket::{Listener, ServeOptions};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::{Declared, Options, Plugin};
+use crate::node::{NodeInfoService, node_key, topology_warnings};
+use crate::service::{IdentityService, gate};
+use crate::signals::until_signal;
+use crate::{Agent, AgentOptions, Error, InvalidValue, Readiness, check_label};
+
+impl Plugin {
+    /// Serves the plugin until SIGTERM or SIGINT, then lets calls in flight finish. A second signal
+    /// ends it at once, with [`Error::Aborted`].
+    pub async fn run(self, options: Options) -> Result<(), Error> {
+        until_signal(|shutdown| self.run_until(options, shutdown)).await
+    }
+
+    /// Serves the plugin until `shutdown` completes, then lets calls in flight finish.
+    pub async fn run_until(
+        mut self,
+        options: Options,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), Error> {
+        if let Some(node_id) = &options.node_id {
+            self = self.node_id(node_id)?;
+        }
+        self = self.complete()?;
+        let listener = Listener::bind(&options.endpoint, &options.bind)?;
+        self.allow_probes(&listener, &options.agent);
+        if options.agent.is_idle() {
+            return self.serve_with(listener, options.serve, shutdown).await;
+        }
+        let agent = Agent::bind_with(options.endpoint, options.agent, self.monitor()).await?;
+        let agent = agent.in_plugin();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let stopped = async { _ = stopped.await };
+        let mut serving = std::pin::pin!(self.serve_with(listener, options.serve, stopped));
+        let agent_result = tokio::select! {
+            result = &mut serving => return result,
+            // The kubelet forgets the plugin before it stops.
+            result = agent.run_until(shutdown) => result,
+        };
+        drop(stop);
+        serving.await.and(agent_result)
+    }
+
+    /// Serves the plugin on a socket that is already bound, until `shutdown` completes. For tests,
+    /// and for programs that do the rest themselves.
+    pub async fn serve(
+        self,
+        listener: Listener,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), Error> {
+        let plugin = self.complete()?;
+        plugin.allow_probes(&listener, &AgentOptions::default());
+        plugin.serve_with(listener, ServeOptions::default(), shutdown).await
+    }
+
+    /// Adds what depends on the node ID, or on all declarations.
+    fn complete(mut self) -> Result<Self, InvalidValue> {
+        if self.has_local_volumes {
+            self = self.add_node_to_topology()?;
+        }
+        let topology = self.node_info.accessible_topology.clone();
+        let declared = Declared {
+            expansion: self.capabilities.expansion,
+            default_fs_type: self
+                .libraries
+                .iter()
+                .find_map(|it| it.default_fs_type())
+                .map(Into::into),
+            local_topology: topology.filter(|_| self.has_local_volumes),
+            node_capabilities: self.node_capabilities.clone(),
+            locks: self.locks.clone(),
+        };
+        for service in take(&mut self.libraries) {
+            self = service.add_to(self, &declared);
+        }
+        if let Some(service) = self.added_twice {
+            return Err(InvalidValue::new("service", service, "one, got two"));
+        }
+        self.check_topology().map(|()| self)
+    }
+
+    fn add_node_to_topology(self) -> Result<Self, InvalidValue> {
+        let node = self.node_info.node_id.clone();
+        if node.is_empty() {
+            let expected = "the name of this node, because volumes are local; set --node-id";
+            return Err(InvalidValue::new("node ID", "", expected));
+        }
+        let segments = self.node_info.accessible_topology.clone().unwrap_or_default().segments;
+        // CSI wants one prefix for all keys. That of Kubernetes takes no further ones.
+        let own = segments.keys().next().map(|key| match key.split_once('/') {
+            Some((prefix, _)) => format!("{prefix}/node"),
+            None => "node".to_owned(),
+        });
+        let own = own.filter(|key| check_label(key, "x").is_ok());
+        let key = own.unwrap_or_else(|| node_key(&self.info.0.name));
+        if segments.contains_key(&key) || segments.values().any(|value| *value == node) {
+            return Ok(self);
+        }
+        self.topology(&key, &node)
+    }
+
+    fn allow_probes(&self, listener: &Listener, options: &AgentOptions) {
+        let endpoint = listener.endpoint().clone();
+        self.monitor.prober.set_target(endpoint, options.probe_timeout, Some(Handle::current()));
+    }
+
+    /// Without a topology on the nodes, Kubernetes finds no place for volumes with accessibility
+    /// constraints.
+    fn check_topology(&self) -> Result<(), InvalidValue> {
+        let is_missing = self.capabilities.accessibility_constraints
+            && self.node_info.accessible_topology.is_none();
+        // A driver's own Node service may know the topology.
+        if is_missing && self.node.is_none() && !self.node_info.node_id.is_empty() {
+            let expected = "at least one segment, because volumes have accessibility constraints";
+            return Err(InvalidValue::new("topology", "", expected));
+        }
+        Ok(())
+    }
+
+    async fn serve_with(
+        self,
+        listener: Listener,
+        options: ServeOptions,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), Error> {
+        for warning in self.info.warnings().into_iter().chain(topology_warnings(&self.node_info)) {
+            tracing::warn!("{warning}");
+        }
+        tracing::info!(plugin = %self.info.0.name, endpoint = %listener.endpoint(), "serving");
+        let Self { readiness, .. } = self;
+        let mut services = self.services.add_service(IdentityServer::new(IdentityService {
+            info: self.info.0,
+            capabilities: self.capabilities.to_response(),
+            readiness: readiness.clone(),
+        }));
+        if self.node.is_some() {
+            let info = NodeInfoService { driver: self.node, info: self.node_info };
+            // The path of one call takes precedence over the driver's whole service.
+            let (router, path) = (services.into_axum_router(), "/csi.v1.Node/NodeGetInfo");
+            services = router.route_service(path, NodeServer::new(info)).into();
+        } else if !self.node_info.node_id.is_empty() {
+            let info = NodeInfoService { driver: None, info: self.node_info };
+            services = services.add_service(NodeServer::new(info));
+        }
+        if self.gate_on_readiness {
+            let gate = middleware::from_fn_with_state(readiness.clone(), gate);
+            services = services.into_axum_router().layer(gate).into();
+        }
+        // Dropped at the end, which stops them.
+        let mut tasks = JoinSet::new();
+        for (name, check) in self.checks {
+            tasks.spawn(check.run(name, readiness.clone()));
+        }
+        if self.grpc_health {
+            let (reporter, health) = tonic_health::server::health_reporter();
+            services = services.add_service(health);
+            tasks.spawn(readiness.clone().report_to(reporter));
+        }
+        let shutdown = async {
+            shutdown.await;
+            readiness.set("plugin", Readiness::NotReady("shutting down".into()));
+        };
+        Ok(grpc_socket::serve(listener, services.prepare(), options, shutdown).await?)
+    }
+}
