@@ -89,7 +89,7 @@ impl Snapshots for Driver {
     /// There are none, but classes that earlier versions have accepted must keep working.
     type SnapshotParameters = HashMap<String, String>;
 
-    async fn snapshot_id(&self, name: &str, _: &Call) -> Result<Option<String>, Status> {
+    async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
         self.snapshots.id(name).map(Some)
     }
 
@@ -131,7 +131,12 @@ impl Snapshots for Driver {
 
 #[tonic::async_trait]
 impl Capacity for Driver {
-    async fn capacity(&self, class: Option<&Class>, _: Option<&Topology>) -> Result<Space, Status> {
+    async fn capacity(
+        &self,
+        class: Option<&Class>,
+        _: Option<&Topology>,
+        _: &Call,
+    ) -> Result<Space, Status> {
         let (free, is_thin) = (self.free_space()?, class.is_some_and(|it| it.thin));
         Ok(Space::new(free).largest_volume(if is_thin && free > 0 { MAX_THIN_SIZE } else { free }))
     }
@@ -139,14 +144,14 @@ impl Capacity for Driver {
 
 #[tonic::async_trait]
 impl VolumeList for Driver {
-    async fn list_volumes(&self) -> Result<Vec<Volume>, Status> {
+    async fn list_volumes(&self, _: &Call) -> Result<Vec<Volume>, Status> {
         Ok(self.volumes.list()?.into_iter().map(Volume::from).collect())
     }
 }
 
 #[tonic::async_trait]
 impl SnapshotList for Driver {
-    async fn list_snapshots(&self, _: &Call) -> Result<Vec<Snapshot>, Status> {
+    async fn list_snapshots(&self, _: Option<&str>, _: &Call) -> Result<Vec<Snapshot>, Status> {
         Ok(self.snapshots.list()?.into_iter().map(Snapshot::from).collect())
     }
 }

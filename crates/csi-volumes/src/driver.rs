@@ -29,7 +29,7 @@ pub trait Volumes: Send + Sync + 'static {
     ///
     /// Texts become numbers, booleans and enums as the fields need them. A key that is not a field is
     /// refused, except `fstype` and those that begin with `csi.storage.k8s.io/`. A map, or a struct with
-    /// `#[serde(flatten)]`, gets all keys unchecked.
+    /// `#[serde(flatten)]`, gets all keys unchecked; flattened fields have to be texts.
     type Parameters: DeserializeOwned + Send + Sync;
 
     /// Says what the volume with this ID is, or `None` if there is none. Changes nothing.
@@ -47,7 +47,8 @@ pub trait Volumes: Send + Sync + 'static {
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// Deletes a volume, finished or not. Answer FAILED_PRECONDITION while it is in use.
+    /// Deletes a volume, finished or not. The service does not know whether it is in use; answer
+    /// FAILED_PRECONDITION then.
     ///
     /// Called unless [`find_volume`](Self::find_volume) answers `None`, so remove last what that looks
     /// at.
@@ -76,8 +77,8 @@ pub trait Volumes: Send + Sync + 'static {
 /// Volumes that can grow.
 #[tonic::async_trait]
 pub trait Expansion: Volumes {
-    /// Grows a volume, also one in use, and returns its size in bytes. The Node service then grows
-    /// its file system.
+    /// Grows a volume, also one in use, and returns its size in bytes. For a disk, the Node service
+    /// then grows its file system.
     ///
     /// `size` is never less than `volume.size`. It is the same if the call is repeated, so that you can
     /// finish what was interrupted.
@@ -94,7 +95,8 @@ pub trait Snapshots: Volumes {
     /// Says what the snapshot with this ID is, or `None` if there is none. Changes nothing.
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
 
-    /// Takes a snapshot of a volume. It has to outlive the volume.
+    /// Takes a snapshot of a volume. If it cannot outlive the volume, refuse to delete that with
+    /// FAILED_PRECONDITION.
     async fn create_snapshot(
         &self,
         new: &NewSnapshot<Self::SnapshotParameters>,
@@ -105,7 +107,7 @@ pub trait Snapshots: Volumes {
     /// Deletes a snapshot, finished or not.
     async fn delete_snapshot(&self, id: &str, call: &Call) -> Result<(), Status>;
 
-    /// Creates a volume with the content of a snapshot, and at least its size. The volume must not
+    /// Creates a volume with the content of a snapshot, and `new.size` bytes. The volume must not
     /// count as finished before all is copied.
     async fn restore_snapshot(
         &self,
@@ -114,8 +116,14 @@ pub trait Snapshots: Volumes {
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// The ID that the snapshot with this name has, or will have. By default it is the name.
-    async fn snapshot_id(&self, name: &str, _call: &Call) -> Result<Option<String>, Status> {
+    /// The ID that the snapshot with this name has, or will have as one of this volume. By default it is
+    /// the name.
+    async fn snapshot_id(
+        &self,
+        name: &str,
+        _volume_id: &str,
+        _call: &Call,
+    ) -> Result<Option<String>, Status> {
         Ok(Some(name.to_owned()))
     }
 }
@@ -123,7 +131,7 @@ pub trait Snapshots: Volumes {
 /// Volumes that are copies of other volumes.
 #[tonic::async_trait]
 pub trait Clones: Volumes {
-    /// Creates a volume with the content of another, and at least its size. The volume must not
+    /// Creates a volume with the content of another, and `new.size` bytes. The volume must not
     /// [count as finished](Volumes#interrupted-calls) before all is copied.
     async fn clone_volume(
         &self,
@@ -182,6 +190,7 @@ pub trait Capacity: Volumes {
         &self,
         parameters: Option<&Self::Parameters>,
         topology: Option<&Topology>,
+        call: &Call,
     ) -> Result<Space, Status>;
 }
 
@@ -189,12 +198,17 @@ pub trait Capacity: Volumes {
 #[tonic::async_trait]
 pub trait VolumeList: Volumes {
     /// All volumes, in any order. CSI gives this call no secrets.
-    async fn list_volumes(&self) -> Result<Vec<Volume>, Status>;
+    async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>, Status>;
 }
 
 /// Snapshots that can be listed.
 #[tonic::async_trait]
 pub trait SnapshotList: Snapshots {
-    /// All snapshots, in any order.
-    async fn list_snapshots(&self, call: &Call) -> Result<Vec<Snapshot>, Status>;
+    /// All snapshots, in any order. If the caller wants only those of one volume, the others may be left
+    /// out.
+    async fn list_snapshots(
+        &self,
+        volume_id: Option<&str>,
+        call: &Call,
+    ) -> Result<Vec<Snapshot>, Status>;
 }

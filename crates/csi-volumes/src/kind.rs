@@ -53,8 +53,8 @@ impl Kind {
         self
     }
 
-    /// Allows ReadOnlyMany and ReadWriteMany. The file system of a disk still takes no writer while
-    /// several nodes use it.
+    /// Allows ReadOnlyMany and ReadWriteMany. The file system of a disk is still refused for an access
+    /// mode with a writer and several nodes.
     pub fn multi_node(mut self) -> Self {
         self.is_multi_node = true;
         self
@@ -98,6 +98,10 @@ impl Kind {
             return Err(Status::out_of_range(reason));
         }
         Ok(size)
+    }
+
+    pub(crate) fn default_fs_type(&self) -> Option<&str> {
+        self.file_systems.as_ref()?.first().map(|name| &**name)
     }
 
     pub(crate) fn is_disk(&self) -> bool {

@@ -161,10 +161,18 @@ impl<V: Volumes> ControllerService<V> {
 
     async fn delete(&self, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse, Status> {
         let (id, call) = (&request.volume_id, &Call { secrets: request.secrets });
-        // One that is too damaged to be found has to go too.
-        if !matches!(self.driver.find_volume(id, call).await, Ok(None)) {
-            self.driver.delete_volume(id, call).await?;
+        match (self.driver.find_volume(id, call).await, &self.attachment) {
+            (Ok(None), _) => return Ok(DeleteVolumeResponse {}),
+            (Ok(Some(volume)), Some(driver)) if volume.is_finished => {
+                if let Some(node) = driver.attached_nodes(&volume, call).await?.first() {
+                    let reason = format!("{id} is still attached to node {node}");
+                    return Err(Status::failed_precondition(reason));
+                }
+            }
+            // One that is too damaged to be found has to go too.
+            _ => {}
         }
+        self.driver.delete_volume(id, call).await?;
         Ok(DeleteVolumeResponse {})
     }
 
@@ -182,12 +190,12 @@ impl<V: Volumes> ControllerService<V> {
             let access = self.access(&request.volume_capabilities, &request.parameters)?;
             self.check_access(&access, Some(&volume), call).await
         };
-        let message = match check.await {
-            Ok(()) => String::new(),
-            Err(refusal) if refusal.code() == Code::InvalidArgument => refusal.message().to_owned(),
+        let (is_confirmed, message) = match check.await {
+            Ok(()) => (true, String::new()),
+            Err(it) if it.code() == Code::InvalidArgument => (false, it.message().to_owned()),
             Err(error) => return Err(error),
         };
-        let confirmed = message.is_empty().then_some(Confirmed {
+        let confirmed = is_confirmed.then_some(Confirmed {
             volume_capabilities: request.volume_capabilities,
             volume_context: request.volume_context,
             parameters: request.parameters,
@@ -203,16 +211,23 @@ impl<V: Volumes> ControllerService<V> {
         let (driver, call) = (implemented(&self.expansion)?, &Call { secrets: request.secrets });
         let volume = self.volume(&request.volume_id, call).await?;
         let size = self.kind.grown_size(volume.size, request.capacity_range.unwrap_or_default())?;
+        let grown = driver.expand_volume(&volume, size, call).await?;
+        if grown < size {
+            let reason = format!("{} has not grown: expected {size} bytes, got {grown}", volume.id);
+            return Err(Status::internal(reason));
+        }
+        let has_node_part = self.kind.is_disk() && self.node_may_have(NodeCapability::ExpandVolume);
         Ok(ControllerExpandVolumeResponse {
-            capacity_bytes: bytes(driver.expand_volume(&volume, size, call).await?),
-            node_expansion_required: self.node_may_have(NodeCapability::ExpandVolume),
+            capacity_bytes: bytes(grown),
+            node_expansion_required: has_node_part,
         })
     }
 
     async fn space(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
         let (driver, place) = (implemented(&self.capacity)?, request.accessible_topology.as_ref());
         let space = if place.is_none_or(|place| self.can_create_in(place)) {
-            driver.capacity(self.parameters(&request.parameters).ok().as_ref(), place).await?
+            let parameters = self.parameters(&request.parameters).ok();
+            driver.capacity(parameters.as_ref(), place, &Call::default()).await?
         } else {
             Space::new(0).largest_volume(0)
         };
@@ -224,7 +239,8 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     async fn list(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
-        let mut volumes = implemented(&self.volume_list)?.list_volumes().await?;
+        let call = &Call::default();
+        let mut volumes = implemented(&self.volume_list)?.list_volumes(call).await?;
         volumes.retain(|volume| volume.is_finished);
         let (volumes, next_token) =
             page(volumes, |it| &it.id, &request.starting_token, request.max_entries)?;
@@ -232,7 +248,11 @@ impl<V: Volumes> ControllerService<V> {
         for volume in volumes {
             let mut status = None;
             if let Some(driver) = &self.attachment {
-                let published_node_ids = driver.attached_nodes(&volume, &Call::default()).await?;
+                let published_node_ids = match driver.attached_nodes(&volume, call).await {
+                    // It has just been deleted.
+                    Err(error) if error.code() == Code::NotFound => continue,
+                    nodes => nodes?,
+                };
                 status = Some(list_volumes_response::VolumeStatus { published_node_ids });
             }
             let volume = Some(volume.into_message(self.declared.local_topology.as_ref()));
@@ -287,6 +307,10 @@ impl<V: Volumes> ControllerService<V> {
 impl<V: Volumes> StorageService for ControllerService<V> {
     fn volume_expansion(&self) -> Option<VolumeExpansion> {
         self.expansion.as_ref().map(|_| VolumeExpansion::Online)
+    }
+
+    fn default_fs_type(&self) -> Option<&str> {
+        self.kind.default_fs_type()
     }
 
     fn add_to(mut self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin {

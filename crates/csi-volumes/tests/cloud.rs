@@ -203,6 +203,9 @@ impl Modification for Cloud {
     type Attributes = Speed;
 
     async fn modify_volume(&self, volume: &Volume, speed: &Speed, _: &Call) -> Result<(), Status> {
+        if speed.iops == 0 {
+            return Err(Status::invalid_argument("too slow"));
+        }
         self.state().speeds.insert(volume.id.clone(), speed.iops);
         Ok(())
     }
@@ -210,21 +213,26 @@ impl Modification for Cloud {
 
 #[tonic::async_trait]
 impl Capacity for Cloud {
-    async fn capacity(&self, class: Option<&Class>, _: Option<&Topology>) -> Result<Space, Status> {
+    async fn capacity(
+        &self,
+        class: Option<&Class>,
+        _: Option<&Topology>,
+        _: &Call,
+    ) -> Result<Space, Status> {
         Ok(Space::new(if class.is_some_and(|it| it.thin) { u64::MAX } else { 100 }))
     }
 }
 
 #[tonic::async_trait]
 impl VolumeList for Cloud {
-    async fn list_volumes(&self) -> Result<Vec<Volume>, Status> {
+    async fn list_volumes(&self, _: &Call) -> Result<Vec<Volume>, Status> {
         Ok(self.state().volumes.values().rev().cloned().collect())
     }
 }
 
 #[tonic::async_trait]
 impl SnapshotList for Cloud {
-    async fn list_snapshots(&self, _: &Call) -> Result<Vec<Snapshot>, Status> {
+    async fn list_snapshots(&self, _: Option<&str>, _: &Call) -> Result<Vec<Snapshot>, Status> {
         Ok(self.state().snapshots.values().cloned().collect())
     }
 }

@@ -206,7 +206,8 @@ async fn a_missing_volume_is_deleted_already_and_a_damaged_one_is_not() {
     served.delete("id-a").await.unwrap();
     served.create(request("a")).await.unwrap();
     served.cloud.state().cannot_find = true;
-    assert_fails(served.create(request("a")).await, Code::Internal, "damaged");
+    // Kubernetes must not believe that there is none.
+    assert_fails(served.create(request("a")).await, Code::Unavailable, "damaged");
     served.delete("id-a").await.unwrap();
     assert!(served.cloud.state().volumes.is_empty());
 }

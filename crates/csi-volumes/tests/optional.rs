@@ -71,6 +71,14 @@ async fn a_node_service_is_not_asked_for_what_it_lacks() {
 }
 
 #[tokio::test]
+async fn a_second_controller_service_is_an_error() {
+    let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap();
+    let plugin = plugin.with(full(Cloud::default())).with(full(Cloud::default()));
+    let error = plugin.run_until(Default::default(), pending()).await.unwrap_err();
+    assert_eq!(error.to_string(), "invalid service \"Controller\": expected one, got two");
+}
+
+#[tokio::test]
 async fn a_snapshot_is_taken_once_and_counts_when_it_is_finished() {
     let mut served = Served::start().await;
     served.create(request("a")).await.unwrap();
@@ -142,6 +150,7 @@ async fn only_a_volume_for_several_nodes_is_attached_to_a_second() {
         Code::FailedPrecondition,
         "node-1",
     );
+    assert_fails(served.delete("id-a").await, Code::FailedPrecondition, "node-1");
     attach("node-2", Mode::MultiNodeMultiWriter).await.unwrap();
     let list = served.client.clone().list_volumes(ListVolumesRequest::default()).await.unwrap();
     let status = list.into_inner().entries.remove(0).status.unwrap();
@@ -153,6 +162,9 @@ async fn only_a_volume_for_several_nodes_is_attached_to_a_second() {
 #[tokio::test]
 async fn attributes_are_set_on_new_and_existing_volumes() {
     let mut served = Served::start().await;
+    let refused = CreateVolumeRequest { mutable_parameters: map("iops", "0"), ..request("a") };
+    assert_fails(served.create(refused).await, Code::InvalidArgument, "too slow");
+    assert!(served.cloud.state().volumes.is_empty());
     let wanted = CreateVolumeRequest { mutable_parameters: map("iops", "1"), ..request("a") };
     let volume_id = served.create(wanted).await.unwrap().volume_id;
     assert_eq!(served.cloud.state().speeds["id-a"], 1);

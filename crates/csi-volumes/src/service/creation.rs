@@ -6,7 +6,7 @@ use csi_identity::proto::csi::v1::{
 use tonic::{Code, Status};
 
 use super::ControllerService;
-use super::outcome::{check_created, is_final, undone};
+use super::outcome::{check_created, is_final, undone, unknown};
 use crate::kind::{Range, smallest};
 use crate::{Access, Call, NewVolume, Origin, Volume, Volumes};
 
@@ -26,9 +26,11 @@ impl<V: Volumes> ControllerService<V> {
         let range = Range::read(request.capacity_range)?;
         self.check_attributes(&request.mutable_parameters)?;
 
-        let id = self.driver.volume_id(&name, call).await?;
+        let id = self.driver.volume_id(&name, call).await.map_err(unknown)?;
         let _lock = self.lock_id(id.as_deref(), [Some(&name), origin.id()])?;
-        let volume = match self.find_if_named(id.as_deref(), call).await? {
+        let found = self.find_if_named(id.as_deref(), call).await.map_err(unknown)?;
+        let is_new = !found.as_ref().is_some_and(|volume| volume.is_finished);
+        let volume = match found {
             Some(volume) if volume.is_finished => {
                 self.check_same(&volume, &new, range, call).await?;
                 volume
@@ -43,9 +45,14 @@ impl<V: Volumes> ControllerService<V> {
         check_created("volume", &volume.id, id.as_deref(), volume.is_finished)?;
         if let Some(driver) = &self.modification
             && !request.mutable_parameters.is_empty()
+            && let Err(error) = driver.set(&volume, &request.mutable_parameters, call).await
         {
-            let modified = driver.set(&volume, &request.mutable_parameters, call).await;
-            modified.map_err(|error| undone(error, Ok(false)))?;
+            // No caller knows of a new one, so DeleteVolume would never come.
+            if is_new && is_final(&error) {
+                let deleted = self.driver.delete_volume(&volume.id, call).await;
+                return Err(undone(error, deleted.map(|()| true)));
+            }
+            return Err(undone(error, Ok(false)));
         }
         // The provisioner deletes a copy whose answer does not name its source.
         let volume = volume.origin(origin).into_message(self.declared.local_topology.as_ref());

@@ -21,6 +21,15 @@ pub(super) fn undone(error: Status, is_gone: Result<bool, Status>) -> Status {
     }
 }
 
+/// The error of a call that cannot find out whether an earlier attempt has left something.
+pub(super) fn unknown(error: Status) -> Status {
+    match error.code() {
+        // These do not pass by themselves.
+        Code::InvalidArgument | Code::FailedPrecondition => error,
+        _ => Status::unavailable(error.message()),
+    }
+}
+
 /// Fails unless the driver has made all of it, and will find it again. `what` is `volume` or `snapshot`.
 pub(super) fn check_created(
     what: &str,

@@ -9,7 +9,7 @@ use csi_identity::proto::csi::v1::{
 };
 use tonic::{Code, Status};
 
-use super::outcome::{check_created, is_final, undone};
+use super::outcome::{check_created, is_final, undone, unknown};
 use super::{ControllerService, implemented};
 use crate::pages::page;
 use crate::parameters::parse;
@@ -24,12 +24,13 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<CreateSnapshotResponse, Status> {
         let (driver, call) = (implemented(&self.snapshots)?, &Call { secrets: request.secrets });
         let (name, source) = (&request.name, &request.source_volume_id);
-        let id = driver.id(name, call).await?;
+        let id = driver.id(name, source, call).await.map_err(unknown)?;
         let _lock = self.lock_id(id.as_deref(), [Some(name), Some(source)])?;
         let take = async {
             driver.create(name, &request.parameters, &self.volume(source, call).await?, call).await
         };
-        let snapshot = match self.snapshot_if_named(id.as_deref(), call).await? {
+        let found = self.snapshot_if_named(id.as_deref(), call).await.map_err(unknown)?;
+        let snapshot = match found {
             Some(snapshot) if snapshot.is_finished && snapshot.volume_id != *source => {
                 let reason = format!("{} already exists with another source", snapshot.id);
                 return Err(Status::already_exists(reason));
@@ -37,7 +38,10 @@ impl<V: Volumes> ControllerService<V> {
             Some(snapshot) if snapshot.is_finished => snapshot,
             _ => match take.await {
                 Err(error) if is_final(&error) => {
-                    return Err(undone(error, self.remove_unfinished_snapshot(name, call).await));
+                    return Err(undone(
+                        error,
+                        self.remove_unfinished_snapshot(name, source, call).await,
+                    ));
                 }
                 taken => taken?,
             },
@@ -72,19 +76,17 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<ListSnapshotsResponse, Status> {
         let (list, call) = (implemented(&self.snapshot_list)?, &Call { secrets: request.secrets });
         // A local driver answers RESOURCE_EXHAUSTED for what is on another node.
-        let is_not_ours = |error: &Status| match error.code() {
-            Code::ResourceExhausted => self.declared.local_topology.is_some(),
-            code => code == Code::InvalidArgument,
-        };
+        let is_local = self.declared.local_topology.is_some();
+        let is_not_ours = |error: &Status| is_local && error.code() == Code::ResourceExhausted;
+        let source = Some(&*request.source_volume_id).filter(|id| !id.is_empty());
         let mut snapshots = match &*request.snapshot_id {
-            "" => list.list(call).await?,
+            "" => list.list(source, call).await?,
             id => match self.snapshot_if_named(Some(id), call).await {
                 Err(error) if is_not_ours(&error) => Vec::new(),
                 found => Vec::from_iter(found?),
             },
         };
-        let source = &request.source_volume_id;
-        snapshots.retain(|it| it.is_finished && (source.is_empty() || it.volume_id == *source));
+        snapshots.retain(|it| it.is_finished && source.is_none_or(|id| it.volume_id == id));
         let (snapshots, next_token) =
             page(snapshots, |it| &it.id, &request.starting_token, request.max_entries)?;
         let snapshots = snapshots.into_iter().map(|it| Some(it.into_message()));
@@ -108,9 +110,14 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Returns whether nothing has this name now.
-    async fn remove_unfinished_snapshot(&self, name: &str, call: &Call) -> Result<bool, Status> {
+    async fn remove_unfinished_snapshot(
+        &self,
+        name: &str,
+        source: &str,
+        call: &Call,
+    ) -> Result<bool, Status> {
         let driver = implemented(&self.snapshots)?;
-        match self.snapshot_if_named(driver.id(name, call).await?.as_deref(), call).await? {
+        match self.snapshot_if_named(driver.id(name, source, call).await?.as_deref(), call).await? {
             Some(snapshot) if snapshot.is_finished => Ok(false),
             Some(snapshot) => driver.delete(&snapshot.id, call).await.map(|()| true),
             None => Ok(true),
@@ -121,7 +128,7 @@ impl<V: Volumes> ControllerService<V> {
 /// [`Snapshots`] without the driver's type for their parameters. `P` is that for volumes.
 #[tonic::async_trait]
 pub(super) trait AnySnapshots<P: Sync>: Send + Sync {
-    async fn id(&self, name: &str, call: &Call) -> Result<Option<String>, Status>;
+    async fn id(&self, name: &str, source: &str, call: &Call) -> Result<Option<String>, Status>;
     async fn find(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
     async fn delete(&self, id: &str, call: &Call) -> Result<(), Status>;
     async fn create(
@@ -141,8 +148,8 @@ pub(super) trait AnySnapshots<P: Sync>: Send + Sync {
 
 #[tonic::async_trait]
 impl<V: Snapshots> AnySnapshots<V::Parameters> for V {
-    async fn id(&self, name: &str, call: &Call) -> Result<Option<String>, Status> {
-        self.snapshot_id(name, call).await
+    async fn id(&self, name: &str, source: &str, call: &Call) -> Result<Option<String>, Status> {
+        self.snapshot_id(name, source, call).await
     }
 
     async fn find(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status> {
@@ -176,12 +183,12 @@ impl<V: Snapshots> AnySnapshots<V::Parameters> for V {
 /// [`SnapshotList`] without the driver's types.
 #[tonic::async_trait]
 pub(super) trait AnyList: Send + Sync {
-    async fn list(&self, call: &Call) -> Result<Vec<Snapshot>, Status>;
+    async fn list(&self, source: Option<&str>, call: &Call) -> Result<Vec<Snapshot>, Status>;
 }
 
 #[tonic::async_trait]
 impl<V: SnapshotList> AnyList for V {
-    async fn list(&self, call: &Call) -> Result<Vec<Snapshot>, Status> {
-        self.list_snapshots(call).await
+    async fn list(&self, source: Option<&str>, call: &Call) -> Result<Vec<Snapshot>, Status> {
+        self.list_snapshots(source, call).await
     }
 }

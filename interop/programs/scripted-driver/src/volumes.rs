@@ -177,11 +177,11 @@ impl Snapshots for Driver {
 
 #[tonic::async_trait]
 impl VolumeList for Driver {
-    async fn list_volumes(&self) -> Result<Vec<Volume>, Status> {
+    async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>, Status> {
         let mut volumes = Vec::new();
         for file in fs::read_dir(self.dir.join("volumes"))? {
             let name = file?.file_name();
-            volumes.extend(self.find_volume(&name.to_string_lossy(), &Call::default()).await?);
+            volumes.extend(self.find_volume(&name.to_string_lossy(), call).await?);
         }
         Ok(volumes)
     }
