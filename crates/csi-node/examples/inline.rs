@@ -17,7 +17,7 @@ impl Inline for Files {
         let pod = pod.ok_or_else(|| Status::failed_precondition("set podInfoOnMount: true"))?;
         for (name, text) in &volume.attributes {
             // The pod's author has chosen it.
-            if name.contains('/') {
+            if Path::new(name).file_name() != Some(name.as_ref()) {
                 return Err(Status::invalid_argument(format!("{name:?} is not a file name")));
             }
             fs::write(dir.join(name), text.replace("{pod}", pod)).at(name)?;

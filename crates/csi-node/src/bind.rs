@@ -29,10 +29,7 @@ pub(crate) fn bind(
     limit: Duration,
 ) -> Result<(), Status> {
     let bind = |from: &Path, to: &Path| {
-        // The mount would land on what the link leads to.
-        if to.is_symlink() {
-            fs::remove_file(to).at(to)?;
-        }
+        remove_link(to)?;
         if view.is_device {
             File::options().create(true).append(true).open(to).at(to)?;
         } else {
@@ -49,6 +46,11 @@ pub(crate) fn bind(
         .and_then(|()| mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare))
         .and_then(|()| bind(&spare, target));
     bound.and(remove_spare(target, limit))
+}
+
+/// A mount would land on what the link leads to.
+pub(crate) fn remove_link(target: &Path) -> Result<(), Status> {
+    if target.is_symlink() { fs::remove_file(target).at(target) } else { Ok(()) }
 }
 
 /// Removes what a kill during [`bind`] has left.

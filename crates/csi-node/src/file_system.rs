@@ -49,6 +49,7 @@ impl FileSystem {
             Self::Xfs => &["-q", "-f", "-K"],
         };
         let mut mkfs = Command::new(format!("mkfs.{}", self.name()));
+        let more = if self == Self::Ext4 { without_discard(more) } else { more.to_vec() };
         mkfs.args(options).args(more).arg(device.path()?);
         match self {
             Self::Ext4 => run_with(&mut mkfs, Limit::Idle(limit))?,
@@ -142,6 +143,17 @@ pub(crate) fn has_clean_log(device: &Device, limit: Duration) -> Result<bool, St
     Ok(log.is_ok_and(|log| log.contains("state: <CLEAN>")))
 }
 
+/// For mke2fs, only the last `-E` counts.
+fn without_discard(arguments: &[String]) -> Vec<String> {
+    let before = [""].into_iter().chain(arguments.iter().map(|it| &**it));
+    let changed = before.zip(arguments).map(|(before, it)| match it.strip_prefix("-E") {
+        _ if before == "-E" => format!("nodiscard,{it}"),
+        Some(options) if !options.is_empty() => format!("-Enodiscard,{options}"),
+        _ => it.clone(),
+    });
+    changed.collect()
+}
+
 /// A path as the mount table has it.
 fn escape(path: &Path) -> String {
     let escape = |c: char| match c {
@@ -154,4 +166,14 @@ fn escape(path: &Path) -> String {
 fn damaged(reason: &str) -> Status {
     let advice = "repair the volume by hand, with e2fsck or xfs_repair";
     Status::data_loss(format!("the file system is damaged; {advice}: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn extended_options_of_the_driver_do_not_discard_the_disk() {
+        let arguments = ["-E", "stride=2", "-i", "4096", "-Ediscard"].map(str::to_owned);
+        let expected = "-E nodiscard,stride=2 -i 4096 -Enodiscard,discard";
+        assert_eq!(super::without_discard(&arguments).join(" "), expected);
+    }
 }

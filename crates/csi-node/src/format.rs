@@ -26,6 +26,7 @@ pub(crate) async fn prepare(
     volume: &Volume,
     device: &Device,
     has_serial: bool,
+    was_staged: bool,
     limit: Duration,
 ) -> Result<(), Status> {
     let failed = |verb: &str, error: Status| {
@@ -36,7 +37,7 @@ pub(crate) async fn prepare(
     let has_record = record != Record::Unknown;
     let is_used = match record {
         // The mount says what is wrong if this is not a file system.
-        Record::Unknown => volume.is_block || !is_zero(&device.read(0, BLOCK)?),
+        Record::Unknown => was_staged || volume.is_block || !is_zero(&device.read(0, BLOCK)?),
         record => record == Record::Used,
     };
     if is_used {
@@ -47,7 +48,7 @@ pub(crate) async fn prepare(
         false => Ok(()),
     };
     if !volume.is_block {
-        let fs = FileSystem::parse(&volume.fs_type)?;
+        let fs = FileSystem::parse(volume.fs_type().unwrap_or(&volume.default_fs_type))?;
         if volume.is_read_only {
             let reason = format!("{} is blank and read-only, so it has no file system", volume.id);
             return Err(Status::failed_precondition(reason));
@@ -59,8 +60,9 @@ pub(crate) async fn prepare(
         wait_until_free(device, limit)?;
         if let Some(found) = contradiction(device, record, fs, limit)? {
             let claim = if has_record { "is recorded as blank" } else { "has no file system" };
+            let advice = if has_record { "" } else { ". Erase it if it was never used" };
             return Err(Status::failed_precondition(format!(
-                "{} {claim}, but {device} has {found}; not formatting it",
+                "{} {claim}, but {device} has {found}; not formatting it{advice}",
                 volume.id
             )));
         }
@@ -103,7 +105,7 @@ fn contradiction(
     Ok(signature.or_else(|| (is_blank && has_data).then(|| "data".into())))
 }
 
-/// Among them are the places where ext4 and XFS keep copies of their superblock.
+/// Among them are the places where ext4 and XFS by default keep copies of their superblock.
 fn samples(size: u64) -> impl Iterator<Item = u64> {
     let parts = (1..32).map(move |part| size / 32 * part / SAMPLE * SAMPLE);
     (20..64).map(|power| 1 << power).chain(parts).filter(move |offset| offset + SAMPLE <= size)

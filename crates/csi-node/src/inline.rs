@@ -9,10 +9,11 @@ use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{Declared, NodeCapability, Plugin, StorageService};
-use rustix::mount::{MountFlags, mount, mount_bind, mount_remount};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use tonic::{Request, Response, Status};
 
-use crate::bind::{remove_spare, spare};
+use crate::bind::{remove_link, remove_spare, spare};
 use crate::caller::Caller;
 use crate::error::{At, undone, unfinished};
 use crate::mount_options::Options;
@@ -34,7 +35,7 @@ pub trait Inline: Send + Sync + 'static {
     /// Writes the files of a volume into an empty directory. It may block.
     ///
     /// The pod gets the directory only after this has succeeded, and at another path, so links in it
-    /// have to be relative. After a failure or a kill, it is called again with a new directory.
+    /// have to be relative. Close all files that you write. After a failure or a kill, it is called again with a new directory.
     async fn fill(&self, volume: &InlineVolume, dir: &Path) -> Result<(), Status>;
 }
 
@@ -47,8 +48,9 @@ pub struct InlineVolume {
     /// The `volumeAttributes` of the pod, or the context that CreateVolume returned. Everyone who can
     /// create a pod can choose them.
     pub attributes: HashMap<String, String>,
-    /// What the kubelet says about the pod, such as `pod.name`, `pod.namespace` and
-    /// `serviceAccount.name`. Only with `podInfoOnMount: true` in the CSIDriver can a pod not forge these.
+    /// The attributes that begin with `csi.storage.k8s.io/`, without that. With `podInfoOnMount: true` in
+    /// the CSIDriver, the kubelet sets `pod.name`, `pod.namespace`, `pod.uid`, `serviceAccount.name` and
+    /// `ephemeral`. A pod can forge each key that the kubelet does not set.
     pub pod: HashMap<String, String>,
     /// The pod's `nodePublishSecretRef`.
     pub secrets: HashMap<String, String>,
@@ -114,14 +116,29 @@ impl InlineService {
     ) -> Result<(), Status> {
         let spare = spare(target);
         fs::create_dir_all(&spare).at(&spare)?;
-        let options = CString::new(format!("size={},mode=0755", self.size_limit)).at(&spare)?;
-        mount("tmpfs", &spare, "tmpfs", MountFlags::empty(), &*options).at(&spare)?;
-        self.driver.fill(volume, &spare).await?;
-        // Other mount namespaces get the flags with the copy, but no later change.
-        mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare)?;
-        fs::create_dir_all(target).at(target)?;
-        mount_bind(&spare, target).at(target)?;
-        remove_spare(target, TIME_LIMIT)
+        self.mount_tmpfs(&spare)?;
+        let mounted = self.driver.fill(volume, &spare).await.and_then(|()| {
+            // Other mount namespaces get the flags with the copy, but no later change.
+            mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare)?;
+            remove_link(target)?;
+            fs::create_dir_all(target).at(target)?;
+            mount_bind(&spare, target).at(target)
+        });
+        // The driver may still have a file open there.
+        let detached = unmount(&spare, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).at(&spare);
+        mounted.and(detached).and_then(|()| remove_spare(target, TIME_LIMIT))
+    }
+
+    fn mount_tmpfs(&self, path: &Path) -> Result<(), Status> {
+        // Empty files take memory too.
+        let (size, files) = (self.size_limit, (self.size_limit / 4096).max(1024));
+        let mount_with = |more: &str| {
+            let options = format!("size={size},nr_inodes={files},mode=0755{more}");
+            let options = CString::new(options).map_err(|_| Errno::INVAL)?;
+            mount("tmpfs", path, "tmpfs", MountFlags::empty(), &*options)
+        };
+        // Keys should reach no disk. Linux has this option from 6.4 on.
+        mount_with(",noswap").or_else(|_| mount_with("")).at(path)
     }
 }
 

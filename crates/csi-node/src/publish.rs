@@ -32,7 +32,8 @@ pub(crate) async fn publish(
     target: &Target<'_>,
     limit: Duration,
 ) -> Result<(), Status> {
-    let was_mounted = Point::at(target.path)?.is_some();
+    // Another driver may have published it as a link.
+    let was_mounted = Point::at(target.path)?.is_some() || target.path.is_symlink();
     let ready = ensure_staged(storage, volume, target.is_read_only, limit).await;
     match ready.and_then(|ready| mount(ready, volume, target, limit)) {
         // A pod may be using it.
@@ -118,7 +119,8 @@ fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Res
         // Earlier versions have set flags only in their own container. The pod has to keep running, so
         // it gets a new mount and not an error.
         Some(_) => {}
-        None if volume.mode == Mode::SingleNodeSingleWriter => {
+        // The kubelet has a mount of the device for a pod that runs already.
+        None if volume.mode == Mode::SingleNodeSingleWriter && !path.is_symlink() => {
             check_only_pod(&ready.source, volume, path)?;
         }
         None => {}

@@ -28,12 +28,13 @@ use crate::volume::Volume;
 pub struct NodeService {
     storage: Box<dyn Storage>,
     limit: Duration,
+    default_fs_type: String,
 }
 
 impl NodeService {
     /// A service for the volumes of this storage.
     pub fn new(storage: impl Storage) -> Self {
-        Self { storage: Box::new(storage), limit: TIME_LIMIT }
+        Self { storage: Box::new(storage), limit: TIME_LIMIT, default_fs_type: String::new() }
     }
 
     /// Sets how long a mount or tool may hang before its call fails. One minute by default.
@@ -45,7 +46,9 @@ impl NodeService {
 
     /// Attaches a volume, and checks, mounts and grows its file system.
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
-        stage(&*self.storage, &Volume::parse(request)?, self.limit).await
+        let default_fs_type = self.default_fs_type.clone();
+        stage(&*self.storage, &Volume { default_fs_type, ..Volume::parse(request)? }, self.limit)
+            .await
     }
 
     /// Gives a volume to a pod. Stages it again if its mount is gone or broken.
@@ -68,6 +71,7 @@ impl NodeService {
             secrets: request.secrets,
             volume_context: request.volume_context,
         })?;
+        let volume = Volume { default_fs_type: self.default_fs_type.clone(), ..volume };
         let path = request.target_path.as_ref();
         let target = Target { path, is_read_only: request.readonly, caller };
         publish(&*self.storage, &volume, &target, self.limit).await
@@ -99,8 +103,9 @@ impl NodeService {
 }
 
 impl StorageService for NodeService {
-    fn add_to(self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin {
+    fn add_to(mut self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin {
         use NodeCapability::*;
+        self.default_fs_type = declared.default_fs_type.clone().unwrap_or_default();
         let expands = declared.expansion.map(|_| ExpandVolume);
         let others = [StageUnstageVolume, GetVolumeStats, SingleNodeMultiWriter];
         plugin.node_with(others.into_iter().chain(expands), *self)

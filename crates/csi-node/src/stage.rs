@@ -41,7 +41,7 @@ pub(crate) async fn stage(
     }
     let source = storage.attach(volume).await?;
     let is_raw_disk = volume.is_block && matches!(source.kind, Kind::Disk(_));
-    match set_up(storage, volume, source, limit).await {
+    match set_up(storage, volume, source, false, limit).await {
         Ok(_) => Ok(()),
         // Its staging path does not show whether pods have it.
         Err(error) if is_raw_disk => Err(unfinished(error)),
@@ -56,7 +56,7 @@ pub(crate) async fn stage_again(
     limit: Duration,
 ) -> Result<Ready, Status> {
     let source = storage.attach(volume).await.map_err(unfinished)?;
-    set_up(storage, volume, source, limit).await.map_err(unfinished)
+    set_up(storage, volume, source, true, limit).await.map_err(unfinished)
 }
 
 /// All mount options of a volume. Refuses what its kind of source cannot take.
@@ -75,6 +75,7 @@ async fn set_up(
     storage: &dyn Storage,
     volume: &Volume,
     source: Source,
+    was_staged: bool,
     limit: Duration,
 ) -> Result<Ready, Status> {
     let (id, path) = (&volume.id, &*volume.staging_path);
@@ -106,7 +107,7 @@ async fn set_up(
             // It may be the same disk under an earlier name.
             lost_disk::wait(path, disk, limit)?;
             if let Some(device) = disk {
-                format::prepare(storage, volume, device, has_serial, limit).await?;
+                format::prepare(storage, volume, device, has_serial, was_staged, limit).await?;
             }
             if volume.is_block {
                 return Ok(Ready { source, options, view: None });

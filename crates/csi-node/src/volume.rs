@@ -34,6 +34,8 @@ pub struct Volume {
     pub(crate) staging_path: PathBuf,
     pub(crate) mode: Mode,
     pub(crate) fs_type: String,
+    /// What it is formatted with if it names no type. Empty for ext4.
+    pub(crate) default_fs_type: String,
     pub(crate) options: Options,
 }
 
@@ -50,6 +52,7 @@ impl Volume {
             staging_path: PathBuf::new(),
             mode: Mode::SingleNodeWriter,
             fs_type: String::new(),
+            default_fs_type: String::new(),
             options: Options::default(),
         }
     }
@@ -111,6 +114,7 @@ impl Volume {
             staging_path: request.staging_target_path.into(),
             mode,
             fs_type: mount.fs_type,
+            default_fs_type: String::new(),
             options,
         })
     }

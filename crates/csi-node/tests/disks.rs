@@ -284,11 +284,12 @@ async fn the_target_of_an_earlier_version_is_published_again() {
 #[ignore = "needs root"]
 async fn a_raw_volume_that_another_driver_has_published_as_a_link_is_taken_over() {
     let mut node = Node::blank("ext4");
-    node.mount = None;
+    (node.mount, node.mode) = (None, Mode::SingleNodeSingleWriter);
     node.stage().await.unwrap();
-    node.sh("ln -s disk old; ln -s disk running");
+    node.sh("ln -s disk old; ln -s disk running; touch kubelet; mount --bind disk kubelet");
     node.unpublish("old").await.unwrap();
     node.publish("running", false).await.unwrap();
+    node.sh("umount kubelet; rm kubelet");
     assert_eq!(node.mounts(), [Path::new("running")]);
     node.end_pod("running").await;
     assert_eq!(node.sh("test -b disk; ls").replace("staging", "").trim(), "disk\nimage");

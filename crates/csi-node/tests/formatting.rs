@@ -179,3 +179,48 @@ async fn a_disk_with_an_unknown_past_needs_its_serial_number() {
     assert_fails(node.stage().await, Code::FailedPrecondition, "another disk");
     assert_eq!(node.sh("stat --format=%b image"), "0");
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_that_was_staged_is_not_formatted_for_the_next_pod() {
+    let node = without_record("ext4");
+    node.stage().await.unwrap();
+    // A reboot, after which the backend is half up
+    node.sh("umount staging; truncate --size=0 image; truncate --size=300M image");
+    for _ in 0..2 {
+        assert_fails(node.publish("pod", false).await, Code::Unavailable, "not formatting");
+    }
+    assert_eq!(node.sh("stat --format=%b image"), "0");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_volume_without_a_type_gets_the_one_that_the_controller_has_promised() {
+    use csi_identity::{Declared, Endpoint, Listener, Plugin, StorageService};
+
+    struct Xfs;
+    impl StorageService for Xfs {
+        fn default_fs_type(&self) -> Option<&str> {
+            Some("xfs")
+        }
+
+        fn add_to(self: Box<Self>, plugin: Plugin, _: &Declared) -> Plugin {
+            plugin
+        }
+    }
+
+    let node = Node::blank("");
+    let endpoint = Endpoint::from_path(node.path("csi.sock")).unwrap();
+    let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+    let plugin = Plugin::new("disk.acme.io", "1").unwrap().with(node.service()).with(Xfs);
+    tokio::spawn(plugin.serve(listener, std::future::pending()));
+    let request = NodeStageVolumeRequest {
+        volume_id: "volume".into(),
+        staging_target_path: node.text("staging"),
+        volume_capability: node.capability(),
+        ..Default::default()
+    };
+    let channel = grpc_socket::Channel::new(endpoint, &Default::default());
+    node_client::NodeClient::new(channel).node_stage_volume(request).await.unwrap();
+    assert_eq!(node.sh("blkid -p -o value -s TYPE disk"), "xfs");
+}

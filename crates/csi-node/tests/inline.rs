@@ -77,6 +77,28 @@ async fn no_pod_gets_half_of_its_files() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
+async fn neither_an_open_file_nor_a_link_leaves_a_mount() {
+    struct Keeper(Mutex<Option<File>>);
+    #[tonic::async_trait]
+    impl Inline for Keeper {
+        async fn fill(&self, _: &InlineVolume, dir: &Path) -> Result<(), Status> {
+            *self.0.lock() = Some(File::open(dir)?);
+            Ok(())
+        }
+    }
+
+    let (node, service) = (node(), InlineService::new(Keeper(Mutex::default())));
+    node.sh("mkdir other; ln -s other pod");
+    let (target_path, volume_capability) = (node.text("pod"), node.capability());
+    let request = NodePublishVolumeRequest { target_path, volume_capability, ..Default::default() };
+    service.node_publish_volume(Request::new(request)).await.unwrap();
+    assert_eq!(node.mounts(), [Path::new("pod")]);
+    unpublish(&node, "pod").await;
+    assert_eq!((node.mounts().len(), &*node.sh("ls -A")), (0, "other"));
+}
+
+#[tokio::test]
 async fn what_a_tmpfs_cannot_be_is_refused() {
     let mut node = node();
     node.set_options("size=1T");
