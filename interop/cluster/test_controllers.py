@@ -54,7 +54,7 @@ def images(clean_cluster):
     for name in OURS:
         cluster.import_image(f"{name}:ours", built=cluster.ours_as([name]))
     start = (
-        "exec scripted-driver --network --dir /csi --node-id controller --endpoint unix:///csi/csi.sock --name $DRIVER"
+        "exec scripted-driver --network --dir /cloud --node-id controller --endpoint unix:///csi/csi.sock --name $DRIVER"
     )
     cluster.import_image("scripted-driver:test", ["busybox", "scripted-driver"], ["sh", "-c", start])
 
@@ -129,7 +129,9 @@ def objects(driver: str, manifests: Path) -> list[dict[str, Any]]:
         for container in drivers[1:]:
             containers.remove(container)
         for container in drivers[:1]:
-            mounts = [{"name": "socket-dir", "mountPath": "/csi"}]
+            mounts = [{"name": "socket-dir", "mountPath": "/csi"}, {"name": "cloud", "mountPath": "/cloud"}]
+            # All replicas have the same volumes.
+            spec["volumes"].append({"name": "cloud", "hostPath": {"path": str(cluster.KUBELET / "plugins" / driver)}})
             variables = [{"name": "DRIVER", "value": driver}]
             container.clear()
             container |= {"name": "driver", "image": "scripted-driver:test", "volumeMounts": mounts, "env": variables}

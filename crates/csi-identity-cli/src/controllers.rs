@@ -45,13 +45,7 @@ impl Controllers {
         agent: AgentOptions,
         monitor: Monitor,
     ) -> anyhow::Result<csi_controllers::Controllers> {
-        let (mut options, mut settings) = (self.options, self.settings);
-        if self.cluster.leader_election {
-            options.cluster = Some(self.cluster);
-        } else {
-            settings.extra_create_metadata = self.cluster.extra_create_metadata;
-            settings.default_fstype = self.cluster.default_fstype;
-        }
+        let (mut options, settings) = self.for_mode();
         if let Some(file) = self.kubeconfig {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
@@ -61,5 +55,34 @@ impl Controllers {
         }
         let plugin = csi_identity::Options { endpoint, agent, ..Default::default() };
         Ok(csi_controllers::start_with(monitor, &plugin, options, settings).await?)
+    }
+
+    /// For the whole cluster with `--leader-election`, and otherwise for this node.
+    fn for_mode(&self) -> (Options, Settings) {
+        let (mut options, mut settings) = (self.options.clone(), self.settings.clone());
+        if self.cluster.leader_election {
+            options.cluster = Some(self.cluster.clone());
+        } else {
+            settings.extra_create_metadata = self.cluster.extra_create_metadata;
+            settings.default_fstype = self.cluster.default_fstype.clone();
+        }
+        (options, settings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn metadata_and_file_system_work_on_a_node() {
+        let flags = ["agent", "--extra-create-metadata", "--default-fstype=xfs"];
+        let matches = Controllers::augment_args(Command::new("")).try_get_matches_from(flags);
+        let (options, settings) =
+            Controllers::from_arg_matches(&matches.unwrap()).unwrap().for_mode();
+        assert!(options.cluster.is_none() && settings.extra_create_metadata);
+        assert_eq!(settings.default_fstype, "xfs");
     }
 }
