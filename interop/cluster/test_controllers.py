@@ -72,6 +72,9 @@ def test_in_place_of_the_sidecars_of_another_controller(driver):
         BUILT / "scripted-driver", *node, f"--endpoint=unix://{folder}/csi.sock", *register, log="scripted"
     )
     until(f"{driver} is registered", lambda: is_registered(driver), 30)
+    # Some controllers do not run as root.
+    for shared in (folder, *filter(Path.is_dir, folder.iterdir())):
+        shared.chmod(0o777)
     items = objects(driver, cluster.module(module) / path)
     names = {item["metadata"].get("namespace", "default") for item in items} - {"default", "kube-system"}
     namespaces = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in sorted(names)]
