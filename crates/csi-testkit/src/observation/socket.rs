@@ -56,6 +56,9 @@ const CONTROLLER_RPCS: &[(ControllerRpc, &[&str])] = &[
     (ControllerRpc::ExpandVolume, &["Controller/ControllerExpandVolume"]),
     (ControllerRpc::GetVolume, &["Controller/ControllerGetVolume"]),
     (ControllerRpc::ModifyVolume, &["Controller/ControllerModifyVolume"]),
+    (ControllerRpc::GetSnapshot, &["Controller/GetSnapshot"]),
+    (ControllerRpc::GetVolumeHealth, &["Controller/ControllerGetVolumeHealth"]),
+    (ControllerRpc::ListVolumeHealth, &["Controller/ControllerListVolumeHealth"]),
 ];
 
 /// What capabilities of the Node service promise.
@@ -63,6 +66,8 @@ const NODE_RPCS: &[(NodeRpc, &[&str])] = &[
     (NodeRpc::StageUnstageVolume, &["Node/NodeStageVolume", "Node/NodeUnstageVolume"]),
     (NodeRpc::GetVolumeStats, &["Node/NodeGetVolumeStats"]),
     (NodeRpc::ExpandVolume, &["Node/NodeExpandVolume"]),
+    (NodeRpc::GetVolumeHealth, &["Node/NodeGetVolumeHealth"]),
+    (NodeRpc::GetStorageHealth, &["Node/NodeGetStorageHealth"]),
 ];
 
 pub(super) async fn observe(endpoint: &Endpoint, options: &ObserveOptions) -> io::Result<Socket> {

@@ -128,6 +128,10 @@ const FAULTS: &[(&str, AddFault)] = &[
         name(seen, "other.acme.io");
     }),
     ("CSI-ID-030", |seen| declare(seen, None)),
+    ("CSI-ID-031", |seen| {
+        let r#type = Some(node::Type::Rpc(node::Rpc { r#type: 4 }));
+        edit(&mut seen.plugin.node, |it| it.capabilities.push(NodeServiceCapability { r#type }));
+    }),
     ("CSI-ID-032", |seen| declare(seen, Some(Type::Service(Service { r#type: 99 })))),
     ("CSI-ID-033", |seen| declare(seen, Some(Type::Service(Service { r#type: 1 })))),
     ("CSI-ID-035", |seen| edit_last(&mut seen.plugin.capabilities, |it| it.capabilities.clear())),

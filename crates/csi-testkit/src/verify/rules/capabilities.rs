@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;
+use csi_proto::csi::v1::node_service_capability::Type as NodeType;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 use csi_proto::csi::v1::plugin_capability::Type;
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
@@ -31,6 +33,30 @@ pub(super) static RULES: &[Rule] = &[
             let capabilities = &plugin.capabilities.first()?.capabilities;
             let empty = capabilities.iter().any(|capability| name(capability) == "UNKNOWN(0)");
             fails_if!(empty, "GetPluginCapabilities has an entry without a type")
+        }),
+    },
+    Rule {
+        id: "CSI-ID-031",
+        title: "Each capability of Controller and Node is one of CSI 1.14",
+        severity: Advice,
+        source: "csi.proto, ControllerServiceCapability and NodeServiceCapability",
+        reason: "UNKNOWN means nothing, and CSI has withdrawn VOLUME_CONDITION, which was 11 in \
+            Controller and 4 in Node. Current callers ignore them.",
+        fix: "Leave out UNKNOWN. Report the health of volumes with GET_VOLUME_HEALTH.",
+        test: Socket(|plugin| {
+            let controller = plugin.controller.good().take(1).flat_map(|it| &it.capabilities);
+            let controller =
+                controller.map(|it| it.r#type.map_or(0, |ControllerType::Rpc(rpc)| rpc.r#type));
+            let controller =
+                controller.filter(|it| *it == 0 || ControllerRpc::try_from(*it).is_err());
+            let node = plugin.node.good().take(1).flat_map(|it| &it.capabilities);
+            let node = node.map(|it| it.r#type.map_or(0, |NodeType::Rpc(rpc)| rpc.r#type));
+            let node = node.filter(|it| *it == 0 || NodeRpc::try_from(*it).is_err());
+            let found = controller.map(|it| format!("Controller declares UNKNOWN({it})"));
+            let found: Vec<_> =
+                found.chain(node.map(|it| format!("Node declares UNKNOWN({it})"))).collect();
+            plugin.node.first().map(drop).or(plugin.controller.first().map(drop))?;
+            fails_if!(!found.is_empty(), "{}", found.join(", "))
         }),
     },
     Rule {
@@ -342,7 +368,10 @@ fn declared_exists(
 
 /// Fails if a service answers, but is not declared.
 fn served_is_declared<T>(answers: &Answers<T>, plugin: &Answered, service: Service) -> Outcome {
-    needs(answers)?;
+    if answers.is_served() == Some(false) {
+        let service = answers.rpc.split('/').next().unwrap_or_default();
+        return not_tested(format!("the socket has no {service} service"));
+    }
     let declared = plugin.capabilities.declares(service)?;
     let (rpc, service) = (answers.name(), service.as_str_name());
     fails_if!(!declared, "{rpc} is implemented, but {service} is not declared")

@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use super::Severity::{Breaks, Must};
+use super::Severity::{Advice, Breaks, Must};
 use super::Test::Socket;
 use super::{Outcome, Rule, fails_if, needs_no_abort, never, not_tested};
 use crate::observation::{Answers, Failure, SECRET};
@@ -116,11 +116,12 @@ pub(super) static RULES: &[Rule] = &[
     Rule {
         id: "CSI-ID-130",
         title: "Clients may send the socket's path as authority",
-        severity: Breaks(&[Kubernetes]),
+        severity: Advice,
         source: "kubelet before 1.26, Nomad before 1.3",
-        reason: "Servers that expect a host name reset the call, and the plugin logs nothing.",
-        fix: "In Rust, serve with grpc-socket. Other gRPC servers accept any authority; look for a \
-            proxy.",
+        reason: "Kubelets before 1.26 and Nomad before 1.3 cannot call the plugin, and it logs \
+            nothing. Later versions send a host name.",
+        fix: "Only for these versions: in Rust, serve with grpc-socket. In Node, put a proxy in front \
+            of grpc-js that replaces the authority.",
         test: Socket(|plugin| still_works(&plugin.path_authority, &plugin.info)),
     },
     Rule {
@@ -129,8 +130,8 @@ pub(super) static RULES: &[Rule] = &[
         severity: Breaks(&[Kubernetes]),
         source: "gRPC clients in Python, C++, Ruby and Java",
         reason: "Servers that expect a host name reset the call, and the plugin logs nothing.",
-        fix: "In Rust, serve with grpc-socket. Other gRPC servers accept any authority; look for a \
-            proxy.",
+        fix: "In Rust, serve with grpc-socket. In other languages, update the gRPC library, or put a \
+            proxy in front of it that replaces the authority.",
         test: Socket(|plugin| still_works(&plugin.encoded_authority, &plugin.info)),
     },
     Rule {
