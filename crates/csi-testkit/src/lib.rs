@@ -20,6 +20,8 @@
 //! # }
 //! ```
 //!
+//! [`verify_volumes`] also creates volumes, and looks at their data after kills and reboots. It needs root.
+//!
 //! [`kubelet`] and [`explain()`] are for drivers in any language, through the program `csi-identity`.
 //! `FakePlugin` is for tests of programs that call plugins, with the feature `fake-plugin`.
 
@@ -36,4 +38,5 @@ pub use explain::{explain, explain_complete};
 pub use fake_plugin::{FakePlugin, Fault};
 pub use node::Node;
 pub use observation::{Observation, ObserveOptions, observe};
+pub use verify::volumes::verify_volumes;
 pub use verify::{Report, verify};

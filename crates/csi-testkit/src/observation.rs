@@ -20,6 +20,7 @@ use csi_proto::csi::v1::{
 };
 use tonic::Code;
 
+pub(crate) use client::call_once;
 pub(crate) use socket::SECRET;
 
 /// Everything a plugin answered. [`Report::new`](crate::Report::new) judges it, and

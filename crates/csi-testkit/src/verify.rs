@@ -4,6 +4,7 @@ mod report;
 mod rules;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod volumes;
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::{Observation, ObserveOptions, observe};
 
-pub use report::{printable, rules_as_markdown, rules_as_text};
+pub use report::printable;
 pub use rules::{Problem, RULES, Rule, Severity};
 
 /// Observes the plugin at an endpoint, and judges it by the rules for Kubernetes. Waits up to 10
@@ -34,6 +35,21 @@ pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
     }
     let seen = observe(&plugin, &ObserveOptions::default()).await?;
     Ok(Report::new(&seen, Profile::Kubernetes))
+}
+
+/// All rules, a line for each.
+pub fn rules_as_text() -> String {
+    report::as_text(&subjects())
+}
+
+/// All rules, with what happens to a plugin that breaks them.
+pub fn rules_as_markdown() -> String {
+    report::as_markdown(&subjects())
+}
+
+fn subjects() -> Vec<(&'static str, Vec<&'static Rule>)> {
+    let others = RULES.iter().map(|(subject, rules)| (*subject, rules.iter().collect()));
+    others.chain([("Volumes, with --volumes", volumes::rules().collect())]).collect()
 }
 
 /// Set of rules to apply.
@@ -70,14 +86,21 @@ pub struct Row {
     pub result: Result<(), Problem>,
 }
 
+impl Row {
+    /// `passed`, `not tested`, or the severity of the rule that has failed.
+    fn outcome(&self) -> &'static str {
+        match self.result {
+            Ok(()) => "passed",
+            Err(Problem::Failed(_)) => self.rule.severity.name(),
+            Err(Problem::NotTested(_)) => "not tested",
+        }
+    }
+}
+
 impl Report {
     /// Judges a plugin.
     pub fn new(seen: &Observation, profile: Profile) -> Self {
-        let rules = RULES.iter().flat_map(|(_, rules)| *rules).filter(|rule| match rule.severity {
-            Severity::Must => true,
-            Severity::Breaks(profiles) => profiles.contains(&profile),
-            Severity::Advice => profile != Profile::Spec,
-        });
+        let rules = RULES.iter().flat_map(|(_, rules)| *rules).filter(|rule| rule.applies(profile));
         let rows = rules.map(|rule| Row { rule, result: rule.check(seen) }).collect();
         Self { plugin: seen.plugin.to_string(), rows, strict: false, took: seen.took }
     }

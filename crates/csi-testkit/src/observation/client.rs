@@ -25,6 +25,21 @@ pub(super) struct Target<'a> {
     pub(super) timeout: Duration,
 }
 
+/// Calls an RPC on a new connection, as the kubelet does, and blocks until it is answered.
+pub(crate) fn call_once<T: Message + Default>(
+    endpoint: &Endpoint,
+    timeout: Duration,
+    rpc: &str,
+    request: &impl Message,
+) -> Result<T, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::Lost(format!("cannot connect: {error}")))?;
+    runtime.block_on(async {
+        let connection = Connection::open(Target { endpoint, timeout }).await?;
+        Connection { sends_deadline: true, ..connection }.call(rpc, request).await
+    })
+}
+
 /// Calls a plugin, and connects again when the plugin closed the connection.
 pub(super) struct Client<'a> {
     pub(super) target: Target<'a>,
@@ -64,6 +79,7 @@ impl<'a> Client<'a> {
 
 pub(super) struct Connection {
     timeout: Duration,
+    sends_deadline: bool,
     requests: SendRequest<Bytes>,
     ping: PingPong,
     driver: JoinSet<()>,
@@ -80,7 +96,7 @@ impl Connection {
         let ping = connection.ping_pong().expect("it is taken once");
         let mut driver = JoinSet::new();
         driver.spawn(async { _ = connection.await });
-        Ok(Self { timeout: target.timeout, requests, ping, driver })
+        Ok(Self { timeout: target.timeout, sends_deadline: false, requests, ping, driver })
     }
 
     fn is_closed(&mut self) -> bool {
@@ -118,11 +134,17 @@ impl Connection {
 
     /// Starts a call. Without a request, the plugin waits for one.
     async fn start(&mut self, rpc: &str, request: Option<&[u8]>) -> Result<OpenCall, h2::Error> {
-        let head = Request::post(format!("http://localhost/csi.v1.{rpc}"))
+        let mut head = Request::post(format!("http://localhost/csi.v1.{rpc}"))
             .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(())
-            .expect("the names of RPCs are valid paths");
+            .header("te", "trailers");
+        if self.sends_deadline {
+            // gRPC allows eight digits.
+            head = head.header(
+                "grpc-timeout",
+                format!("{}m", self.timeout.as_millis().clamp(1, 99_999_999)),
+            );
+        }
+        let head = head.body(()).expect("the names of RPCs are valid paths");
         self.requests = self.requests.clone().ready().await?;
         let (response, mut body) = self.requests.send_request(head, false)?;
         if let Some(message) = request {

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::{Problem, RULES, Report, Row, Rule, Severity};
+use super::{Problem, Report, Rule, Severity};
 
 /// Summary, failures, and what was not tested.
 impl fmt::Display for Report {
@@ -34,13 +34,8 @@ impl fmt::Display for Report {
 impl Report {
     /// How it went, in a line.
     fn summary(&self) -> String {
-        let result = |row: &Row| match row.result {
-            Ok(()) => "passed",
-            Err(Problem::Failed(_)) => row.rule.severity.name(),
-            Err(Problem::NotTested(_)) => "not tested",
-        };
         let counts = ["MUST", "BREAKS", "ADVICE", "passed", "not tested"].map(|name| {
-            let count = self.rows.iter().filter(|row| result(row) == name).count();
+            let count = self.rows.iter().filter(|row| row.outcome() == name).count();
             if count > 0 { format!(", {count} {name}") } else { String::new() }
         });
         let verdict = if self.passed() { "passed" } else { "failed" };
@@ -128,10 +123,9 @@ impl Report {
     }
 }
 
-/// All rules, a line for each.
-pub fn rules_as_text() -> String {
+pub(super) fn as_text(subjects: &[(&str, Vec<&Rule>)]) -> String {
     let mut out = String::new();
-    for (subject, rules) in RULES {
+    for (subject, rules) in subjects {
         out += &format!("{subject}\n");
         for Rule { id, severity, title, .. } in rules {
             out += &format!("  {id}  {severity:<6}  {title}\n");
@@ -140,10 +134,9 @@ pub fn rules_as_text() -> String {
     out
 }
 
-/// All rules, with what happens to a plugin that breaks them.
-pub fn rules_as_markdown() -> String {
+pub(super) fn as_markdown(subjects: &[(&str, Vec<&Rule>)]) -> String {
     let mut out = String::from("# Rules\n");
-    for (subject, rules) in RULES {
+    for (subject, rules) in subjects {
         out += &format!("\n## {subject}\n");
         for Rule { id, severity, title, source, reason, fix, .. } in rules {
             out += &format!("\n### {id}: {title}\n\n{severity}. {reason}\n\n");
@@ -154,7 +147,7 @@ pub fn rules_as_markdown() -> String {
 }
 
 impl Severity {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Must => "MUST",
             Self::Breaks(_) => "BREAKS",

@@ -40,7 +40,7 @@ pub struct Rule {
     pub reason: &'static str,
     /// How to fix the plugin.
     pub fix: &'static str,
-    test: Test,
+    pub(super) test: Test,
 }
 
 /// How bad it is to break a rule. The worst comes first.
@@ -65,7 +65,7 @@ pub enum Problem {
 
 /// What a rule looks at.
 #[derive(Debug)]
-enum Test {
+pub(super) enum Test {
     /// GetPluginInfo's answer on each socket.
     Info(fn(&GetPluginInfoResponse) -> Outcome),
     /// NodeGetInfo's answer on the plugin's socket.
@@ -78,6 +78,8 @@ enum Test {
     Process(fn(&Process) -> Outcome),
     /// Everything.
     Plugin(fn(&Observation) -> Outcome),
+    /// What happens to volumes, which an observation does not have.
+    Volumes,
 }
 
 const NEEDS_CONTROLLER: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
@@ -100,6 +102,15 @@ impl Rule {
             Test::Socket(test) => on_each_socket(seen, test),
             Test::Process(test) => test(process(seen)?),
             Test::Plugin(test) => test(seen),
+            Test::Volumes => not_tested("needs --volumes"),
+        }
+    }
+
+    pub(super) fn applies(&self, profile: Profile) -> bool {
+        match self.severity {
+            Severity::Must => true,
+            Severity::Breaks(profiles) => profiles.contains(&profile),
+            Severity::Advice => profile != Profile::Spec,
         }
     }
 }

@@ -1,0 +1,222 @@
+//! What a pod writes to its volume, and whether it is still there.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::hash::{DefaultHasher, Hasher};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown, symlink};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::{FallocateFlags, XattrFlags, fallocate, lgetxattr, setxattr};
+
+/// The folder with our files. A volume may have others, such as `lost+found`.
+const FOLDER: &str = "csi-verify";
+const ATTRIBUTE: &str = "user.csi-verify";
+const MIB: usize = 1 << 20;
+
+/// The files of a volume by their names, or the start of a device.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Data(BTreeMap<String, Facts>);
+
+/// By the kind of fact, such as `mode`.
+type Facts = BTreeMap<&'static str, String>;
+
+pub(super) const CONTENT: &[&str] = &["content"];
+pub(super) const OWNERS: &[&str] = &["owner", "mode", "link to"];
+pub(super) const EXTRAS: &[&str] = &["time", "hard links", "extended attribute"];
+
+impl Data {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// How `found` differs from this in some kinds of facts.
+    pub(super) fn difference(&self, found: &Self, kinds: &[&str]) -> Option<String> {
+        let missing = self.0.keys().filter(|name| !found.0.contains_key(*name)).count();
+        let mut changes = Vec::new();
+        for (name, facts) in &self.0 {
+            let Some(now) = found.0.get(name) else { continue };
+            let changed = kinds.iter().filter(|kind| facts.get(**kind) != now.get(**kind));
+            changes.extend(changed.map(|kind| {
+                let [old, new] = [facts, now].map(|it| it.get(*kind).map_or("none", |it| it));
+                format!("{name} had {kind} {old}, and has {new}")
+            }));
+        }
+        let (all, changed) = (self.0.len(), changes.len());
+        match kinds {
+            _ if missing == 0 && changed == 0 => None,
+            _ if self.0.contains_key("") => Some("the device has other data".to_owned()),
+            _ if missing > 0 || kinds == CONTENT => {
+                Some(format!("of {all} files, {missing} are missing and {changed} differ"))
+            }
+            _ => Some(changes[..changed.min(4)].join("; ")),
+        }
+    }
+}
+
+/// Writes random data, over what is there, and syncs it.
+pub(super) fn write(target: &Path, files: usize, each: usize) -> io::Result<Data> {
+    if is_device(target) {
+        put(target, MIB)?;
+        return read(target);
+    }
+    let folder = target.join(FOLDER);
+    // It must not make a target that is gone.
+    fs::create_dir(&folder).or_else(|error| if folder.is_dir() { Ok(()) } else { Err(error) })?;
+    (0..files).try_for_each(|number| put(&folder.join(format!("file-{number:03}")), each))?;
+    sync(&[&folder, target]);
+    read(target)
+}
+
+/// Adds what a database or a checkout has. What the volume refuses is left out.
+pub(super) fn add_attributes(target: &Path) -> io::Result<Data> {
+    let path = |name: &str| target.join(FOLDER).join(name);
+    fs::create_dir(path("private"))?;
+    ["private/key", "shared", "old"].iter().try_for_each(|name| put(&path(name), 16))?;
+    for (name, mode) in [("private", 0o700), ("private/key", 0o600), ("shared", 0o666)] {
+        let _ = fs::set_permissions(path(name), Permissions::from_mode(mode));
+        let _ = chown(path(name), Some(999), Some(998));
+    }
+    let _ = symlink("old", path("link"));
+    let _ = fs::hard_link(path("old"), path("hard"));
+    let _ = setxattr(path("shared"), ATTRIBUTE, b"yes", XattrFlags::empty());
+    let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
+    let _ = File::open(path("old")).and_then(|file| file.set_modified(long_ago));
+    let _ = File::open(target).map(rustix::fs::syncfs);
+    read(target)
+}
+
+pub(super) fn read(target: &Path) -> io::Result<Data> {
+    let mut data = Data::default();
+    if is_device(target) {
+        let mut start = vec![0; MIB];
+        File::open(target)?.read_exact(&mut start)?;
+        data.0.insert(String::new(), [("content", hash(&start))].into());
+    } else if fs::read_dir(target)?.flatten().any(|entry| entry.file_name() == FOLDER) {
+        read_folder(&target.join(FOLDER), "", &mut data)?;
+    }
+    Ok(data)
+}
+
+/// What a volume has that was not put there by us or by `mkfs`.
+pub(super) fn foreign_content(target: &Path) -> io::Result<Option<String>> {
+    if is_device(target) {
+        let mut blkid = Command::new("blkid");
+        let found = blkid.args(["--probe", "--output=export"]).arg(target).output();
+        return Ok(found.is_ok_and(|it| it.status.success()).then(|| "a signature".to_owned()));
+    }
+    for entry in fs::read_dir(target)? {
+        let entry = entry?;
+        let name = entry.file_name().display().to_string();
+        let is_empty = || fs::read_dir(entry.path()).is_ok_and(|mut it| it.next().is_none());
+        if !(name.starts_with('.')
+            || name.starts_with(FOLDER)
+            || name == "lost+found"
+            || is_empty())
+        {
+            return Ok(Some("files".to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether so many more bytes fit. A file system may report the size of its pool, so this tries it.
+pub(super) fn has_room(target: &Path, bytes: u64) -> io::Result<bool> {
+    if is_device(target) {
+        return Ok(File::open(target)?.seek(SeekFrom::End(0))? >= bytes);
+    }
+    let path = target.join("csi-verify-filler");
+    let mut file = File::create(&path)?;
+    let filled = match fallocate(&file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from)
+    {
+        Err(error) if !is_full(&error) => {
+            let mut pieces = (0..bytes).step_by(MIB);
+            pieces.try_for_each(|_| file.write_all(&random(MIB))).and_then(|()| file.sync_all())
+        }
+        allocated => allocated,
+    };
+    // Unlike a removal, this frees the space at once on XFS.
+    file.set_len(0)?;
+    fs::remove_file(path)?;
+    filled.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
+}
+
+pub(super) fn takes_writes(target: &Path) -> io::Result<bool> {
+    match put(&target.join("csi-verify-write"), 16) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied
+            ) =>
+        {
+            Ok(false)
+        }
+        written => written.map(|()| true),
+    }
+}
+
+pub(super) fn is_device(target: &Path) -> bool {
+    fs::metadata(target).is_ok_and(|it| it.file_type().is_block_device())
+}
+
+fn read_folder(folder: &Path, prefix: &str, data: &mut Data) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let (path, file) = (entry.path(), entry.metadata()?);
+        let name = format!("{prefix}{}", entry.file_name().display());
+        let mut facts = Facts::from([("owner", format!("{}:{}", file.uid(), file.gid()))]);
+        if file.is_symlink() {
+            facts.insert("link to", fs::read_link(&path)?.display().to_string());
+        } else {
+            facts.insert("mode", format!("{:04o}", file.mode() & 0o7777));
+        }
+        if file.is_dir() {
+            read_folder(&path, &format!("{name}/"), data)?;
+        } else if file.is_file() {
+            let mut value = [0; 16];
+            let attribute = lgetxattr(&path, ATTRIBUTE, &mut value).ok();
+            facts.extend(
+                attribute
+                    .map(|len| ("extended attribute", value[..len].escape_ascii().to_string())),
+            );
+            facts.extend((name == "old").then(|| ("time", file.mtime().to_string())));
+            facts.extend([
+                ("content", hash(&fs::read(&path)?)),
+                ("hard links", file.nlink().to_string()),
+            ]);
+        }
+        data.0.insert(name, facts);
+    }
+    Ok(())
+}
+
+fn put(path: &Path, bytes: usize) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(&random(bytes))?;
+    file.sync_all()
+}
+
+/// Some file systems in the network cannot sync a folder.
+fn sync(folders: &[&Path]) {
+    for folder in folders {
+        let _ = File::open(folder).and_then(|it| it.sync_all());
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+fn random(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    fastrand::Rng::new().fill(&mut bytes);
+    bytes
+}
+
+fn hash(bytes: &[u8]) -> String {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(bytes);
+    hasher.finish().to_string()
+}

@@ -1,0 +1,181 @@
+//! The node: the kubelet's folder, the mounts in it, and the loop devices of our volumes.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use csi_identity::Mounts;
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{major, minor};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
+use rustix::thread::UnshareFlags;
+
+const TABLE: &str = "/proc/thread-self/mountinfo";
+const CAP_SYS_RESOURCE: u32 = 24;
+
+pub(super) struct Machine {
+    /// A new folder, so all in it is ours.
+    pub(super) root: PathBuf,
+    /// Whether this thread and its children have other mounts than the process.
+    is_separate: bool,
+    /// Those that were attached at the start.
+    foreign: BTreeSet<Loop>,
+    ours: Mutex<BTreeSet<Loop>>,
+}
+
+/// A loop device with what tells it from a later one of this name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Loop {
+    name: String,
+    /// Linux has this from 5.15 on.
+    sequence: Option<String>,
+    pub(super) file: PathBuf,
+}
+
+impl Machine {
+    /// With `is_separate`, the calling thread gets a copy of the mounts. The kernel removes all that is
+    /// mounted there when the thread and its children end, also after a kill.
+    pub(super) fn new(root: PathBuf, is_separate: bool) -> io::Result<Self> {
+        let foreign = fs::read_dir("/sys/block").into_iter().flatten().flatten();
+        let foreign = foreign.filter_map(|device| Loop::at(&device.path())).collect();
+        fs::create_dir(&root)
+            .map_err(|error| failed(&format!("create {}", root.display()), error))?;
+        let machine =
+            Self { root: root.canonicalize()?, is_separate, foreign, ours: Mutex::default() };
+        if is_separate {
+            machine.separate().map_err(|error| failed("make a mount namespace", error.into()))?;
+        }
+        Ok(machine)
+    }
+
+    /// As in a pod with `mountPropagation: Bidirectional`, only mounts in the kubelet's folder leave a
+    /// container.
+    fn separate(&self) -> rustix::io::Result<()> {
+        #[expect(deprecated, reason = "only unsound with `FILES`; its successor is unsafe")]
+        rustix::thread::unshare(UnshareFlags::NEWNS)?;
+        mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+        mount_bind(&self.root, &self.root)?;
+        mount_change(&self.root, MountPropagationFlags::SHARED)
+    }
+
+    /// The mount points at and below a path, the oldest first.
+    pub(super) fn mounts(&self, below: &Path) -> Vec<PathBuf> {
+        let mounts = table().unwrap_or_default();
+        let points = mounts.iter().map(|mount| mount.point.clone());
+        points.filter(|point| point.starts_with(below) && *point != self.root).collect()
+    }
+
+    /// Returns as soon as something is mounted at this path, or when `is_over`.
+    pub(super) fn wait_for_mount(&self, path: &Path, is_over: impl Fn() -> bool) {
+        let Ok(table) = File::open(TABLE) else { return };
+        let interval = Timespec::try_from(Duration::from_millis(20)).unwrap_or_default();
+        while !is_over() && self.mounts(path).is_empty() {
+            let _ = poll(&mut [PollFd::new(&table, PollFlags::PRI)], Some(&interval));
+        }
+    }
+
+    pub(super) fn unmount_all(&self) {
+        let points = self.mounts(&self.root);
+        // Otherwise the unmount of a copy would reach its original, outside of our folder.
+        for point in &points {
+            let _ =
+                mount_change(point, MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC);
+        }
+        for point in points.iter().rev() {
+            // It may have gone with another one.
+            let _ = unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+        }
+    }
+
+    /// The loop device that a target shows as a whole.
+    pub(super) fn device_at(&self, target: &Path) -> Option<Loop> {
+        let mounts = table().unwrap_or_default();
+        let device = match mounts.at(target) {
+            Some(mount) if mount.root.parent().is_none() => Some(mount.device),
+            _ if target.starts_with(self.root.join("pods")) => None,
+            _ => fs::metadata(target)
+                .ok()
+                .filter(|it| it.file_type().is_block_device())
+                .map(|it| it.rdev()),
+        };
+        let sysfs = device.map(|it| format!("/sys/dev/block/{}:{}", major(it), minor(it)));
+        Loop::at(&fs::canonicalize(sysfs?).ok()?)
+    }
+
+    /// Call this only for the device of one of our volumes.
+    pub(super) fn note_device(&self, device: Loop) {
+        if !self.foreign.iter().any(Loop::is_attached_as(&device)) {
+            self.ours.lock().insert(device);
+        }
+    }
+
+    /// Detaches the loop devices of our volumes, and returns the names of those that were attached.
+    pub(super) fn detach_devices(&self) -> Vec<String> {
+        let mut ours = std::mem::take(&mut *self.ours.lock());
+        let now = |it: &Loop| Loop::at(&Path::new("/sys/block").join(&it.name));
+        ours.retain(|it| now(it).iter().any(Loop::is_attached_as(it)));
+        let names = ours.into_iter().map(|device| format!("/dev/{}", device.name));
+        let detach = |name: &String| {
+            let _ = Command::new("losetup").args(["--detach", name]).stderr(Stdio::null()).status();
+        };
+        names.inspect(detach).collect()
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.unmount_all();
+        // Otherwise the files of a volume could be deleted.
+        if table().is_ok() && self.mounts(&self.root).is_empty() {
+            if self.is_separate {
+                let _ = unmount(&self.root, UnmountFlags::DETACH);
+            }
+            let _ = fs::remove_dir_all(&self.root);
+        }
+    }
+}
+
+impl Loop {
+    /// None unless this folder of sysfs is that of an attached loop device.
+    fn at(sysfs: &Path) -> Option<Self> {
+        let file = fs::read_to_string(sysfs.join("loop/backing_file")).ok()?;
+        let sequence = fs::read_to_string(sysfs.join("diskseq")).ok();
+        let file = file.trim_end().trim_end_matches(" (deleted)").into();
+        Some(Self { name: sysfs.file_name()?.to_str()?.to_owned(), sequence, file })
+    }
+
+    /// The kernel shows only the end of a path whose mount has gone with a container.
+    pub(super) fn has_file(&self, file: &Path) -> bool {
+        let ends_with = |a: &Path, b: &Path| a.ends_with(b.strip_prefix("/").unwrap_or(b));
+        ends_with(&self.file, file) || ends_with(file, &self.file)
+    }
+
+    fn is_attached_as(earlier: &Self) -> impl Fn(&Self) -> bool {
+        |it| {
+            (&it.name, &it.sequence) == (&earlier.name, &earlier.sequence)
+                && it.has_file(&earlier.file)
+        }
+    }
+}
+
+/// Whether processes here can grow a mounted ext4. Root in a container often cannot.
+pub(super) fn can_grow_ext4() -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let bits = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
+    let bits = bits.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
+    bits.is_none_or(|bits| bits >> CAP_SYS_RESOURCE & 1 == 1)
+}
+
+/// This thread may have other mounts than its process.
+fn table() -> io::Result<Mounts> {
+    Ok(Mounts::parse(&fs::read(TABLE)?))
+}
+
+fn failed(what: &str, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {what}: {error}"))
+}
