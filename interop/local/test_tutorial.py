@@ -29,7 +29,9 @@ users: [{name: test, user: {token: secret}}]
 @pytest.fixture(scope="module")
 def driver():
     def add_neighbours(manifest):
-        manifest = manifest.replace('/csi-controllers"', '/csi-controllers", default-features = false, features = ["ring"]')
+        manifest = manifest.replace(
+            '/csi-controllers"', '/csi-controllers", default-features = false, features = ["ring"]'
+        )
         return manifest.replace("[dependencies]\n", NEIGHBOURS)
 
     program = tutorial_driver("neighbour", add_neighbours)

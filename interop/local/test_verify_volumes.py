@@ -84,7 +84,9 @@ def loop_driver(programs, folder):
 
 def storage_class(folder, driver, fs_type):
     parameters = {"csi.storage.k8s.io/fstype": fs_type}
-    (folder / "class.json").write_text(json.dumps({"kind": "StorageClass", "provisioner": driver, "parameters": parameters}))
+    (folder / "class.json").write_text(
+        json.dumps({"kind": "StorageClass", "provisioner": driver, "parameters": parameters})
+    )
     return f"--class={folder}/class.json"
 
 
@@ -180,9 +182,9 @@ def test_nothing_is_left_after_ctrl_c(ours, programs, folder):
         rule = moments.choice([207, 220, 224, 234, 235, 240, 241, 242, 243, 244])
         arguments = [ours, "verify", "--volumes", f"--command={loop_driver(programs, folder)}"]
         later = ",".join(f"CSI-ID-{number}" for number, _ in FAULTS.values() if number >= rule or number == 241)
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        with subprocess.Popen([*arguments, f"--only={later}"], **pipes, text=True, process_group=0) as check:
-            assert "creating and deleting volumes" in check.stderr.readline()
+        arguments, pipe = [*arguments, f"--only={later}"], subprocess.PIPE
+        with subprocess.Popen(arguments, stdout=pipe, stderr=pipe, text=True, process_group=0) as check:
+            assert check.stderr and "creating and deleting volumes" in check.stderr.readline()
             time.sleep(moments.uniform(0, 2))
             os.killpg(check.pid, signal.SIGINT)
             report, _ = check.communicate(timeout=60)

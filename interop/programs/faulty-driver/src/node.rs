@@ -76,7 +76,7 @@ impl Node for Driver {
         let capability = request.volume_capability.unwrap_or_default();
         let is_for_one =
             capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeSingleWriter;
-        if is_mounted(target)? && !(self.has(MountsAgain) && !staging.is_empty()) {
+        if is_mounted(target)? && (staging.is_empty() || !self.has(MountsAgain)) {
             return Ok(Response::new(NodePublishVolumeResponse {}));
         }
         let mounts = Mounts::read()?;

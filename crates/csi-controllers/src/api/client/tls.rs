@@ -122,6 +122,7 @@ fn provider() -> Result<Arc<CryptoProvider>, ConnectError> {
         let _ = rustls::crypto::ring::default_provider().install_default();
         // This installs the only provider of the build. rustls has no way to ask for it.
         #[cfg(not(feature = "ring"))]
+        #[allow(deprecated, reason = "its successor needs the provider that we look for")]
         let _ = std::panic::catch_unwind(ClientConfig::builder);
     }
     let advice = "install one in main, or turn on the feature ring of csi-controllers";

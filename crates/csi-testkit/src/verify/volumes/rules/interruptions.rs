@@ -211,7 +211,7 @@ fn mounts(cluster: &Cluster, case: Case, is_disturbed: bool) -> Step {
         };
         if is_disturbed {
             hits += u8::from(kill_during(cluster, call, |is_over| {
-                cluster.machine.wait_for_mount(&path, is_over)
+                cluster.machine.wait_for_mount(&path, is_over);
             })?);
         } else {
             cluster.driver.retried(call)?;
