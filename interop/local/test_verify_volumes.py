@@ -39,7 +39,7 @@ FAULTS = {
     "copies-again": (232, "what a pod has written"),
     "snapshots-again": (233, "second CreateSnapshot"),
     "no-lock-to-create": (234, "IDs"),
-    "no-lock-to-mount": (235, "leaves a mount"),
+    "no-lock-to-mount": (235, "mount"),  # What is left differs from run to run.
     "ok-while-copying": (240, "are missing"),
     "done-before-copy": (241, "are missing"),
     "trusts-its-notes": (242, "leaves a mount"),

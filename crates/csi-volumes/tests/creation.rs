@@ -179,7 +179,7 @@ async fn kubernetes_may_give_up_only_if_nothing_is_left() {
 }
 
 #[tokio::test]
-async fn a_driver_that_would_not_find_its_volume_again_is_told_so() {
+async fn a_driver_that_would_not_find_its_volume_again_gets_an_error() {
     let served = Served::start().await;
     served.cloud.state().fault = Some(Fault::OtherId);
     assert_fails(served.create(request("a")).await, Code::Internal, "its method volume_id");
