@@ -84,7 +84,7 @@ impl InlineService {
     /// Sets how many bytes driver and pod can write to a volume. 16 MiB by default.
     #[must_use]
     pub fn size_limit(mut self, bytes: u64) -> Self {
-        // For tmpfs, 0 is no limit.
+        // tmpfs takes 0 as unlimited.
         self.size_limit = bytes.max(1);
         self
     }

@@ -37,7 +37,7 @@ pub trait Storage: Send + Sync + 'static {
     /// Like [`release`](Self::release), which it calls by default, for a driver that needs the device.
     ///
     /// `device` is the disk that [`find`](Self::find) names, or else the one whose file system was
-    /// staged. It is `None` if there is no such disk, as for a raw block volume or after a stage that
+    /// staged. It is `None` without such a disk, as for a raw block volume or after a stage that
     /// has failed, and if the disk is dead or its name may belong to another one by now.
     async fn release_device(&self, volume_id: &str, _device: Option<&Path>) -> Result<(), Status> {
         self.release(volume_id).await

@@ -32,7 +32,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// `#[serde(flatten)]`, gets all keys unchecked; flattened fields have to be texts.
     type Parameters: DeserializeOwned + Send + Sync;
 
-    /// Says what the volume with this ID is, or `None` if there is none. Changes nothing.
+    /// Returns the volume with this ID, or `None` if it does not exist. Changes nothing.
     ///
     /// Answer `None` only if you are sure: DeleteVolume then succeeds. An ID can be any text.
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status>;
@@ -57,7 +57,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// The ID that the volume with this name has, or will have. By default it is the name.
     ///
     /// If the storage chooses IDs, store the name with the volume and look it up here. `None` means
-    /// that there is no such volume yet.
+    /// that the volume does not exist yet.
     async fn volume_id(&self, name: &str, _call: &Call) -> Result<Option<String>, Status> {
         Ok(Some(name.to_owned()))
     }
@@ -92,7 +92,7 @@ pub trait Snapshots: Volumes {
     /// The parameters of a VolumeSnapshotClass: a struct, or `()` if there are none.
     type SnapshotParameters: DeserializeOwned + Send + Sync;
 
-    /// Says what the snapshot with this ID is, or `None` if there is none. Changes nothing.
+    /// Returns the snapshot with this ID, or `None` if it does not exist. Changes nothing.
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
 
     /// Takes a snapshot of a volume. If it cannot outlive the volume, refuse to delete that with

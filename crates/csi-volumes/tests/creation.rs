@@ -206,7 +206,7 @@ async fn a_missing_volume_is_deleted_already_and_a_damaged_one_is_not() {
     served.delete("id-a").await.unwrap();
     served.create(request("a")).await.unwrap();
     served.cloud.state().cannot_find = true;
-    // Kubernetes must not believe that there is none.
+    // Kubernetes must not assume that the volume does not exist.
     assert_fails(served.create(request("a")).await, Code::Unavailable, "damaged");
     served.delete("id-a").await.unwrap();
     assert!(served.cloud.state().volumes.is_empty());

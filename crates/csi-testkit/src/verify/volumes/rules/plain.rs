@@ -244,7 +244,7 @@ fn expands(cluster: &Cluster, case: Case) -> Step {
     }
     for situation in ["in the running pod", "in the next pod"] {
         let has_grown = holds_more_than(cluster, &volume, size)?;
-        ensure!(has_grown, "after OK for twice the size, there is no new room {situation}");
+        ensure!(has_grown, "expanding to twice the size gives no new room {situation}");
         volume.unmount()?;
         volume.mount(0)?;
     }
