@@ -4,4 +4,6 @@ description: Local volumes with a size, snapshots and expansion
 type: application
 version: 0.1.2
 appVersion: 0.1.2
+# The first with CSIStorageCapacity in storage.k8s.io/v1
+kubeVersion: ">=1.24.0-0"
 home: https://github.com/csi-identity/csi-identity

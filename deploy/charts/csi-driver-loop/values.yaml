@@ -1,40 +1,58 @@
 # Name of the driver. A second installation in the same cluster needs its own release name, driverName, dataDir,
-# storageClass.name and snapshotClass.name.
+# pools and names of classes.
 driverName: loop.csi.internal
 
 # Root directory of the kubelet, which k0s and microk8s have elsewhere
 kubeletDir: /var/lib/kubelet
 
-# Where the volumes are stored on each node. It stays when the chart is uninstalled.
+# Where the volumes of the pool `default` are stored on each node. It stays when the chart is uninstalled.
 dataDir: /var/lib/csi-driver-loop
+
+# More pools, which a class chooses by name. A node has a pool if a disk is mounted at that directory, or if you have
+# created a directory `volumes` in it. The driver gets the parent directory, so that disks can come and go while it runs.
+# That parent cannot be / or a directory of the system, such as /usr or /var.
+#
+#   pools:
+#     fast: /mnt/fast
+#     slow: /mnt/slow
+pools: {}
 
 # Percentage of the disk that volumes leave free, if the kubelet uses the same disk: below 15 % it evicts pods
 keepFree: 20
 
-# Kubernetes does not change the driver, fsType, thin and reclaimPolicy of a StorageClass. For others, choose a new name:
-# `helm upgrade` then replaces the class. Volumes of the old class stay, but cannot grow without it. To keep both, leave
-# this one as it is, and create your own next to it.
+# Kubernetes does not change the driver, pool, fsType, thin and reclaimPolicy of a StorageClass. For others, choose a new
+# name: `helm upgrade` then replaces the class. Volumes of the old class stay, but cannot grow without it. To keep both,
+# leave this one as it is, and add one to storageClasses.
 storageClass:
   name: loop
   default: false
+  # A name in pools; `default` is dataDir
+  pool: default
   # ext4 or xfs
   fsType: ext4
   # Take space only when it is written. The volumes can then be larger than the disk in all.
   thin: false
   reclaimPolicy: Delete
+  mountOptions: []
+  allowedTopologies: []
+  labels: {}
+  annotations: {}
 
-# Snapshots need the CRDs and the snapshot-controller of external-snapshotter, the latter with
-# --enable-distributed-snapshotting. Without the CRDs, the chart leaves out what is for snapshots.
+# More classes, by name. Each has the keys of storageClass except `name`. What it leaves out has the default shown above,
+# whatever you set there.
 #
-# With this flag, the snapshot-controller lists the nodes, which its own manifest does not allow. Allow it first:
-# otherwise, snapshots stop for every driver in the cluster.
-#
-#   kubectl create clusterrole snapshot-controller-nodes --verb=get,list,watch --resource=nodes
-#   kubectl create clusterrolebinding snapshot-controller-nodes --clusterrole=snapshot-controller-nodes \
-#     --serviceaccount=kube-system:snapshot-controller
+#   storageClasses:
+#     fast: {pool: fast, fsType: xfs, mountOptions: [noatime]}
+#     scratch: {pool: slow, thin: true}
+storageClasses: {}
+
+# Snapshots need the CRDs and the snapshot-controller of external-snapshotter. Without the CRDs, the chart leaves out
+# what is for snapshots.
 snapshotClass:
   name: loop
   deletionPolicy: Delete
+  labels: {}
+  annotations: {}
 
 # Write version and readiness to the CSINode, for `csi-identity status`. The driver may then patch CSINodes.
 publishIdentity: true
@@ -57,13 +75,20 @@ admissionPolicy: true
 # Let the driver see the processes of its node, so that it can name one that keeps a volume from being unmounted.
 hostPID: true
 
-# Give the driver /etc/selinux and /sys/fs/selinux of its node, which the mount option `context` needs. Only for nodes
-# that have SELinux.
+# Give the driver /etc/selinux and /sys/fs/selinux of its node, which the mount option `context` needs, and let the
+# sidecars reach its socket. Only for nodes that have SELinux, and not tested on one.
 seLinux: false
 
 # Run Kubernetes' own sidecars beside the driver, for comparison, or if a privileged container must not have access to
 # the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity,
 # gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
+#
+# With sidecars only, the snapshot-controller needs --enable-distributed-snapshotting. It then lists the nodes, which its
+# own manifest does not allow. Allow it first: otherwise, snapshots stop for every driver in the cluster.
+#
+#   kubectl create clusterrole snapshot-controller-nodes --verb=get,list,watch --resource=nodes
+#   kubectl create clusterrolebinding snapshot-controller-nodes --clusterrole=snapshot-controller-nodes \
+#     --serviceaccount=kube-system:snapshot-controller
 sidecars: false
 
 images:
@@ -74,6 +99,24 @@ images:
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
 
+# For a private registry: [{name: SECRET}], in the namespace of the release
+imagePullSecrets: []
+
+# Of the driver. A memory limit also counts mkfs, fsck and the page cache of copies.
+resources:
+  requests: {cpu: 10m, memory: 16Mi}
+# Of each sidecar
+sidecarResources:
+  requests: {cpu: 5m, memory: 32Mi}
+
+# For all objects of the chart. The pods get these labels too, except `app`, which selects them.
+labels: {}
+annotations: {}
+# For the pods only
+podLabels: {}
+podAnnotations: {}
+
+priorityClassName: system-node-critical
 nodeSelector:
   kubernetes.io/os: linux
 tolerations:

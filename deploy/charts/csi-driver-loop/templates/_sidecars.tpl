@@ -36,11 +36,15 @@ other registries and with a digest. */}}
     - name: NAMESPACE
       valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
   resources: &sidecar
-    requests: {cpu: 5m, memory: 32Mi}
+    {{- .Values.sidecarResources | default (fromYaml "requests: {cpu: 5m, memory: 32Mi}") | toYaml | nindent 4 }}
   securityContext: &strict
     allowPrivilegeEscalation: false
     readOnlyRootFilesystem: true
     capabilities: {drop: [ALL]}
+    {{- if .Values.seLinux }}
+    # SELinux keeps other containers from the socket of a privileged one.
+    seLinuxOptions: {type: spc_t}
+    {{- end }}
   volumeMounts: &plugin
     - {name: plugin, mountPath: /csi}
 - name: resizer

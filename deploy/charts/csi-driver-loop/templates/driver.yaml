@@ -1,7 +1,10 @@
+{{- $pools := include "csi-driver-loop.pools" . | fromJson }}
+{{- $poolMounts := include "csi-driver-loop.poolMounts" . | fromJsonArray -}}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: {{ .Values.driverName }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 spec:
   attachRequired: false
   storageCapacity: true
@@ -15,15 +18,23 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 spec:
   selector:
     matchLabels: {app: {{ .Release.Name }}}
   template:
     metadata:
-      labels: {app: {{ .Release.Name }}}
+      {{- include "csi-driver-loop.podMetadata" . | nindent 6 }}
     spec:
       serviceAccountName: {{ .Release.Name }}
-      priorityClassName: system-node-critical
+      {{- /* Here and for the resources: the values of older releases lack the key. */}}
+      {{- with dig "priorityClassName" "system-node-critical" .Values.AsMap }}
+      priorityClassName: {{ . }}
+      {{- end }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
       {{- if and .Values.hostPID (include "identity.supported" .) }}
       hostPID: true
       {{- end }}
@@ -45,6 +56,9 @@ spec:
             - --name={{ .Values.driverName }}
             - --node-id=$(NODE_NAME)
             - --data-dir={{ .Values.dataDir }}
+            {{- range $name, $path := $pools }}
+            - {{ printf "--pool=%s=%s" $name $path | quote }}
+            {{- end }}
             - --fs-type={{ .Values.storageClass.fsType }}
             {{- /* Images of 0.1.0 do not know the option. */}}
             {{- if not (has (get .Values "keepFree" | toString) (list "" "20")) }}
@@ -86,8 +100,7 @@ spec:
           readinessProbe:
             httpGet: {path: /registrationz, port: http}
             timeoutSeconds: 5
-          resources:
-            requests: {cpu: 10m, memory: 16Mi}
+          resources: {{- .Values.resources | default (fromYaml "requests: {cpu: 10m, memory: 16Mi}") | toYaml | nindent 12 }}
           securityContext:
             # For loop devices, and for mounts that the kubelet and the pods see
             privileged: true
@@ -97,10 +110,14 @@ spec:
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
             - name: data
               mountPath: {{ .Values.dataDir }}
-              {{- /* Otherwise it brings copies of all volumes' mounts, which stay when these are unmounted. */}}
-              {{- if hasPrefix (printf "%s/" (clean .Values.dataDir | trimSuffix "/")) (clean .Values.kubeletDir) }}
+              {{- /* Otherwise it brings copies of all volumes' mounts, which stay when these are unmounted. A
+              pool's disk may be mounted below it too. */}}
+              {{- if or $pools (hasPrefix (printf "%s/" (clean .Values.dataDir | trimSuffix "/")) (clean .Values.kubeletDir)) }}
               mountPropagation: HostToContainer
               {{- end }}
+            {{- range $index, $path := $poolMounts }}
+            - {name: pools-{{ $index }}, mountPath: {{ quote $path }}, mountPropagation: HostToContainer}
+            {{- end }}
             - {name: dev, mountPath: /dev}
             {{- if .Values.seLinux }}
             - {name: selinux-config, mountPath: /etc/selinux, readOnly: true}
@@ -116,6 +133,10 @@ spec:
           hostPath: {path: {{ .Values.kubeletDir }}/plugins/{{ .Values.driverName }}, type: DirectoryOrCreate}
         - name: data
           hostPath: {path: {{ .Values.dataDir }}, type: DirectoryOrCreate}
+        {{- range $index, $path := $poolMounts }}
+        - name: pools-{{ $index }}
+          hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}
+        {{- end }}
         - name: dev
           # New loop devices do not appear in the container's own /dev.
           hostPath: {path: /dev, type: Directory}

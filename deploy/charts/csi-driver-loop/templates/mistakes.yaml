@@ -6,6 +6,55 @@
 {{- end }}
 {{- end }}
 
+{{- $pools := include "csi-driver-loop.pools" . | fromJson }}
+{{- /* Each directory with volumes, and its key in the values */}}
+{{- $directories := dict (clean .Values.dataDir) "dataDir" }}
+{{- range $name, $path := $pools }}
+{{- $key := print "pools." $name }}
+{{- if eq $name "default" }}
+{{- fail "pools.default: this is the name of the pool in dataDir; set dataDir, or choose another name" }}
+{{- end }}
+{{- if not (regexMatch "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$" $name) }}
+{{- fail (printf "pools: expected a name of up to 63 lower-case letters, digits and dashes, got %q" $name) }}
+{{- end }}
+{{- if not (hasPrefix "/" $path) }}
+{{- fail (printf "%s: expected an absolute path, got %q" $key (get $.Values.pools $name)) }}
+{{- end }}
+{{- /* The token of the service account is in /var/run/secrets. */}}
+{{- if regexMatch "^/(var|run)?$|^/(bin|csi|dev|etc|lib|lib64|proc|run/secrets|sbin|sys|usr|var/run)(/|$)" (dir $path) }}
+{{- fail (printf "%s: the driver mounts the parent of %s, and %s would hide files of its container; use a path such as /mnt/%s" $key $path (dir $path) $name) }}
+{{- end }}
+{{- with get $directories $path }}
+{{- fail (printf "%s: %s is also the directory of %s; each pool needs its own" $key $path .) }}
+{{- end }}
+{{- $directories = set $directories $path $key }}
+{{- end }}
+{{- /* `--reuse-values` keeps the image of an older release. */}}
+{{- $version := regexFind ":v?0\\.1\\.[0-2]([^0-9.]|$)" (include "csi-driver-loop.image" .) | regexFind "0\\.1\\.." }}
+{{- if and $pools $version (ne $version .Chart.AppVersion) }}
+{{- fail (printf "pools: the image of %s has no pools; set images.driver to a newer one, or to \"\"" $version) }}
+{{- end }}
+
+{{- $classes := include "csi-driver-loop.classes" . | fromJsonArray }}
+{{- range $classes }}
+{{- if not (or (eq .pool "default") (hasKey $pools .pool)) }}
+{{- fail (printf "%s.pool: expected one of %s, got %q; add it to pools" .key (prepend (keys $pools | sortAlpha) "default" | join ", ") .pool) }}
+{{- end }}
+{{- if and (ne .key "storageClass") (eq .name $.Values.storageClass.name) }}
+{{- fail (printf "%s: storageClass.name has this name too; change one of them" .key) }}
+{{- end }}
+{{- end }}
+
+{{- range $name, $class := .Values.storageClasses }}
+{{- if hasKey ($class | default dict) "name" }}
+{{- fail (printf "storageClasses.%s.name: the key is the name of the class; leave this out" $name) }}
+{{- end }}
+{{- end }}
+
+{{- if hasKey (.Values.podLabels | default dict) "app" }}
+{{- fail "podLabels.app: the DaemonSet selects its pods by this label; choose another one" }}
+{{- end }}
+
 {{- with .Values.startupTaint }}
 {{- if not (regexMatch "^([a-z0-9.-]+/)?[A-Za-z0-9_.-]+$" .) }}
 {{- fail (printf "startupTaint: expected a key without value and effect, got %q" .) }}
@@ -15,11 +64,14 @@
 {{- end }}
 {{- end }}
 
-{{- $names := dict "driverName" .Values.driverName "storageClass.name" .Values.storageClass.name }}
+{{- $names := dict "driverName" .Values.driverName }}
 {{- $objects := list
   (list "rbac.authorization.k8s.io/v1" "ClusterRole" .Release.Name)
-  (list "storage.k8s.io/v1" "CSIDriver" .Values.driverName)
-  (list "storage.k8s.io/v1" "StorageClass" .Values.storageClass.name) }}
+  (list "storage.k8s.io/v1" "CSIDriver" .Values.driverName) }}
+{{- range $classes }}
+{{- $names = set $names (ternary "storageClass.name" .key (eq .key "storageClass")) .name }}
+{{- $objects = append $objects (list "storage.k8s.io/v1" "StorageClass" .name) }}
+{{- end }}
 {{- if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}
 {{- $names = set $names "snapshotClass.name" .Values.snapshotClass.name }}
 {{- $objects = append $objects (list "snapshot.storage.k8s.io/v1" "VolumeSnapshotClass" .Values.snapshotClass.name) }}
@@ -31,7 +83,7 @@
 {{- end }}
 
 {{- if .Release.IsInstall }}
-{{- $advice := "a second installation needs its own release name, driverName, dataDir, storageClass.name and snapshotClass.name" }}
+{{- $advice := "a second installation needs its own release name, driverName, dataDir, pools and names of classes" }}
 {{- range $objects }}
 {{- $annotations := dig "metadata" "annotations" dict (lookup (index . 0) (index . 1) "" (index . 2)) }}
 {{- $release := get $annotations "meta.helm.sh/release-name" }}
@@ -45,25 +97,32 @@
 {{- $pod := .spec.template.spec }}
 {{- $same_nodes := eq (toJson ($pod.nodeSelector | default dict)) (toJson ($.Values.nodeSelector | default dict)) }}
 {{- range $pod.containers }}
-{{- if and $same_nodes (has (printf "--data-dir=%s" $.Values.dataDir) (.args | default list)) }}
-{{- fail (printf "another installation has its volumes in %s on the same nodes; %s" $.Values.dataDir $advice) }}
+{{- range .args }}
+{{- $path := regexReplaceAll "^--(data-dir|pool=[^=]+)=" . "" }}
+{{- if and $same_nodes (ne $path .) (hasKey $directories (clean $path)) }}
+{{- fail (printf "another installation has its volumes in %s on the same nodes; %s" $path $advice) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
 
-{{- with lookup "storage.k8s.io/v1" "StorageClass" "" .Values.storageClass.name }}
+{{- range $class := $classes }}
+{{- with lookup "storage.k8s.io/v1" "StorageClass" "" $class.name }}
 {{- $parameters := .parameters | default dict }}
 {{- $fields := dict
   "driverName" (list .provisioner $.Values.driverName)
-  "storageClass.fsType" (list (get $parameters "csi.storage.k8s.io/fstype") $.Values.storageClass.fsType)
-  "storageClass.thin" (list (get $parameters "thin") $.Values.storageClass.thin)
-  "storageClass.reclaimPolicy" (list .reclaimPolicy $.Values.storageClass.reclaimPolicy) }}
+  (print $class.key ".pool") (list (get $parameters "pool" | default "default") $class.pool)
+  (print $class.key ".fsType") (list (get $parameters "csi.storage.k8s.io/fstype") $class.fsType)
+  (print $class.key ".thin") (list (get $parameters "thin") $class.thin)
+  (print $class.key ".reclaimPolicy") (list .reclaimPolicy $class.reclaimPolicy) }}
+{{- $name := ternary "storageClass.name" "name in storageClasses" (eq $class.key "storageClass") }}
 {{- range $key, $values := $fields }}
 {{- $old := first $values }}
 {{- $new := last $values | toString }}
 {{- if and (ne $old $new) (not (kindIs "invalid" (last $values))) }}
-{{- fail (printf "%s: StorageClass %s has %q, which cannot change to %q; choose a new storageClass.name" $key $.Values.storageClass.name $old $new) }}
+{{- fail (printf "%s: StorageClass %s has %q, which cannot change to %q; choose a new %s" $key $class.name $old $new $name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -9,6 +9,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ .Release.Name }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -195,6 +196,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: {{ .Release.Name }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 spec:
   policyName: {{ .Release.Name }}
   validationActions: [Deny]

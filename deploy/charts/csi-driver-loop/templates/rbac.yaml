@@ -3,11 +3,14 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ .Release.Name }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -63,6 +66,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ .Release.Name }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 subjects:
   - {kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ .Release.Namespace }}}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Name }}}
@@ -71,6 +75,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 rules:
   - apiGroups: [storage.k8s.io]
     resources: [csistoragecapacities]
@@ -78,11 +84,20 @@ rules:
   {{- if include "sidecars.exist" . }}
   {{- include "sidecars.rules" . | nindent 2 }}
   {{- end }}
+  {{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+  # Without it, OpenShift refuses privileged pods.
+  - apiGroups: [security.openshift.io]
+    resources: [securitycontextconstraints]
+    resourceNames: [privileged]
+    verbs: [use]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "csi-driver-loop.metadata" (list .) | nindent 2 }}
 subjects:
   - {kind: ServiceAccount, name: {{ .Release.Name }}}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}}
