@@ -23,6 +23,14 @@ COPY . .
 FROM source AS driver
 RUN cargo build --profile dist --locked --package csi-driver-loop
 
+FROM debian:bookworm-slim AS csi-driver-loop
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends e2fsprogs mount util-linux xfsprogs \
+ && rm -r /var/lib/apt/lists/*
+COPY --from=driver /source/target/dist/csi-driver-loop /usr/bin/
+ENTRYPOINT ["csi-driver-loop"]
+
+# Below the driver's image: without BuildKit, docker builds all stages above its target.
 FROM source AS build
 # A static program needs musl: glibc cannot look up host names without its shared libraries.
 RUN target="$(uname -m)-unknown-linux-musl" \
@@ -34,13 +42,6 @@ RUN target="$(uname -m)-unknown-linux-musl" \
  && cp "target/$target/dist/csi-identity" /image/ \
  && ln -s csi-identity /image/livenessprobe \
  && for name in node-driver-registrar provisioner attacher resizer snapshotter; do ln -s csi-identity "/image/csi-$name"; done
-
-FROM debian:bookworm-slim AS csi-driver-loop
-RUN apt-get update \
- && apt-get install --yes --no-install-recommends e2fsprogs mount util-linux xfsprogs \
- && rm -r /var/lib/apt/lists/*
-COPY --from=driver /source/target/dist/csi-driver-loop /usr/bin/
-ENTRYPOINT ["csi-driver-loop"]
 
 FROM scratch AS files
 COPY --from=build /image/ /
