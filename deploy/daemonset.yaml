@@ -37,6 +37,8 @@ spec:
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
+        # On nodes with SELinux, the agent needs this to reach the kubelet's directories and a privileged driver:
+        # seLinuxOptions: {type: spc_t}
       containers:
         - name: driver
           image: csi-identity:dev

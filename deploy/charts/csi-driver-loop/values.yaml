@@ -91,6 +91,30 @@ seLinux: false
 #     --serviceaccount=kube-system:snapshot-controller
 sidecars: false
 
+# docs/monitoring.md explains the metrics and alerts. The PodMonitor and the rules need the CRDs of the Prometheus
+# Operator, and the labels by which your Prometheus selects them: with kube-prometheus-stack, {release: ITS_RELEASE}.
+monitoring:
+  podMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+    annotations: {}
+  rules:
+    enabled: false
+    # Names of alerts to leave out
+    disabled: []
+    # Selects the driver's series if you scrape it without the PodMonitor, such as job="loop"
+    selector: ""
+    labels: {}
+    annotations: {}
+  # A ConfigMap with the label grafana_dashboard: "1", for the sidecar of Grafana's chart
+  dashboard:
+    enabled: false
+    # If empty, that of the release
+    namespace: ""
+    labels: {}
+    annotations: {}
+
 images:
   # If empty, ghcr.io/csi-identity/csi-driver-loop with the appVersion of the chart as its tag
   driver: ""

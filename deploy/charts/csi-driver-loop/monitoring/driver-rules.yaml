@@ -1,0 +1,63 @@
+# Prometheus rules for any CSI driver that runs with `csi-identity agent`, or is built with the library.
+# They need no changes. To limit them to one driver, replace each job=~".+" with its job.
+groups:
+  - name: csi-driver
+    rules:
+      - alert: CSIDriverNotReady
+        expr: csi_plugin_ready{job=~".+"} == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A CSI driver is not ready.
+          description: >-
+            The driver of {{ $labels.job }} on {{ or $labels.node $labels.instance }} does not answer Probe with ready.
+            Its log and /readyz say why.
+
+      - alert: CSIDriverNotRegistered
+        expr: csi_registration_state{job=~".+", state="registered"} == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A CSI driver is not registered with the kubelet.
+          description: >-
+            Pods on {{ or $labels.node $labels.instance }} cannot mount volumes of {{ $labels.job }}. Run
+            `csi-identity doctor` on that node.
+
+      # A job may have other targets too. A driver is one that has answered as such, or has the label csi_driver.
+      - alert: CSIDriverDown
+        expr: >-
+          up{job=~".+"} == 0
+          and on (job, instance) (up{csi_driver!=""} or last_over_time(csi_plugin_answering{job=~".+"}[1d]))
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot scrape a CSI driver.
+          description: >-
+            The driver of {{ $labels.job }} on {{ or $labels.node $labels.instance }} does not run, or its port cannot
+            be reached. No other alert about it can fire.
+
+      - alert: CSIDriverAbsent
+        expr: absent(csi_plugin_answering{job=~".+"})
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus has no metrics of a CSI driver.
+          description: >-
+            No pod of the driver is scraped, so no other alert about it can fire. Check that the pods run, and that
+            Prometheus selects their PodMonitor.
+
+      # Prometheus renames the object's namespace to exported_namespace, because the target has one too.
+      - alert: CSIObjectWaiting
+        expr: csi_controller_waiting{job=~".+"} == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A claim, volume or snapshot waits for a CSI driver.
+          description: >-
+            The {{ $labels.controller }} of {{ $labels.job }} keeps failing for
+            {{ with $labels.exported_namespace }}{{ . }}/{{ end }}{{ $labels.name }}. The object's events say why.

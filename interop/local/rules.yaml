@@ -1,0 +1,182 @@
+# Unit tests of the alerts, for `promtool test rules`. Each has targets or pools for which the alert must stay silent.
+rule_files:
+  - ../../deploy/charts/csi-driver-loop/monitoring/driver-rules.yaml
+  - ../../deploy/charts/csi-driver-loop/monitoring/pool-rules.yaml
+evaluation_interval: 1m
+
+tests:
+  - name: not ready
+    interval: 1m
+    input_series:
+      - {series: 'csi_plugin_ready{job="disk", instance="a", node="node-1"}', values: 1 0x10}
+      - {series: 'csi_plugin_ready{job="disk", instance="restarts"}', values: 1 0 0 0 1x7}
+    alert_rule_test:
+      - {alertname: CSIDriverNotReady, eval_time: 3m}
+      - alertname: CSIDriverNotReady
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disk, instance: a, node: node-1}
+            exp_annotations:
+              summary: A CSI driver is not ready.
+              description: The driver of disk on node-1 does not answer Probe with ready. Its log and /readyz say why.
+
+  - name: not registered, for changing reasons
+    interval: 1m
+    input_series:
+      - {series: 'csi_registration_state{job="disk", instance="a", state="registered"}', values: 0x5}
+      - {series: 'csi_registration_state{job="disk", instance="a", state="refused"}', values: 1 0 1 0 1 0}
+      - {series: 'csi_registration_state{job="disk", instance="b", state="registered"}', values: 1x5}
+      - {series: 'csi_registration_state{job="disk", instance="b", state="refused"}', values: 0x5}
+    alert_rule_test:
+      - {alertname: CSIDriverNotRegistered, eval_time: 4m}
+      - alertname: CSIDriverNotRegistered
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disk, instance: a, state: registered}
+            exp_annotations:
+              summary: A CSI driver is not registered with the kubelet.
+              description: Pods on a cannot mount volumes of disk. Run `csi-identity doctor` on that node.
+
+  - name: down, in a job that has other programs too
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", instance="died"}', values: 1 0x60}
+      - {series: 'csi_plugin_answering{job="pods", instance="died"}', values: 1 stale}
+      - {series: 'up{job="pods", instance="never", csi_driver="disk"}', values: 0x61}
+      - {series: 'up{job="pods", instance="works", csi_driver="disk"}', values: 1x61}
+      - {series: 'up{job="pods", instance="web"}', values: 0x61}
+    alert_rule_test:
+      - {alertname: CSIDriverDown, eval_time: 4m}
+      - alertname: CSIDriverDown
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: pods, instance: died}
+            exp_annotations:
+              summary: Prometheus cannot scrape a CSI driver.
+              description: >-
+                The driver of pods on died does not run, or its port cannot be reached. No other alert about it can fire.
+          - exp_labels: {severity: critical, job: pods, instance: never, csi_driver: disk}
+            exp_annotations:
+              summary: Prometheus cannot scrape a CSI driver.
+              description: >-
+                The driver of pods on never does not run, or its port cannot be reached. No other alert about it can fire.
+
+  - name: no target at all
+    interval: 1m
+    input_series:
+      - {series: 'csi_plugin_answering{job="disk", instance="a"}', values: 1x14 stale}
+    alert_rule_test:
+      - {alertname: CSIDriverAbsent, eval_time: 24m}
+      - alertname: CSIDriverAbsent
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: Prometheus has no metrics of a CSI driver.
+              description: >-
+                No pod of the driver is scraped, so no other alert about it can fire. Check that the pods run, and that
+                Prometheus selects their PodMonitor.
+
+  - name: one object waits, while others take turns
+    interval: 1m
+    input_series:
+      - series: 'csi_controller_waiting{job="disk", controller="provisioner", exported_namespace="shop", name="data"}'
+        values: 1x20
+      - {series: 'csi_controller_waiting{job="disk", controller="provisioner", name="first"}', values: 1x9 stale}
+      - {series: 'csi_controller_waiting{job="disk", controller="provisioner", name="second"}', values: _x9 1x11}
+    alert_rule_test:
+      - alertname: CSIObjectWaiting
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: disk, controller: provisioner, exported_namespace: shop, name: data}
+            exp_annotations:
+              summary: A claim, volume or snapshot waits for a CSI driver.
+              description: The provisioner of disk keeps failing for shop/data. The object's events say why.
+
+  - name: pool down
+    interval: 1m
+    input_series:
+      - {series: 'csi_loop_pool_up{job="loop", instance="a", pool="fast"}', values: 0x2}
+      - {series: 'csi_loop_pool_state{job="loop", instance="a", pool="fast", state="hanging"}', values: 1 0 0}
+      - {series: 'csi_loop_pool_state{job="loop", instance="a", pool="fast", state="missing"}', values: 0 1 1}
+      - {series: 'csi_loop_pool_up{job="loop", instance="a", pool="slow"}', values: 0 1 1}
+      - {series: 'csi_loop_pool_state{job="loop", instance="a", pool="slow", state="ready"}', values: 0 1 1}
+    alert_rule_test:
+      - {alertname: CSILoopPoolDown, eval_time: 1m}
+      - alertname: CSILoopPoolDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: loop, instance: a, pool: fast}
+            exp_annotations:
+              summary: A pool of csi-driver-loop does not work.
+              description: Pool fast on a has the state missing. Check its disk, and the driver's log.
+
+  - name: a full disk is critical only with thin volumes
+    interval: 1m
+    input_series:
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="thin"}', values: 100x3}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="thin"}', values: 15 14 5 4}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="thin"}', values: 85 86 95 96}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="thin"}', values: 200x3}
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="thick"}', values: 100x3}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="thick"}', values: 50 50 50 0}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="thick"}', values: 50 50 50 100}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="thick"}', values: 50 50 50 100}
+    alert_rule_test:
+      - {alertname: CSILoopDiskNearlyFull, eval_time: 1m}
+      - alertname: CSILoopDiskNearlyFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: loop, instance: a, pool: thin}
+            exp_annotations:
+              summary: The disk of a pool is nearly full.
+              description: The disk of pool thin on a has 5% free.
+      - {alertname: CSILoopWritesAboutToFail, eval_time: 2m}
+      - alertname: CSILoopWritesAboutToFail
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: loop, instance: a, pool: thin}
+            exp_annotations:
+              summary: Thin volumes are about to fill their disk.
+              description: >-
+                The disk of pool thin on a has 4% free, and its volumes may write more than that. Their writes fail when
+                it is full. Delete volumes or snapshots, run fstrim on thin volumes, or enlarge the disk.
+
+  - name: filling
+    interval: 1m
+    input_series:
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="fast"}', values: 1000x60}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="fast"}', values: 420-2x60}
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="slow"}', values: 1000x60}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="slow"}', values: 390-1x60}
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="new"}', values: 1000x60}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="new"}', values: 1000-8x60}
+    alert_rule_test:
+      - {alertname: CSILoopDiskFilling, eval_time: 25m}
+      - alertname: CSILoopDiskFilling
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: loop, instance: a, pool: fast}
+            exp_annotations:
+              summary: The disk of a pool will be full within four hours.
+              description: >-
+                The disk of pool fast on a has 30% free. At the rate of the last hour, it is full within four hours.
+
+  - name: overcommitted, on a disk that other files share
+    interval: 1m
+    input_series:
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="shared"}', values: 2048x15}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="shared"}', values: 1024x15}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="shared"}', values: 4096x15}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="fits"}', values: 3072x15}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="fits"}', values: 1024x15}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="fits"}', values: 4096x15}
+    alert_rule_test:
+      - {alertname: CSILoopPoolOvercommitted, eval_time: 14m}
+      - alertname: CSILoopPoolOvercommitted
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: info, job: loop, instance: a, pool: shared}
+            exp_annotations:
+              summary: The volumes of a pool may write more than its disk has free.
+              description: Pool shared on a lacks 1kiB if all its volumes are filled.
