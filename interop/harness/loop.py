@@ -12,6 +12,7 @@ CHART = INTEROP.parent / "deploy/charts/csi-driver-loop"
 # The machine's disk may have less space than volumes should leave free.
 OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
 WITH_SNAPSHOTS = "--api-versions=snapshot.storage.k8s.io/v1"
+DISTRIBUTED = " --enable-distributed-snapshotting"
 # Root cannot grow a mounted ext4 on every machine that runs tests.
 XFS = """\
 apiVersion: storage.k8s.io/v1
@@ -42,6 +43,7 @@ def upgrade(*options: str) -> None:
 def use_sidecars(sidecars: bool) -> None:
     """Switches between Kubernetes' sidecars and our controllers."""
     cluster.import_images(cluster.helm("template", "loop", CHART, "--set=sidecars=true", WITH_SNAPSHOTS))
+    distribute_snapshots(sidecars)
     upgrade(f"--set=sidecars={str(sidecars).lower()}")
 
 
@@ -64,18 +66,32 @@ def has_snapshots() -> bool:
 
 
 def start_snapshot_controller() -> None:
-    """Starts it with the rights that its own manifest and the advice in values.yaml give it."""
+    """Starts it with the rights that its own manifest gives it, and without options."""
     if has_snapshots():
         return
     kubectl(f"apply -k {cluster.module('github.com/kubernetes-csi/external-snapshotter/client/v8')}/config/crd")
     kubectl("wait --for=condition=Established crd --all --timeout=60s")
     source = cluster.module("github.com/kubernetes-csi/external-snapshotter/v8")
     kubectl(f"apply -f {source}/deploy/kubernetes/snapshot-controller/rbac-snapshot-controller.yaml")
-    advice = "\n".join(re.findall("^#   (.*)", (CHART / "values.yaml").read_text(), re.MULTILINE))
-    cluster.shell(f'kubectl() {{ {" ".join(map(str, cluster.KUBECTL))} "$@"; }}\n{advice}')
     token = kubectl("create token snapshot-controller --namespace=kube-system --duration=24h")
     kubeconfig = cluster.WORK / "snapshot-controller.kubeconfig"
     kubeconfig.write_text(cluster.KUBECONFIG.format(address=cluster.ADDRESS, user=token))
-    controller = f"{BUILT}/snapshot-controller --kubeconfig={kubeconfig}"
-    cluster.commands["snapshot-controller"] = f"{controller} --enable-distributed-snapshotting"
+    cluster.commands["snapshot-controller"] = f"{BUILT}/snapshot-controller --kubeconfig={kubeconfig}"
+    cluster.start_part("snapshot-controller")
+
+
+def distribute_snapshots(enabled: bool) -> None:
+    """Follows the advice in values.yaml for Kubernetes' own snapshotter on each node, or undoes it."""
+    start_snapshot_controller()
+    command = cluster.commands["snapshot-controller"]
+    if command.endswith(DISTRIBUTED) == enabled:
+        return
+    cluster.stop_part("snapshot-controller")
+    if enabled:
+        advice = re.findall(r"^#   (kubectl (?:.*\\\n)*.*)", (CHART / "values.yaml").read_text(), re.MULTILINE)
+        for line in advice:
+            kubectl(line.removeprefix("kubectl ").replace("\\\n#", ""))
+    else:
+        kubectl("delete clusterrole,clusterrolebinding snapshot-controller-nodes")
+    cluster.commands["snapshot-controller"] = command + DISTRIBUTED if enabled else command.removesuffix(DISTRIBUTED)
     cluster.start_part("snapshot-controller")
