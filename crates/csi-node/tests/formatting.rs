@@ -183,14 +183,16 @@ async fn a_disk_with_an_unknown_past_needs_its_serial_number() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_disk_that_was_staged_is_not_formatted_for_the_next_pod() {
-    let node = without_record("ext4");
+    let mut node = without_record("ext4");
     node.stage().await.unwrap();
-    // A reboot, after which the backend is half up
-    node.sh("umount staging; truncate --size=0 image; truncate --size=300M image");
+    // A reboot, after which the backend is half up. The zeros are on another device, because the
+    // container of another test may keep the file system, which then writes its superblock later.
+    node.sh("umount staging; mkdir zeros; truncate --size=300M zeros/image");
+    node.plug("zeros/image");
     for _ in 0..2 {
         assert_fails(node.publish("pod", false).await, Code::Unavailable, "not formatting");
     }
-    assert_eq!(node.sh("stat --format=%b image"), "0");
+    assert_eq!(node.sh("stat --format=%b zeros/image"), "0");
 }
 
 #[tokio::test]
