@@ -12,7 +12,7 @@
 //! let kubelet = Kubelet::start(Options::new(folder.path()))?;
 //! let mut events = kubelet.events();
 //! let events = events.wait_for(|events| !events.is_empty()).await.unwrap();
-//! assert!(events[0].to_string().contains("kubelet 1.37 watches"));
+//! assert!(events[0].to_string().contains("kubelet 1.38 watches"));
 //! # Ok(())
 //! # }
 //! ```

@@ -48,7 +48,7 @@ async fn start_with(change: impl FnOnce(&mut Options)) -> (Node, FakePlugin, Run
 
 #[tokio::test]
 async fn every_kubelet_registers_the_plugin() {
-    for version in ["1.20", "1.28", "1.29", "1.35", "1.37"] {
+    for version in ["1.20", "1.28", "1.29", "1.35", "1.37", "1.38"] {
         let (node, _plugin, mut agent) =
             start_with(|options| options.version = version.parse().unwrap()).await;
         agent.wait_for(State::Registered).await;
@@ -88,7 +88,7 @@ async fn a_kubelet_that_restarts_while_the_plugin_is_down() {
 #[tokio::test]
 async fn an_api_server_that_is_down_for_a_while() {
     // Kubelets before 1.36 never try the same socket again.
-    for version in ["1.35", "1.37"] {
+    for version in ["1.35", "1.37", "1.38"] {
         let (node, _plugin, mut agent) = start_with(|options| {
             options.version = version.parse().unwrap();
             options.faults = vec![KubeletFault::RefuseFirst(2)];

@@ -45,13 +45,13 @@ impl Options {
     }
 }
 
-/// A minor version of Kubernetes, from 1.20 to 1.37.
+/// A minor version of Kubernetes, from 1.20 to 1.38.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version(u8);
 
 impl Version {
     /// The latest one.
-    pub const LATEST: Self = Self(37);
+    pub const LATEST: Self = Self(38);
     const OLDEST: Self = Self(20);
 
     /// What the kubelet sends as `:authority` to a registration socket.
