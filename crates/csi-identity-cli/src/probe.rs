@@ -30,32 +30,39 @@ impl Probe {
         let answer = if self.wait {
             wait_until_ready(&self.query).await
         } else {
-            self.query.client().probe().await
+            self.query.client().probe_with_faults().await
         };
-        let not_ready = matches!(answer, Ok(Some(false)));
+        let not_ready = matches!(answer, Ok((Some(false), _)));
         let code = self.query.print(
             out,
             answer,
-            |ready| match ready {
-                Some(true) => "ready\n".to_owned(),
-                Some(false) => "not ready: starting, or waiting for a dependency\n".to_owned(),
-                None => "ready (unset, which means ready)\n".to_owned(),
+            |(ready, faults)| {
+                let state = match ready {
+                    Some(true) => "ready",
+                    Some(false) => "not ready: starting, or waiting for a dependency",
+                    None => "ready (unset, which means ready)",
+                };
+                let faults = faults.as_ref().map(|faults| format!("faults: {faults}\n"));
+                format!("{state}\n{}", faults.unwrap_or_default())
             },
-            |ready| json!({ "ready": ready }),
+            |(ready, faults)| match faults {
+                Some(faults) => json!({ "ready": ready, "faults": faults }),
+                None => json!({ "ready": ready }),
+            },
         )?;
         Ok(if not_ready { ExitCode::from(1) } else { code })
     }
 }
 
 /// Asks again while the plugin does not answer or is starting, but not if it answers with an error.
-async fn wait_until_ready(query: &Query) -> Result<Option<bool>, CallError> {
+async fn wait_until_ready(query: &Query) -> Result<(Option<bool>, Option<String>), CallError> {
     let client = query.client();
     let mut last = Err(CallError::Timeout(query.timeout));
     let waiting = async {
         loop {
-            let pause = match client.probe().await {
-                Ok(Some(false)) => {
-                    last = Ok(Some(false));
+            let pause = match client.probe_with_faults().await {
+                answer @ Ok((Some(false), _)) => {
+                    last = answer;
                     Duration::from_secs(1)
                 }
                 answer @ (Ok(_) | Err(CallError::Status(_))) => return answer,

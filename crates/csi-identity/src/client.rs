@@ -19,6 +19,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::metrics::{Counted, Metrics};
+use crate::readiness::one_line;
+use crate::service::FAULTS;
 
 /// Tells an agent that no kubelet is calling.
 const USER_AGENT: &str = "csi-identity";
@@ -91,8 +93,16 @@ impl Client {
 
     /// Whether the plugin is ready. `None` counts as ready.
     pub async fn probe(&self) -> Result<Option<bool>, CallError> {
+        Ok(self.probe_with_faults().await?.0)
+    }
+
+    /// The same, and the [faults](crate::ReadinessHandle::set_fault) that the plugin names, in one line.
+    pub async fn probe_with_faults(&self) -> Result<(Option<bool>, Option<String>), CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
-        Ok(self.answer(client.probe(ProbeRequest {})).await?.ready)
+        let response = self.response(client.probe(ProbeRequest {})).await?;
+        let faults = response.metadata().get_bin(FAULTS).and_then(|it| it.to_bytes().ok());
+        let faults = faults.map(|it| String::from_utf8_lossy(&it).replace(char::is_control, " "));
+        Ok((response.get_ref().ready, faults.as_deref().map(one_line)))
     }
 
     /// What the kubelet asks when it registers a plugin.
@@ -114,10 +124,17 @@ impl Client {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, CallError> {
+        self.response(call).await.map(Response::into_inner)
+    }
+
+    async fn response<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Response<T>, CallError> {
         // tonic panics if the details of an error are not what they should be.
         let answer = tokio::time::timeout(self.timeout, AssertUnwindSafe(call).catch_unwind());
         match answer.await {
-            Ok(Ok(answer)) => Ok(answer?.into_inner()),
+            Ok(Ok(answer)) => Ok(answer?),
             Ok(Err(_)) => Err(CallError::Lost("the plugin's error cannot be read".to_owned())),
             Err(_) => Err(CallError::Timeout(self.timeout)),
         }

@@ -118,6 +118,7 @@ impl Health {
             "/healthz/leader-election" => ok(),
             "/registrationz" => registration(status()),
             path if path == self.metrics_path => {
+                self.prober.refresh();
                 let metrics = &self.prober.metrics;
                 if let Some(status) = status() {
                     for state in State::ALL {

@@ -58,7 +58,8 @@
 //! | `NotReady` | FAILED_PRECONDITION, `NOT_READY: <reason>` | exit |
 //!
 //! The kubelet does not ask at all. [`Plugin::gate_on_readiness`] refuses its calls while the plugin
-//! is not ready.
+//! is not ready. With the feature gate `CSIVolumeHealth` it calls NodeGetStorageHealth, which names
+//! each part that is not ready. A [`Fault`] is named there too, but leaves the plugin ready.
 //!
 //! # Registration and health
 //!
@@ -85,6 +86,7 @@ mod metrics;
 mod monitor;
 mod mounts;
 mod node;
+mod node_service;
 mod plugin;
 mod prober;
 mod readiness;
@@ -107,6 +109,6 @@ pub use monitor::Monitor;
 pub use mounts::{Mount, Mounts};
 pub use node::{check_label, check_node};
 pub use plugin::{Declared, Options, Plugin, StorageService};
-pub use readiness::{Readiness, ReadinessHandle};
+pub use readiness::{Fault, Readiness, ReadinessHandle};
 pub use registration::{State, Status};
-pub use storage::{ControllerCapability, Lock, Locks, NodeCapability};
+pub use storage::{ControllerCapability, Lock, Locks, NO_CAPACITY, NodeCapability};

@@ -51,6 +51,7 @@ struct Shared {
     probes: Histogram,
     /// Absent until the plugin was asked.
     answering: Family<Labels<0>, Gauge>,
+    ready: Family<Labels<0>, Gauge>,
     registration: Family<Labels<1>, Gauge>,
     plugin: Family<Labels<2>, Gauge>,
     /// Name of the plugin, once it is known.
@@ -98,6 +99,10 @@ impl Metrics {
         self.0.answering.get_or_create(&[]).set(answered.into());
     }
 
+    pub(crate) fn set_ready(&self, is_ready: bool) {
+        self.0.ready.get_or_create(&[]).set(is_ready.into());
+    }
+
     pub(crate) fn set_registration_state(&self, state: &str, is_current: bool) {
         self.0.registration.get_or_create(&[("state", state.to_owned())]).set(is_current.into());
     }
@@ -121,7 +126,7 @@ impl Default for Shared {
         let operations =
             Family::<_, Histogram>::new_with_constructor(|| Histogram::new(OPERATION_BUCKETS));
         let probes = Histogram::new(PROBE_BUCKETS);
-        let answering = Family::default();
+        let (answering, ready) = (Family::default(), Family::default());
         let registration = Family::default();
         let plugin = Family::default();
         let build = Family::<Labels<1>, Gauge>::default();
@@ -139,6 +144,7 @@ impl Default for Shared {
             "Whether the last Probe was answered",
             answering.clone(),
         );
+        registry.register("csi_plugin_ready", "Whether the last Probe said ready", ready.clone());
         registry.register(
             "csi_registration_state",
             "1 for the current state",
@@ -151,6 +157,7 @@ impl Default for Shared {
             operations,
             probes,
             answering,
+            ready,
             registration,
             plugin,
             driver: Mutex::default(),

@@ -59,6 +59,12 @@ impl Monitor {
         self.prober.readiness()
     }
 
+    /// The [faults](crate::ReadinessHandle::set_fault) that the latest Probe has named, in one line.
+    /// Notifies only of changes.
+    pub fn faults(&self) -> watch::Receiver<Option<String>> {
+        self.prober.faults.subscribe()
+    }
+
     /// Probes at once, and then whenever there was no Probe for `interval`. With several callers,
     /// the shortest interval applies.
     pub async fn keep_probing(&self, interval: Duration) -> Infallible {

@@ -1,13 +1,6 @@
 //! What NodeGetInfo returns, and which topology labels Kubernetes accepts.
 
-use std::sync::Arc;
-
-use csi_proto::csi::v1::node_server::Node;
-use csi_proto::csi::v1::{
-    NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse, NodeGetInfoRequest,
-    NodeGetInfoResponse,
-};
-use tonic::{Code, Request, Response, Status};
+use csi_proto::csi::v1::NodeGetInfoResponse;
 
 use crate::InvalidValue;
 
@@ -122,39 +115,6 @@ fn is_label_value(text: &str) -> bool {
             && text.starts_with(is_alphanumeric)
             && text.ends_with(is_alphanumeric)
             && text.chars().all(|c| is_alphanumeric(c) || "-_.".contains(c))
-}
-
-/// Answers NodeGetInfo for a driver that does not do it itself, and for a plugin without a Node
-/// service, which a kubelet could not register otherwise.
-pub(crate) struct NodeInfoService {
-    pub(crate) driver: Option<Arc<dyn Node>>,
-    pub(crate) info: NodeGetInfoResponse,
-}
-
-#[tonic::async_trait]
-impl Node for NodeInfoService {
-    async fn node_get_info(
-        &self,
-        request: Request<NodeGetInfoRequest>,
-    ) -> Result<Response<NodeGetInfoResponse>, Status> {
-        if let Some(driver) = &self.driver {
-            match driver.node_get_info(request).await {
-                Err(status) if status.code() == Code::Unimplemented => {}
-                answer => return answer,
-            }
-        }
-        if self.info.node_id.is_empty() {
-            return Err(Status::failed_precondition("the node ID is not known; set --node-id"));
-        }
-        Ok(Response::new(self.info.clone()))
-    }
-
-    async fn node_get_capabilities(
-        &self,
-        _: Request<NodeGetCapabilitiesRequest>,
-    ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
-        Ok(Response::new(NodeGetCapabilitiesResponse::default()))
-    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use tonic::service::Routes;
 pub use self::storage_service::{Declared, StorageService};
 use crate::capabilities::Capabilities;
 use crate::prober::Prober;
+use crate::readiness::NOT_CHECKED;
 use crate::storage::{Locks, Managed};
 use crate::{
     AgentOptions, Check, ControllerCapability, InvalidValue, Metrics, Monitor, NodeCapability,
@@ -101,6 +102,7 @@ pub struct Plugin {
     checks: Vec<(String, Check)>,
     gate_on_readiness: bool,
     grpc_health: bool,
+    has_health_calls: bool,
 }
 
 impl Plugin {
@@ -127,6 +129,7 @@ impl Plugin {
             checks: Vec::new(),
             gate_on_readiness: false,
             grpc_health: false,
+            has_health_calls: true,
         })
     }
 
@@ -203,7 +206,9 @@ impl Plugin {
     /// Serves a Node service as it is, like [`controller`](Self::controller).
     ///
     /// NodeGetInfo is answered with [`Options::node_id`], [`topology`](Self::topology) and
-    /// [`max_volumes`](Self::max_volumes), unless the service implements it.
+    /// [`max_volumes`](Self::max_volumes), unless the service implements it. So is
+    /// NodeGetStorageHealth, with the [checks](Self::check) and the [readiness](Self::readiness), and its
+    /// capability is added.
     pub fn node(mut self, service: impl Node) -> Self {
         if self.node.is_some() {
             return Self { added_twice: Some("Node"), ..self };
@@ -303,7 +308,7 @@ impl Plugin {
 
     /// Lets Probe answer from a background check.
     pub fn check(mut self, name: &str, check: Check) -> Self {
-        self.readiness.set(name, Readiness::Starting("not checked yet".into()));
+        self.readiness.set(name, Readiness::Starting(NOT_CHECKED.into()));
         self.checks.push((name.to_owned(), check));
         self
     }
@@ -332,6 +337,13 @@ impl Plugin {
     /// Serves `grpc.health.v1` too, for callers that do not know CSI.
     pub fn grpc_health(mut self) -> Self {
         self.grpc_health = true;
+        self
+    }
+
+    /// Leaves out the health calls of the Node service that the libraries answer, and their
+    /// capabilities. For a csi-sanity from before these calls, which fails on an unknown capability.
+    pub fn without_health_calls(mut self) -> Self {
+        self.has_health_calls = false;
         self
     }
 

@@ -16,6 +16,9 @@ use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
 /// Whether the plugin is ready or still starting, or why it is neither.
 pub(crate) type Answer = Result<bool, Arc<CallError>>;
 
+/// A scrape starts a Probe if the last one is older.
+const MAX_AGE: Duration = Duration::from_secs(10);
+
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
     pub(crate) metrics: Metrics,
@@ -26,6 +29,7 @@ pub(crate) struct Prober {
     in_flight: Mutex<Option<watch::Receiver<Option<Answer>>>>,
     history: Mutex<History>,
     readiness: watch::Sender<Option<Readiness>>,
+    pub(crate) faults: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -91,12 +95,20 @@ impl Prober {
         }
     }
 
+    /// Keeps the metrics current if nothing else asks the plugin. Does not wait for the answer.
+    pub(crate) fn refresh(self: &Arc<Self>) {
+        if self.time_until_due(MAX_AGE).is_none() {
+            self.join_or_start(&Handle::current());
+        }
+    }
+
     /// Publishes the result of a Probe, unless a later one has finished already.
     pub(crate) fn publish(&self, started: Instant, answer: Result<bool, &CallError>) {
         let new = Some(self.to_readiness(answer));
         let mut history = lock(&self.history);
         if history.probed_at <= Some(started) {
             history.probed_at = Some(started);
+            self.metrics.set_ready(new == Some(Readiness::Ready));
             self.readiness.send_if_modified(|old| std::mem::replace(old, new) != *old);
         }
     }
@@ -124,7 +136,11 @@ impl Prober {
         let target = self.target.wait().await;
         let client = lock(&target.client).clone();
         let started = Instant::now();
-        let answer = client.probe().await.map(|ready| ready != Some(false));
+        let (answer, faults) = match client.probe_with_faults().await {
+            Ok((ready, faults)) => (Ok(ready != Some(false)), faults),
+            Err(error) => (Err(error), None),
+        };
+        self.faults.send_if_modified(|old| std::mem::replace(old, faults) != *old);
         let answered = matches!(answer, Ok(_) | Err(CallError::Status(_)));
         self.metrics.observe_probe(answered, started.elapsed());
         self.publish(started, answer.as_ref().copied());

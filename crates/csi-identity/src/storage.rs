@@ -19,6 +19,10 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::code_name;
 
+/// Metadata of an answer to GetCapacity: why the class can have no volumes in this place, as UTF-8.
+/// The provisioner of `csi-controllers` shows it on a claim that no node has room for.
+pub const NO_CAPACITY: &str = "csi-identity-no-capacity-bin";
+
 /// How long a caller waits. Kubernetes waits no longer, and repeats the call.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 

@@ -206,10 +206,6 @@ async fn the_gate_lets_pods_leave() {
                 Code::Unimplemented,
             ),
             (
-                node.node_get_storage_health(NodeGetStorageHealthRequest::default()).await.err(),
-                Code::Unimplemented,
-            ),
-            (
                 controller
                     .controller_list_volume_health(ControllerListVolumeHealthRequest::default())
                     .await
@@ -219,6 +215,7 @@ async fn the_gate_lets_pods_leave() {
         ] {
             assert_eq!(answer.unwrap().code(), expected);
         }
+        node.node_get_storage_health(NodeGetStorageHealthRequest::default()).await.unwrap();
     }
 }
 

@@ -314,3 +314,34 @@ async fn a_mount_that_hangs_blocks_only_its_volume() {
     plugin.stop().await;
     drop(release);
 }
+
+#[tokio::test]
+async fn the_health_of_the_storage_comes_from_checks_and_faults() {
+    use StorageHealthErrorType::{StorageDegraded, StorageUnreachable};
+    use csi_identity::{Check, Fault};
+
+    struct Plain;
+    impl Node for Plain {}
+
+    let declared = plugin().node_with([], Plain).check("array", Check::path("/nowhere"));
+    let readiness = declared.readiness();
+    readiness.set_fault("pool fast", Some(Fault::Degraded("voll, überall".into())));
+    let running = Running::start(declared.gate_on_readiness());
+    let mut client = NodeClient::new(Channel::new(running.endpoint.clone(), &Default::default()));
+    let capabilities = client.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap();
+    assert_eq!(capabilities.get_ref().capabilities.len(), 1);
+    let entries = eventually(async || {
+        let answer = client.node_get_storage_health(NodeGetStorageHealthRequest::default()).await;
+        Some(answer.unwrap().into_inner().backend_health).filter(|it| it.len() == 2)
+    })
+    .await;
+    let found = Vec::from_iter(entries.iter().map(|it| (it.status(), &*it.reason)));
+    assert_eq!(found, [(StorageUnreachable, "Array"), (StorageDegraded, "PoolFast")]);
+    let faults = running.client.probe_with_faults().await.unwrap().1;
+    assert_eq!(faults.as_deref(), Some("pool fast: voll, überall"));
+
+    let running = Running::start(plugin().node_with([], Plain).without_health_calls());
+    let mut client = NodeClient::new(Channel::new(running.endpoint.clone(), &Default::default()));
+    let capabilities = client.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap();
+    assert_eq!(capabilities.get_ref().capabilities, []);
+}

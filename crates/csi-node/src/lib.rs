@@ -1,7 +1,7 @@
 //! The Node service of a CSI driver, from a device to a pod's mount.
 //!
 //! A driver says where its volumes are by implementing [`Storage`]. [`NodeService`] stages,
-//! publishes, expands and unmounts them, and reports their usage:
+//! publishes, expands and unmounts them, and reports their usage and health:
 //!
 //! ```
 //! use csi_identity::Plugin;
@@ -61,6 +61,7 @@ mod superblock;
 mod tool;
 mod unstage;
 mod volume;
+mod volume_health;
 mod wrong_options;
 
 pub use error::At;

@@ -16,6 +16,7 @@ use crate::storage::Storage;
 use crate::tool::TIME_LIMIT;
 use crate::unstage::unstage;
 use crate::volume::Volume;
+use crate::volume_health::volume_health;
 
 /// Serves the Node service for a [`Storage`].
 ///
@@ -90,6 +91,12 @@ impl NodeService {
         stats(&*self.storage, &request.volume_id, request.volume_path.as_ref(), self.limit).await
     }
 
+    /// Returns what is wrong with a volume, its mounts and its disk. Changes nothing.
+    pub async fn health(&self, request: NodeGetVolumeHealthRequest) -> VolumeHealth {
+        let health_statuses = volume_health(&*self.storage, &request, self.limit).await;
+        VolumeHealth { volume_id: request.volume_id, health_statuses }
+    }
+
     /// Takes a volume away from a pod, and removes the mount point if it is empty.
     pub async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {
         unpublish(request.target_path.as_ref(), self.limit)
@@ -108,7 +115,8 @@ impl StorageService for NodeService {
         self.default_fs_type = declared.default_fs_type.clone().unwrap_or_default();
         let expands = declared.expansion.map(|_| ExpandVolume);
         let others = [StageUnstageVolume, GetVolumeStats, SingleNodeMultiWriter];
-        plugin.node_with(others.into_iter().chain(expands), *self)
+        let health = declared.has_health_calls.then_some(GetVolumeHealth);
+        plugin.node_with(others.into_iter().chain(expands).chain(health), *self)
     }
 }
 
@@ -144,6 +152,14 @@ impl Node for NodeService {
     ) -> Result<Response<NodeGetVolumeStatsResponse>, Status> {
         let usage = self.stats(request.into_inner()).await?;
         Ok(Response::new(NodeGetVolumeStatsResponse { usage }))
+    }
+
+    async fn node_get_volume_health(
+        &self,
+        request: Request<NodeGetVolumeHealthRequest>,
+    ) -> Result<Response<NodeGetVolumeHealthResponse>, Status> {
+        let volume_health = Some(self.health(request.into_inner()).await);
+        Ok(Response::new(NodeGetVolumeHealthResponse { volume_health }))
     }
 
     async fn node_unpublish_volume(

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use csi_identity::Fault;
 use csi_identity::proto::csi::v1::CapacityRange;
 use tonic::Status;
 
@@ -52,6 +53,12 @@ pub trait Storage: Send + Sync + 'static {
             Some(_) => Ok(range.required_bytes.max(0).cast_unsigned()),
             None => Err(Status::not_found(format!("{volume_id} is not on this node"))),
         }
+    }
+
+    /// What the driver knows to be wrong with the storage of a volume, for NodeGetVolumeHealth. Answer
+    /// from memory. The service looks at the mounts and the disk itself.
+    async fn fault(&self, _volume_id: &str) -> Option<Fault> {
+        None
     }
 
     /// Reads whether a disk ever had data, not from a cache. By default all had.

@@ -5,6 +5,7 @@
 mod daemons;
 mod disks;
 mod formatting;
+mod health;
 mod holders;
 mod inline;
 #[cfg(feature = "virtual-machine")]
@@ -221,6 +222,17 @@ impl Node {
             ..Default::default()
         };
         self.service().expand(request).await
+    }
+
+    /// Each entry as `reason: message`.
+    async fn health(&self, pod: &str) -> Vec<String> {
+        let request = NodeGetVolumeHealthRequest {
+            volume_id: "volume".into(),
+            volume_publish_path: self.text(pod),
+            staging_target_path: self.text("staging"),
+        };
+        let entries = self.service().health(request).await.health_statuses;
+        entries.iter().map(|it| format!("{}: {}", it.reason, it.message)).collect()
     }
 
     async fn size(&self, pod: &str) -> Result<i64, Status> {

@@ -60,6 +60,7 @@ async fn a_mount_that_does_not_answer_costs_one_thread() {
     for _ in 0..200 {
         assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not answered for 3s");
     }
+    assert!(node.health("pod").await[0].starts_with("NotAnswering: "));
     // Other tests have some too.
     assert!(fs::read_dir("/proc/self/task").unwrap().count() < 100);
     assert_fails(node.publish("new", false).await, Code::DeadlineExceeded, "has not answered");

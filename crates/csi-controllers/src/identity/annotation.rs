@@ -30,6 +30,9 @@ pub struct Identity {
     pub capabilities: Option<Vec<String>>,
     /// The latest Probe: `ready`, `not_ready` for `ready=false`, or `broken` for an error.
     pub readiness: Condition,
+    /// The parts of its storage that do not work, as the latest Probe has named them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub faults: Option<String>,
     /// A [`State`] of the registration, unless another program registers the driver.
     pub registration: Option<Condition>,
     /// The pod that wrote this, as `namespace/name`.
@@ -64,6 +67,7 @@ impl Identity {
 
     pub(crate) fn without_reasons(mut self) -> Self {
         self.readiness.reason.clear();
+        self.faults.iter_mut().for_each(String::clear);
         self.registration.iter_mut().for_each(|it| it.reason.clear());
         self
     }
@@ -109,6 +113,7 @@ impl fmt::Display for Identity {
             None => {}
         }
         self.readiness.write(f, "readiness")?;
+        self.faults.iter().try_for_each(|faults| write_field(f, "faults", faults))?;
         self.registration.iter().try_for_each(|it| it.write(f, "registration"))?;
         self.pod.iter().try_for_each(|pod| write_field(f, "pod", pod))
     }
@@ -127,6 +132,7 @@ impl FromStr for Identity {
             version: clean(required("version")?),
             capabilities: optional("capabilities").map(names),
             readiness: Condition::parse(required("readiness")?)?,
+            faults: optional("faults").map(clean),
             registration: optional("registration").map(Condition::parse).transpose()?,
             pod: optional("pod").map(clean),
         })
@@ -211,7 +217,8 @@ pod: kube-system/disk-x7k2p
         ) {
             let readiness = Condition::new("broken", Timestamp::from_second(seconds)?, &reason);
             let (version, registration) = (clean(&version), Some(readiness.clone()));
-            let identity = Identity { version, capabilities, readiness, registration, pod: None };
+            let (faults, pod) = (Some(clean(&reason)), None);
+            let identity = Identity { version, capabilities, readiness, faults, registration, pod };
             let text = identity.to_string();
             prop_assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");
             prop_assert!(text.lines().all(|it| it.len() <= WIDTH || !it.trim().contains(' ')));

@@ -43,7 +43,7 @@ pub(super) async fn observe(
     let (sender, mut answers) = watch::channel(None);
     let mut asking = Box::pin(keep_asking(monitor, plugin, sender));
     let (mut probes, mut status) = (monitor.readiness(), monitor.registration());
-    let mut readiness = None;
+    let (mut latest_faults, mut readiness) = (monitor.faults(), None);
     loop {
         let probe = probes.borrow_and_update().clone();
         readiness = probe.map(|it| Condition::of_probe(&it, readiness.as_ref(), Timestamp::now()));
@@ -53,10 +53,11 @@ pub(super) async fn observe(
             let reason = if is_routine { "" } else { &it.reason };
             Condition::new(it.state.as_str(), it.since.try_into().unwrap_or_default(), reason)
         });
+        let faults = latest_faults.borrow_and_update().as_deref().map(clean);
         let known = answers.borrow_and_update().clone().zip(readiness.clone());
         if let Some((Answers { name, version, capabilities }, readiness)) = known {
             let pod = pod.map(clean);
-            let identity = Identity { version, capabilities, readiness, registration, pod };
+            let identity = Identity { version, capabilities, readiness, faults, registration, pod };
             let new = Observed { driver: name.to_string(), identity };
             observed.send_if_modified(|old| old.replace(new.clone()) != Some(new));
         }
@@ -64,6 +65,7 @@ pub(super) async fn observe(
             never = &mut asking => return never,
             Ok(()) = answers.changed() => {}
             Ok(()) = probes.changed() => {}
+            Ok(()) = latest_faults.changed() => {}
             Ok(()) = status.changed() => {}
         }
     }

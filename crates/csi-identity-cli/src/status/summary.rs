@@ -137,6 +137,10 @@ fn names(nodes: &[&Node]) -> String {
     some_of(nodes.iter().map(|it| &it.name))
 }
 
+fn faults(node: &Node) -> Option<&str> {
+    node.identity.as_ref()?.faults.as_deref()
+}
+
 fn node_problems(driver: &Driver) -> Vec<String> {
     let mut problems = Vec::new();
     for (state, words) in [
@@ -152,6 +156,10 @@ fn node_problems(driver: &Driver) -> Vec<String> {
             let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
             problems.push(format!("{words} on {}{since}: {reason}", names(&nodes)));
         }
+    }
+    let faulty = driver.nodes.iter().filter(|it| faults(it).is_some());
+    for (reason, nodes) in by_reason(faulty, |it| faults(it).unwrap_or_default()) {
+        problems.push(format!("storage fault on {}: {reason}", names(&nodes)));
     }
     problems
 }

@@ -11,7 +11,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::{Declared, Options, Plugin};
-use crate::node::{NodeInfoService, node_key, topology_warnings};
+use crate::node::{node_key, topology_warnings};
+use crate::node_service::DefaultNode;
+use crate::readiness::SHUTTING_DOWN;
 use crate::service::{IdentityService, gate};
 use crate::signals::until_signal;
 use crate::{Agent, AgentOptions, Error, InvalidValue, Readiness, check_label};
@@ -80,6 +82,7 @@ impl Plugin {
             local_topology: topology.filter(|_| self.has_local_volumes),
             node_capabilities: self.node_capabilities.clone(),
             locks: self.locks.clone(),
+            has_health_calls: self.has_health_calls,
         };
         for service in take(&mut self.libraries) {
             self = service.add_to(self, &declared);
@@ -144,14 +147,16 @@ impl Plugin {
             capabilities: self.capabilities.to_response(),
             readiness: readiness.clone(),
         }));
-        if self.node.is_some() {
-            let info = NodeInfoService { driver: self.node, info: self.node_info };
-            // The path of one call takes precedence over the driver's whole service.
-            let (router, path) = (services.into_axum_router(), "/csi.v1.Node/NodeGetInfo");
-            services = router.route_service(path, NodeServer::new(info)).into();
-        } else if !self.node_info.node_id.is_empty() {
-            let info = NodeInfoService { driver: None, info: self.node_info };
-            services = services.add_service(NodeServer::new(info));
+        let health = self.has_health_calls.then(|| readiness.clone());
+        let node = DefaultNode { driver: self.node, info: self.node_info, readiness: health };
+        if node.driver.is_some() {
+            let (mut router, node) = (services.into_axum_router(), NodeServer::new(node));
+            for path in DefaultNode::PATHS {
+                router = router.route_service(path, node.clone());
+            }
+            services = router.into();
+        } else if !node.info.node_id.is_empty() {
+            services = services.add_service(NodeServer::new(node));
         }
         if self.gate_on_readiness {
             let gate = middleware::from_fn_with_state(readiness.clone(), gate);
@@ -169,7 +174,7 @@ impl Plugin {
         }
         let shutdown = async {
             shutdown.await;
-            readiness.set("plugin", Readiness::NotReady("shutting down".into()));
+            readiness.set("plugin", Readiness::NotReady(SHUTTING_DOWN.into()));
         };
         Ok(grpc_socket::serve(listener, services.prepare(), options, shutdown).await?)
     }

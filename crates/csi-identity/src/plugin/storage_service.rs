@@ -38,4 +38,6 @@ pub struct Declared {
     pub node_capabilities: Option<Vec<NodeCapability>>,
     /// The locks of all calls.
     pub locks: Locks,
+    /// False after [`Plugin::without_health_calls`].
+    pub has_health_calls: bool,
 }

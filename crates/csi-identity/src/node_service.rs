@@ -1,0 +1,130 @@
+//! The calls of the Node service that the library answers for a driver.
+
+use std::sync::Arc;
+
+use csi_proto::csi::v1::node_get_storage_health_response::StorageBackendHealth;
+use csi_proto::csi::v1::node_server::Node;
+use csi_proto::csi::v1::node_service_capability::{Rpc, Type};
+use csi_proto::csi::v1::*;
+use tonic::{Code, Request, Response, Status};
+
+use crate::readiness::one_line;
+use crate::{Fault, NodeCapability, ReadinessHandle};
+
+/// The API server refuses a CSINode with more entries, or with a longer reason.
+const MAX_ENTRIES: usize = 16;
+const MAX_REASON: usize = 200;
+
+const STORAGE_HEALTH: NodeServiceCapability = NodeServiceCapability {
+    r#type: Some(Type::Rpc(Rpc { r#type: NodeCapability::GetStorageHealth as i32 })),
+};
+
+/// Answers what the driver does not answer itself. A plugin without a Node service needs it too, or
+/// a kubelet could not register it.
+pub(crate) struct DefaultNode {
+    pub(crate) driver: Option<Arc<dyn Node>>,
+    pub(crate) info: NodeGetInfoResponse,
+    /// None if the library does not report the health of the storage.
+    pub(crate) readiness: Option<ReadinessHandle>,
+}
+
+impl DefaultNode {
+    /// They take precedence over the driver's service.
+    pub(crate) const PATHS: [&str; 3] = [
+        "/csi.v1.Node/NodeGetInfo",
+        "/csi.v1.Node/NodeGetCapabilities",
+        "/csi.v1.Node/NodeGetStorageHealth",
+    ];
+}
+
+#[tonic::async_trait]
+impl Node for DefaultNode {
+    async fn node_get_info(
+        &self,
+        request: Request<NodeGetInfoRequest>,
+    ) -> Result<Response<NodeGetInfoResponse>, Status> {
+        if let Some(driver) = &self.driver {
+            match driver.node_get_info(request).await {
+                Err(status) if status.code() == Code::Unimplemented => {}
+                answer => return answer,
+            }
+        }
+        if self.info.node_id.is_empty() {
+            return Err(Status::failed_precondition("the node ID is not known; set --node-id"));
+        }
+        Ok(Response::new(self.info.clone()))
+    }
+
+    async fn node_get_capabilities(
+        &self,
+        request: Request<NodeGetCapabilitiesRequest>,
+    ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
+        let Some(driver) = &self.driver else { return Ok(Response::new(Default::default())) };
+        let mut answer = driver.node_get_capabilities(request).await?;
+        let capabilities = &mut answer.get_mut().capabilities;
+        if self.readiness.is_some() && !capabilities.contains(&STORAGE_HEALTH) {
+            capabilities.push(STORAGE_HEALTH);
+        }
+        Ok(answer)
+    }
+
+    async fn node_get_storage_health(
+        &self,
+        request: Request<NodeGetStorageHealthRequest>,
+    ) -> Result<Response<NodeGetStorageHealthResponse>, Status> {
+        let Some(driver) = &self.driver else { return Err(Status::unimplemented("")) };
+        match (driver.node_get_storage_health(request).await, &self.readiness) {
+            (Err(status), Some(readiness)) if status.code() == Code::Unimplemented => {
+                let backend_health = entries(readiness.faulty_parts());
+                Ok(Response::new(NodeGetStorageHealthResponse { backend_health }))
+            }
+            (answer, _) => answer,
+        }
+    }
+}
+
+/// Kubernetes tells entries apart by status and reason.
+fn entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
+    let mut entries = Vec::<StorageBackendHealth>::new();
+    for (part, fault) in parts.into_iter().take(MAX_ENTRIES) {
+        let status = match fault {
+            Fault::Degraded(_) => StorageHealthErrorType::StorageDegraded,
+            Fault::Unreachable(_) => StorageHealthErrorType::StorageUnreachable,
+        };
+        let mut reason = reason(&part);
+        if entries.iter().any(|it| it.reason == reason) {
+            reason = format!("{reason}_{}", entries.len());
+        }
+        let (status, message) = (status.into(), one_line(&format!("{part}: {}", fault.reason())));
+        entries.push(StorageBackendHealth { status, reason, message, volume_capability: None });
+    }
+    entries
+}
+
+/// The name of a part as Kubernetes wants a reason: `pool fast` is `PoolFast`.
+fn reason(part: &str) -> String {
+    let words = part.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let mut reason: String = words.map(|it| it[..1].to_ascii_uppercase() + &it[1..]).collect();
+    if !reason.starts_with(|it: char| it.is_ascii_alphabetic()) {
+        reason.insert_str(0, "Check");
+    }
+    reason.truncate(MAX_REASON);
+    reason
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_are_valid_and_distinct() {
+        let parts = ["pool fast-1", "pool fast 1", "10.0.0.1", "阵列"];
+        let parts = parts.map(|it| (it.to_owned(), Fault::Degraded("full".into())));
+        let reasons = Vec::from_iter(entries(parts.to_vec()).into_iter().map(|it| it.reason));
+        assert_eq!(reasons, ["PoolFast1", "PoolFast1_1", "Check10001", "Check"]);
+
+        let long = entries(vec![("x".repeat(2000), Fault::Degraded("full".into())); 20]);
+        assert_eq!(long.len(), 16);
+        assert!(long.iter().all(|it| it.reason.len() <= 256 && it.message.len() <= 1024));
+    }
+}

@@ -1,0 +1,99 @@
+//! NodeGetVolumeHealth: what would keep the next pod from getting a volume.
+//!
+//! A fault is an entry and never an error, after which the kubelet would show its last result.
+
+use std::path::Path;
+use std::time::Duration;
+
+use csi_identity::Fault;
+use csi_identity::proto::csi::v1::volume_health::VolumeHealthEntry;
+use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthErrorType};
+use tonic::{Code, Status};
+
+use crate::device::BLOCK;
+use crate::health::{TURNED_READ_ONLY, ask_disk, look};
+use crate::point::Point;
+use crate::source::Kind;
+use crate::staged::Staged;
+use crate::storage::Storage;
+
+/// The kubelet asks about one volume after the other.
+const LONGEST_WAIT: Duration = Duration::from_secs(20);
+/// The API server refuses the status of a pod with a longer message.
+const MAX_MESSAGE: usize = 1024;
+
+/// Each reason comes at most once: a duplicate can keep a pod from being deleted.
+pub(crate) async fn volume_health(
+    storage: &dyn Storage,
+    request: &NodeGetVolumeHealthRequest,
+    limit: Duration,
+) -> Vec<VolumeHealthEntry> {
+    use VolumeHealthErrorType::{Degraded, Inaccessible};
+    let mut entries = Vec::new();
+    match storage.fault(&request.volume_id).await {
+        None => {}
+        Some(Fault::Degraded(reason)) => entries.push(entry(Degraded, "StorageDegraded", &reason)),
+        Some(fault) => return vec![entry(Inaccessible, "StorageUnreachable", fault.reason())],
+    }
+    entries.extend(match examine(storage, request, limit.min(LONGEST_WAIT)).await {
+        Ok(None) => None,
+        Ok(Some(it)) if it == TURNED_READ_ONLY => Some(entry(Degraded, "TurnedReadOnly", &it)),
+        Ok(Some(reason)) => Some(entry(Inaccessible, "MountUnusable", &reason)),
+        Err(error) => {
+            let reason = match error.code() {
+                Code::DeadlineExceeded => "NotAnswering",
+                Code::NotFound => "NotFound",
+                _ => "CheckFailed",
+            };
+            Some(entry(Inaccessible, reason, error.message()))
+        }
+    });
+    entries
+}
+
+/// Why the volume cannot be used. One that is not mounted yet is healthy.
+async fn examine(
+    storage: &dyn Storage,
+    request: &NodeGetVolumeHealthRequest,
+    limit: Duration,
+) -> Result<Option<String>, Status> {
+    let point = |path: &str| if path.is_empty() { Ok(None) } else { Point::at(Path::new(path)) };
+    let published = point(&request.volume_publish_path)?;
+    let staged = point(&request.staging_target_path)?;
+    for point in published.iter().chain(&staged) {
+        if let Err(reason) = look(point, limit)? {
+            return Ok(Some(reason));
+        }
+    }
+    // After the mounts, because the driver may look at storage that hangs, and has no time limit.
+    let source = storage.find(&request.volume_id).await?;
+    if published.is_none() && staged.is_none() {
+        return Ok(None);
+    }
+    let gone = || Ok(Some("the volume is mounted, but no longer attached to this node".into()));
+    let source = match source.map(|it| it.kind) {
+        None => return gone(),
+        Some(Kind::Disk(disk)) => match disk.open_if_there()? {
+            Some(device) => Kind::Disk(device),
+            None => return gone(),
+        },
+        Some(other) => other.open(limit)?,
+    };
+    match (staged, &source) {
+        (Some(point), _) => Ok(match Staged::read(&source, &point.path, false, limit)? {
+            Staged::Unusable(reason) => Some(reason),
+            Staged::Nothing | Staged::Working(_) => None,
+        }),
+        // The first read reports an earlier write that has failed.
+        (None, Kind::Disk(device)) => {
+            ask_disk(device, limit, |it| it.read(0, BLOCK).or_else(|_| it.read(0, BLOCK)))?
+                .map(|_| None)
+        }
+        (None, _) => Ok(None),
+    }
+}
+
+fn entry(status: VolumeHealthErrorType, reason: &str, message: &str) -> VolumeHealthEntry {
+    let message = message[..message.floor_char_boundary(MAX_MESSAGE)].to_owned();
+    VolumeHealthEntry { status: status.into(), reason: reason.to_owned(), message }
+}
