@@ -54,6 +54,7 @@ mod api;
 mod attacher;
 mod config;
 mod identity;
+mod inventory;
 mod options;
 mod provisioner;
 mod replica;
@@ -68,6 +69,7 @@ mod volumes;
 
 pub use api::client::{ConnectError, connect, find_cluster, log_in};
 pub use identity::IdentityOptions;
+pub use inventory::{Known, inventory};
 pub use options::{ClusterOptions, Controller, Options};
 pub use serve::{Args, Local, Reach, ServeError, Shared};
 pub use settings::Settings;

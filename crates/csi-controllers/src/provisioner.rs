@@ -9,6 +9,7 @@ mod order;
 mod orphans;
 mod placement;
 mod protection;
+mod shortage;
 mod source;
 mod unfinished;
 
@@ -77,6 +78,7 @@ impl Provisioner {
         let protection = protection::start(context, watches, &self.unfinished);
         claims::start(context, watches, &self.unfinished, &classes, &locations, protection);
         placement::start(context, watches, &classes);
+        shortage::start(context, watches, &classes);
         deletion::start(context, watches);
         capacity::start(context, watches, self.capacity_client.clone(), classes, locations);
     }

@@ -303,9 +303,15 @@ impl Controller for Driver {
 
     async fn get_capacity(
         &self,
-        _: Request<GetCapacityRequest>,
+        request: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
         self.lock().calls.push("GetCapacity");
+        if let Some(reason) = request.get_ref().parameters.get("refusal") {
+            let mut answer = Response::new(GetCapacityResponse::default());
+            let reason = tonic::metadata::MetadataValue::from_bytes(reason.as_bytes());
+            answer.metadata_mut().insert_bin(csi_identity::NO_CAPACITY, reason);
+            return Ok(answer);
+        }
         let used: i64 = self.lock().volumes.values().sum();
         let answer =
             GetCapacityResponse { available_capacity: (100 << 30) - used, ..Default::default() };

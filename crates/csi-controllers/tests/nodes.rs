@@ -180,3 +180,24 @@ async fn an_idle_node_reads_its_capacity_only_after_a_foreign_change() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_claim_learns_why_no_node_has_room_for_its_class() {
+    let cluster = start().await;
+    for (class, parameters) in [("fast", json!({"refusal": "no such pool"})), ("slow", json!({}))] {
+        let mode = "WaitForFirstConsumer";
+        let metadata = json!({"name": class});
+        cluster.api.put(
+            "storageclasses",
+            json!({"metadata": metadata, "provisioner": NAME, "volumeBindingMode": mode, "parameters": parameters}),
+        );
+        // Kubernetes names no provisioner before the scheduler has chosen a node.
+        let metadata = json!({"namespace": "default", "name": class});
+        let claim = json!({"metadata": metadata, "spec": {"storageClassName": class}});
+        cluster.api.put("persistentvolumeclaims", claim);
+    }
+    cluster.run_controllers();
+    let expected = "no node has room for StorageClass fast; on node node-1: no such pool";
+    cluster.wait_for_event("ProvisioningFailed", expected).await;
+    assert_eq!(cluster.events("ProvisioningFailed").len(), 1);
+}

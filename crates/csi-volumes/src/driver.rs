@@ -186,6 +186,9 @@ pub trait Capacity: Volumes {
     ///
     /// `parameters` is `None` if they are wrong. Report room all the same: only a claim that gets a node
     /// can show the mistake.
+    ///
+    /// Answer NOT_FOUND if the class can have no volumes in this place, such as without its disk. That
+    /// counts as no room, and a claim that no node has room for gets the message in an event.
     async fn capacity(
         &self,
         parameters: Option<&Self::Parameters>,

@@ -13,9 +13,11 @@ use std::sync::Arc;
 use csi_identity::proto::csi::v1::validate_volume_capabilities_response::Confirmed;
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{
-    ControllerCapability, Declared, Lock, NodeCapability, Plugin, StorageService, VolumeExpansion,
+    ControllerCapability, Declared, Lock, NO_CAPACITY, NodeCapability, Plugin, StorageService,
+    VolumeExpansion,
 };
-use tonic::{Code, Status};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Response, Status};
 
 use self::modification::Attributes;
 use self::snapshots::AnySnapshots;
@@ -223,19 +225,29 @@ impl<V: Volumes> ControllerService<V> {
         })
     }
 
-    async fn space(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
+    async fn space(
+        &self,
+        request: GetCapacityRequest,
+    ) -> Result<Response<GetCapacityResponse>, Status> {
         let (driver, place) = (implemented(&self.capacity)?, request.accessible_topology.as_ref());
-        let space = if place.is_none_or(|place| self.can_create_in(place)) {
+        let (mut space, mut metadata) = (Space::new(0).largest_volume(0), MetadataMap::new());
+        if place.is_none_or(|place| self.can_create_in(place)) {
             let parameters = self.parameters(&request.parameters).ok();
-            driver.capacity(parameters.as_ref(), place, &Call::default()).await?
-        } else {
-            Space::new(0).largest_volume(0)
-        };
-        Ok(GetCapacityResponse {
+            match driver.capacity(parameters.as_ref(), place, &Call::default()).await {
+                Err(refusal) if refusal.code() == Code::NotFound => {
+                    // Some clients refuse long metadata.
+                    let reason = &refusal.message()[..refusal.message().floor_char_boundary(512)];
+                    metadata.insert_bin(NO_CAPACITY, MetadataValue::from_bytes(reason.as_bytes()));
+                }
+                answer => space = answer?,
+            }
+        }
+        let answer = GetCapacityResponse {
             available_capacity: bytes(space.available),
             maximum_volume_size: space.largest_volume.map(bytes),
             ..GetCapacityResponse::default()
-        })
+        };
+        Ok(Response::from_parts(metadata, answer, Default::default()))
     }
 
     async fn list(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {

@@ -119,7 +119,7 @@ impl Capacity {
                 biased;
                 () = sleep_until(next_poll) => vec![Change::Everything],
                 changes = space.next() => changes,
-                () = presence.readiness_changed() => vec![Change::Everything],
+                () = presence.health_changed() => vec![Change::Everything],
             };
             let is_poll = changes.contains(&Change::Everything);
             // An idle node sends no request. In the whole cluster, labels of nodes may have changed.
@@ -215,7 +215,7 @@ impl Capacity {
             tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
             events.warning(class.object_ref(&()), "GetCapacityFailed", error);
         };
-        answer.inspect_err(report).ok()
+        answer.inspect_err(report).ok().map(|room| room.free)
     }
 }
 

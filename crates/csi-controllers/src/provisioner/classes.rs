@@ -47,6 +47,12 @@ impl Classes {
         }
     }
 
+    /// Whether the watch shows a class as ours. None before it has shown all.
+    pub(super) fn has(&self, name: &str) -> Option<bool> {
+        let is_ours = self.known.any(|class| class.metadata.name.as_deref() == Some(name));
+        (is_ours || self.known.is_complete()).then_some(is_ours)
+    }
+
     pub(super) async fn all(&self) -> Result<Vec<StorageClass>, Error> {
         if self.known.is_complete() {
             return Ok(self.known.values());

@@ -199,9 +199,10 @@ impl Placement {
         allows(&class, &self.node.topology)?;
         presence.check_ready()?;
         if driver.can(ControllerCapability::GetCapacity) {
-            let free = self.context.plugin.capacity(&class, driver.topology()).await?;
-            if free.maximum_volume_size.unwrap_or(free.available_capacity) < claim.size {
-                return Err(format!("less than {} free", from_bytes(claim.size).0).into());
+            let room = self.context.plugin.capacity(&class, driver.topology()).await?;
+            if room.largest_volume() < claim.size {
+                let full = || format!("less than {} free", from_bytes(claim.size).0);
+                return Err(room.refusal.unwrap_or_else(full).into());
             }
         }
         Ok(true)

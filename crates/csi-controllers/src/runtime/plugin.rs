@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use csi_identity::NO_CAPACITY;
 use csi_identity::{Counted, Metrics};
 use csi_proto::csi::v1::controller_client::ControllerClient;
 use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
@@ -78,6 +79,19 @@ impl Interceptor for Deadline {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.set_timeout(self.0);
         Ok(request)
+    }
+}
+
+/// The answer to GetCapacity.
+pub(crate) struct Room {
+    pub(crate) free: GetCapacityResponse,
+    /// Why the class can have no volumes in this place, if the driver says so.
+    pub(crate) refusal: Option<String>,
+}
+
+impl Room {
+    pub(crate) fn largest_volume(&self) -> i64 {
+        self.free.maximum_volume_size.unwrap_or(self.free.available_capacity)
     }
 }
 
@@ -199,14 +213,21 @@ impl Plugin {
         &self,
         class: &StorageClass,
         segment: Option<&Topology>,
-    ) -> Result<GetCapacityResponse, Error> {
+    ) -> Result<Room, Error> {
         // A wrong parameter is reported on the claim, which needs a node with capacity for that.
         let request = GetCapacityRequest {
             parameters: for_driver(class.parameters.iter().flatten()),
             accessible_topology: segment.cloned(),
             ..GetCapacityRequest::default()
         };
-        self.call(self.controller().get_capacity(request)).await
+        let (mut controller, mut refusal) = (self.controller(), None);
+        let answer = async {
+            let answer = controller.get_capacity(request).await?;
+            refusal = answer.metadata().get_bin(NO_CAPACITY).and_then(|it| it.to_bytes().ok());
+            Ok(answer)
+        };
+        let free = self.call(answer).await?;
+        Ok(Room { free, refusal: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()) })
     }
 
     /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.

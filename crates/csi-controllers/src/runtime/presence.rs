@@ -28,6 +28,7 @@ pub(crate) struct Presence {
     recoveries: watch::Receiver<()>,
     /// None if readiness does not count.
     readiness: Option<watch::Receiver<Option<Readiness>>>,
+    faults: watch::Receiver<Option<String>>,
 }
 
 impl Presence {
@@ -40,7 +41,7 @@ impl Presence {
         let (current, driver) = watch::channel(None);
         let (recovered, recoveries) = watch::channel(());
         let readiness = config.gate_on_readiness.then(|| monitor.readiness());
-        let presence = Self { driver, recoveries, readiness };
+        let presence = Self { driver, recoveries, readiness, faults: monitor.faults() };
         let mut own = presence.clone();
         let follow = async move {
             if let Some(readiness) = &mut own.readiness {
@@ -88,8 +89,12 @@ impl Presence {
         changed(Some(&mut self.recoveries)).await;
     }
 
-    pub(crate) async fn readiness_changed(&mut self) {
-        changed(self.readiness.as_mut()).await;
+    /// Waits until the readiness changes, or the faults of the storage do.
+    pub(crate) async fn health_changed(&mut self) {
+        tokio::select! {
+            () = changed(self.readiness.as_mut()) => {}
+            () = changed(Some(&mut self.faults)) => {}
+        }
     }
 
     /// Fails while the driver must get no new work.
@@ -104,7 +109,7 @@ impl Presence {
 
     async fn becomes_ready(&mut self) {
         loop {
-            self.readiness_changed().await;
+            changed(self.readiness.as_mut()).await;
             if self.check_ready().is_ok() {
                 return;
             }

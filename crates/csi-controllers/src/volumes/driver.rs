@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::Topology;
 
+pub(crate) const DRIVER_LABEL: &str = "csi.storage.k8s.io/drivername";
 /// What external-provisioner calls itself on each node.
 const MANAGER: &str = "external-provisioner";
 const MAX_LABEL: usize = 63;
@@ -68,7 +69,7 @@ impl Driver {
     pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let manager = self.node().map(|node| managed_by(&node.name));
         BTreeMap::from([
-            ("csi.storage.k8s.io/drivername".to_owned(), self.name.clone()),
+            (DRIVER_LABEL.to_owned(), self.name.clone()),
             (
                 "csi.storage.k8s.io/managed-by".to_owned(),
                 manager.unwrap_or_else(|| MANAGER.to_owned()),

@@ -22,6 +22,13 @@ macro_rules! calls {
                 Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities: capabilities.collect() }))
             }
 
+            async fn get_capacity(
+                &self,
+                request: Request<GetCapacityRequest>,
+            ) -> Result<Response<GetCapacityResponse>, Status> {
+                self.space(request.into_inner()).await
+            }
+
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 self.$step(request.into_inner()).await.map(Response::new)
             })*
@@ -37,7 +44,6 @@ calls! {
     controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse = modify;
     controller_publish_volume(ControllerPublishVolumeRequest) -> ControllerPublishVolumeResponse = attach;
     controller_unpublish_volume(ControllerUnpublishVolumeRequest) -> ControllerUnpublishVolumeResponse = detach;
-    get_capacity(GetCapacityRequest) -> GetCapacityResponse = space;
     list_volumes(ListVolumesRequest) -> ListVolumesResponse = list;
     create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse = take_snapshot;
     delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse = remove_snapshot;

@@ -41,7 +41,11 @@ pub(super) async fn find_obstacle(
     let labels = ListParams::default().labels(&driver.selector());
     let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?;
     let answer = plugin.capacity(&class.unwrap_or_default(), driver.topology()).await?;
-    let mut free = answer.maximum_volume_size.unwrap_or(answer.available_capacity);
+    // The volume is here, so it is in another place than new ones of its class.
+    if answer.refusal.is_some() {
+        return Ok(None);
+    }
+    let mut free = answer.largest_volume();
     for other in volumes.iter().filter(|it| it.metadata.uid != volume.metadata.uid) {
         free -= promised_bytes(client, other).await?;
     }

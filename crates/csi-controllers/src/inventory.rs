@@ -1,0 +1,60 @@
+//! Which volumes and snapshots the cluster knows, for a driver's own tools.
+
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+use crate::api::pages::for_each;
+use crate::api::snapshots::{Content, Kind};
+
+/// A PersistentVolume or a VolumeSnapshotContent of a CSI driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Known {
+    /// Name of its driver.
+    pub driver: String,
+    /// The driver's ID of the volume or snapshot. Empty for a snapshot that is still being taken.
+    pub handle: String,
+    /// Name of the object.
+    pub name: String,
+    /// Whether it is a VolumeSnapshotContent.
+    pub is_snapshot: bool,
+    /// Its claim or VolumeSnapshot, as `namespace/name`. None for a volume that is not bound.
+    pub user: Option<String>,
+}
+
+/// Goes through the volumes and snapshots of all drivers, with nothing but `list` requests.
+pub async fn inventory(client: Client, mut handle: impl FnMut(Known)) -> kube::Result<()> {
+    let volumes = Api::<PersistentVolume>::all(client.clone());
+    let add = |volume| of_volume(volume).into_iter().for_each(&mut handle);
+    for_each(&volumes, ListParams::default(), add).await?;
+    let contents = Api::<Content>::all_with(client, &Kind::Single);
+    match for_each(&contents, ListParams::default(), |it| handle(of_content(it))).await {
+        // The CRDs are not installed.
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        result => result,
+    }
+}
+
+fn of_volume(volume: PersistentVolume) -> Option<Known> {
+    let name = volume.name_any();
+    let is_bound = volume.status.is_some_and(|it| it.phase.as_deref() == Some("Bound"));
+    let spec = volume.spec?;
+    let (csi, user) = (spec.csi?, spec.claim_ref.filter(|_| is_bound).and_then(full_name));
+    Some(Known { driver: csi.driver, handle: csi.volume_handle, name, is_snapshot: false, user })
+}
+
+fn of_content(Content { metadata, spec, status }: Content) -> Known {
+    let handle = status.and_then(|it| it.snapshot_handle).or(spec.source.snapshot_handle);
+    Known {
+        driver: spec.driver,
+        handle: handle.unwrap_or_default(),
+        name: metadata.name.unwrap_or_default(),
+        is_snapshot: true,
+        user: full_name(spec.user),
+    }
+}
+
+fn full_name(object: ObjectReference) -> Option<String> {
+    Some(format!("{}/{}", object.namespace?, object.name?))
+}
