@@ -52,7 +52,10 @@ impl FileSystem {
         match self {
             Self::Ext4 => {
                 mkfs = Command::new("mkfs.ext4");
-                mkfs.args(["-q", "-F", "-m0", "-b4096"]);
+                // It would ask each mounted loop device whether it has this new file, and hang with one
+                // whose disk does. With this it takes the file for mounted, and the second -F goes on.
+                mkfs.env("EXT2FS_PRETEND_RO_MOUNT", "1");
+                mkfs.args(["-q", "-F", "-F", "-m0", "-b4096"]);
                 // The kernel would turn the unused inode tables into holes after the first mount.
                 mkfs.arg(format!("-Enodiscard,lazy_itable_init={}", u8::from(thin)));
                 if size >= 512 << 20 {

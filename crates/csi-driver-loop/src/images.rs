@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use crate::file_system::FileSystem;
+use crate::id::{Id, is_file_name};
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;
@@ -21,7 +22,7 @@ pub(crate) const SIZE_UNIT: u64 = 4096;
 /// How much is allocated at once on a disk that is nearly full.
 const PIECE: u64 = 8 << 20;
 
-/// A directory of images: the volumes or the snapshots of a node.
+/// A directory of images: the volumes or the snapshots of a pool.
 ///
 /// | file | what it is |
 /// |---|---|
@@ -39,7 +40,7 @@ pub(crate) struct Images {
 
 /// A volume or a snapshot.
 pub(crate) struct Image {
-    /// Unique in the cluster: `node-1/pvc-1`.
+    /// Unique in the cluster: see [`Id`].
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) path: PathBuf,
@@ -68,6 +69,22 @@ pub(crate) struct Facts {
     /// Whether it was created as a raw block volume, and has got its file system from its user.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) was_raw: bool,
+    /// The disk that its ID names. None if it was created in the default pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) disk: Option<String>,
+    /// The claim that it was created for, as `namespace/name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) claim: Option<String>,
+}
+
+/// An image as far as it can be read.
+pub(crate) struct Entry {
+    pub(crate) name: String,
+    pub(crate) size: u64,
+    /// Bytes that it takes on the disk, with those that it shares.
+    pub(crate) allocated: u64,
+    /// None if it is damaged.
+    pub(crate) facts: Option<Facts>,
 }
 
 /// The ID of what an image was copied from.
@@ -80,7 +97,8 @@ pub(crate) enum Source {
 
 impl Facts {
     pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
-        Self { fs, thin, source, created: SystemTime::now(), reserved: 0, was_raw: false }
+        let (created, disk, claim) = (SystemTime::now(), None, None);
+        Self { fs, thin, source, created, reserved: 0, was_raw: false, disk, claim }
     }
 }
 
@@ -93,10 +111,9 @@ impl Source {
 }
 
 impl Images {
-    /// Opens or creates a directory.
-    pub(crate) fn open(dir: PathBuf, node: &str) -> Result<Self, Status> {
-        fs::create_dir_all(&dir).at(&dir)?;
-        Ok(Self { dir, node: node.to_owned() })
+    /// The directory with this name in that of a pool.
+    pub(crate) fn at(pool: &Path, name: &str, node: &str) -> Self {
+        Self { dir: pool.join(name), node: node.to_owned() }
     }
 
     /// Whether the crash of an earlier version may have interrupted a copy. These made the description
@@ -159,7 +176,7 @@ impl Images {
             let (missing, other) = (missing.display(), other.display());
             Status::failed_precondition(format!("{missing} is missing, but {other} exists"))
         };
-        let facts = match fs::read(&json) {
+        let facts: Facts = match fs::read(&json) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| {
                 Status::failed_precondition(format!("{} is damaged: {error}", json.display()))
             })?,
@@ -174,7 +191,7 @@ impl Images {
             file => file.at(&path)?,
         };
         Ok(Some(Image {
-            id: self.id(name)?,
+            id: Id { disk: facts.disk.as_deref(), name }.on(&self.node),
             name: name.to_owned(),
             path,
             // Images of version 0.1 may end in the middle of a sector.
@@ -184,28 +201,28 @@ impl Images {
         }))
     }
 
-    /// The ID that an image with this name has, or would have.
-    pub(crate) fn id(&self, name: &str) -> Result<String, Status> {
-        check_name(name).map(|()| format!("{}/{name}", self.node))
-    }
-
-    /// The name of the image with this ID, if it can be the ID of one.
-    pub(crate) fn name<'a>(&self, id: &'a str) -> Result<Option<&'a str>, Status> {
-        match id.rsplit_once('/') {
-            Some((node, name)) if node == self.node => Ok(Some(name).filter(|it| is_file_name(it))),
-            // Lets the provisioner try another node.
-            Some((node, _)) => Err(Status::resource_exhausted(format!("{id} is on node {node}"))),
-            None => Ok(None),
+    /// All images, also damaged ones, and the bytes that all files take on the disk. Logs nothing.
+    pub(crate) fn scan(&self) -> Result<(Vec<Entry>, u64), Status> {
+        let (mut entries, mut total) = (Vec::new(), 0);
+        for file in fs::read_dir(&self.dir).at(&self.dir)? {
+            let file = file.at(&self.dir)?;
+            // It may have been deleted since.
+            let Ok(metadata) = file.metadata() else { continue };
+            let file = file.file_name().to_string_lossy().into_owned();
+            total += metadata.blocks() * 512;
+            let Some(name) = file.strip_suffix(".img").filter(|it| is_file_name(it)) else {
+                continue;
+            };
+            let text = fs::read(self.file(name, "json")).ok();
+            entries.push(Entry {
+                name: name.to_owned(),
+                size: metadata.len().next_multiple_of(SIZE_UNIT),
+                allocated: metadata.blocks() * 512,
+                facts: text.and_then(|text| serde_json::from_slice(&text).ok()),
+            });
         }
-    }
-
-    /// The image with this ID, if there is one.
-    pub(crate) fn find(&self, id: &str) -> Result<Option<Image>, Status> {
-        self.name(id)?.map_or(Ok(None), |name| self.get(name))
-    }
-
-    pub(crate) fn existing(&self, id: &str) -> Result<Image, Status> {
-        self.find(id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok((entries, total))
     }
 
     /// All images that are whole, sorted by name.
@@ -410,16 +427,12 @@ fn hidden(file: &str) -> Option<(&str, &str)> {
     Some((file.strip_suffix(extension)?.strip_suffix('.')?, extension))
 }
 
-fn check_name(name: &str) -> Result<(), Status> {
+pub(crate) fn check_name(name: &str) -> Result<(), Status> {
     if is_file_name(name) {
         return Ok(());
     }
     let expected = "at most 200 bytes without '/', and no '.' at the start";
     Err(Status::invalid_argument(format!("invalid name {name:?}: expected {expected}")))
-}
-
-fn is_file_name(name: &str) -> bool {
-    !name.starts_with('.') && !name.contains(['/', '\0']) && name.len() <= 200
 }
 
 fn remove(path: &Path) -> Result<(), Status> {

@@ -86,6 +86,15 @@ impl Device {
         }
     }
 
+    /// The device of an image with this name. Does not touch the image, whose disk may be gone. So it has
+    /// to be a device that this process has seen, or a name with the UID of a claim.
+    pub(crate) fn last_with(file: &str) -> Option<Self> {
+        let is_unique = file.starts_with("pvc-") && file.len() == "pvc-.img".len() + 36;
+        let mut named = Devices::read().0.into_iter().filter(|(_, name)| name == file.as_bytes());
+        let found = named.find(|it| is_unique || SEEN.lock().values().any(|seen| *seen == it.0));
+        found.map(|((device, _), _)| device)
+    }
+
     /// Attaches an image, if that has not been done.
     pub(crate) fn attach(
         image: &Path,

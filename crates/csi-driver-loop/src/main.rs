@@ -5,50 +5,63 @@
 //! |---|---|
 //! | `controller.rs` | how `csi-volumes` finds, creates, copies and deletes volumes and snapshots |
 //! | `node.rs` | where `csi-node` finds the volumes that it mounts |
-//! | `images.rs` | image files, and what is known about them |
+//! | `pools.rs`, `id.rs` | which pool has a volume, and when it is surely gone |
+//! | `pool.rs`, `notes.rs` | how a pool is doing, and whether its disk is the right one |
+//! | `store.rs`, `images.rs` | the directory of a pool, its image files, and what is known about them |
 //! | `copy.rs`, `freeze.rs` | copies of volumes that are in use |
 //! | `mount_options.rs` | whether the mount options of a claim work |
-//! | `space.rs` | how much of the disk new volumes may take |
+//! | `space.rs` | how much of a disk new volumes may take |
 //! | `thick.rs`, `discard.rs` | volumes keep the space that they have taken |
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
-//! | `data_dir.rs` | the directory belongs to one driver at a time, and its disk is there |
+//! | `report.rs`, `usage.rs`, `metrics.rs`, `list.rs` | what operators see |
+//! | `start.rs` | the driver waits for its disks, and for an earlier driver |
 
 mod controller;
 mod copy;
-mod data_dir;
 mod discard;
 mod file_system;
 mod freeze;
+mod id;
 mod images;
+mod list;
 mod loop_device;
+mod metrics;
 mod mount_options;
 mod node;
+mod notes;
+mod pool;
+mod pools;
+mod report;
 mod space;
+mod start;
+mod store;
 mod system;
 mod thick;
+mod usage;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::thread;
 
 use anyhow::Context;
-use clap::{Parser, ValueEnum};
-use csi_controllers::Local;
+use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
+use csi_controllers::{Controller, Local};
 use csi_identity::{Check, Plugin, VolumeExpansion};
-use csi_node::{At, NodeService};
+use csi_node::NodeService;
 use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
-use tonic::Status;
 
-use crate::data_dir::Place;
 use crate::file_system::FileSystem;
-use crate::freeze::Freezes;
-use crate::images::{Images, SIZE_UNIT};
-use crate::loop_device::{Device, Devices, create_device_files};
+use crate::images::SIZE_UNIT;
+use crate::list::List;
+use crate::loop_device::{Device, create_device_files};
 use crate::mount_options::TriedOptions;
-use crate::space::{Disk, keep_blocks};
+use crate::notes::Notes;
+use crate::pool::Named;
+use crate::pools::Pools;
+use crate::store::Setup;
 use crate::system::check_kernel;
-use crate::thick::Thick;
 
 /// Serve local volumes as image files on the node's disk
 #[derive(Parser)]
@@ -56,9 +69,14 @@ use crate::thick::Thick;
 struct Args {
     #[command(flatten)]
     csi: csi_controllers::Args<Local>,
-    /// Directory for the images
+    /// Directory for the images of the default pool
     #[arg(long, env = "DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf,
+    /// Add a pool for StorageClasses with the parameter `pool: NAME`; can be repeated
+    ///
+    /// This node has the pool if a disk is mounted at DIR, or if DIR has a directory `volumes`.
+    #[arg(long, value_name = "NAME=DIR")]
+    pool: Vec<Named>,
     /// Percentage of the disk that volumes leave free, if the kubelet uses the same disk
     #[arg(long, value_name = "PERCENT", default_value = "20", value_parser = clap::value_parser!(u8).range(..=100))]
     keep_free: u8,
@@ -71,38 +89,36 @@ struct Args {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> anyhow::Result<ExitCode> {
     let log = tracing_subscriber::fmt().with_writer(io::stderr);
     log.with_ansi(io::stderr().is_terminal()).init();
-    let mut args = Args::parse();
+    let command = Args::command().subcommand(List::command()).disable_help_subcommand(true);
+    let matches =
+        command.subcommand_negates_reqs(true).args_conflicts_with_subcommands(true).get_matches();
+    match matches.subcommand() {
+        Some((_, matches)) => Box::pin(List::from_arg_matches(matches)?.run()).await,
+        None => serve(Args::from_arg_matches(&matches)?).await.map(|()| ExitCode::SUCCESS),
+    }
+}
+
+async fn serve(mut args: Args) -> anyhow::Result<()> {
     let options = &args.csi.plugin;
     let node = options.node_id.clone().context("the node's name is missing; set --node-id")?;
     check_kernel(&uname().release().to_string_lossy())?;
-    let Some(_lock) = data_dir::lock(&args.data_dir, &args.name, options).await? else {
-        return Ok(());
-    };
-
-    let kubelet_dir = options.endpoint.path().parent().unwrap_or(Path::new("/"));
-    let place = Place::find(&args.data_dir, kubelet_dir)?;
-    let disk = Disk::new(&args.data_dir, kubelet_dir, args.keep_free)?;
-    let driver = Driver {
-        volumes: Images::open(args.data_dir.join("volumes"), &node)?,
-        snapshots: Images::open(args.data_dir.join("snapshots"), &node)?,
-        freezes: Freezes::new(args.data_dir.join("freezes")),
-        thick: Thick::start(disk.clone())?,
-        tried_options: TriedOptions::default(),
-        disk,
-        place,
-        fs_type: args.fs_type,
-    };
-    keep_blocks([&driver.volumes, &driver.snapshots])?;
+    let socket_dir = options.endpoint.path().parent().unwrap_or(Path::new("/")).to_owned();
     create_device_files();
-    driver.recover_devices()?;
-    driver.volumes.recover()?;
-    driver.snapshots.recover()?;
-    let is_empty = driver.volumes.names()?.is_empty() && driver.snapshots.names()?.is_empty();
-    driver.place.set_used(!is_empty);
+    let (notes, keep_free) = (Notes::at(&socket_dir), args.keep_free);
+    let setup = Setup { node, socket_dir: socket_dir.clone(), notes, keep_free };
+    let pools = Pools::start(args.data_dir, args.pool, setup)?;
+    if !start::wait(&pools, &args.name, options).await? {
+        return Ok(());
+    }
+    // The kernel has detached these while no driver was running.
+    let restore = || Device::all().for_each(discard::restore);
+    thread::Builder::new().name("loop-devices".into()).spawn(restore)?;
 
+    let (tried_options, fs_type) = (TriedOptions::default(), args.fs_type);
+    let driver = Driver { pools: pools.clone(), tried_options, fs_type };
     let volumes = ControllerService::new(driver.clone(), driver.kind());
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
         .with(volumes.clones().capacity().volume_list().snapshot_list())
@@ -114,23 +130,25 @@ async fn main() -> anyhow::Result<()> {
         .max_volumes(1 << 20)
         // Not whether the disk is full: pods have to end then too.
         .check("loop devices", Check::path("/dev/loop-control"));
-    args.csi.controllers.state_dir.get_or_insert(args.data_dir);
+    tokio::spawn(report::start(pools.clone(), &plugin));
+
+    let controllers = &mut args.csi.controllers;
+    if controllers.controllers.contains(&Controller::Provisioner) {
+        controllers.state_dir.get_or_insert_with(|| start::state_dir(&pools, &socket_dir));
+        // For the metrics of each volume.
+        args.csi.settings.extra_create_metadata = true;
+    }
     let stopped = args.csi.serve(plugin).await;
     // A copy that did not finish in time would leave its volume frozen.
-    driver.freezes.stop(&driver.volumes.dir);
+    pools.end_freezes();
     Ok(stopped?)
 }
 
 /// The driver. Its clones share their state.
 #[derive(Clone)]
 struct Driver {
-    volumes: Images,
-    snapshots: Images,
-    freezes: Freezes,
-    thick: Thick,
+    pools: Pools,
     tried_options: TriedOptions,
-    disk: Disk,
-    place: Place,
     fs_type: FileSystem,
 }
 
@@ -140,69 +158,5 @@ impl Driver {
         all.sort_by_key(|fs| *fs != self.fs_type);
         let disk = Kind::disk(all.into_iter().map(FileSystem::name)).raw_block();
         disk.min_size(1 << 20).size_unit(SIZE_UNIT)
-    }
-
-    /// Ends what was interrupted on the loop devices, and takes over those that stay attached.
-    fn recover_devices(&self) -> Result<(), Status> {
-        let (devices, mut attached) = (Devices::read(), Vec::new());
-        for name in self.volumes.names()? {
-            let image = self.volumes.path(&name);
-            let Ok(Some(device)) = devices.of(&image) else { continue };
-            let facts = self.volumes.get(&name).ok().flatten().map(|volume| volume.facts);
-            if facts.as_ref().is_some_and(|facts| !facts.thin) {
-                self.thick.keep(&image, device);
-            }
-            // It was attached and not yet mounted. Raw block volumes stay until they are unstaged.
-            if !device.is_temporary()
-                && facts.is_some_and(|facts| facts.fs.is_some())
-                && let Err(error) = device.detach()
-            {
-                // The other volumes of the node are worth more than this one.
-                tracing::warn!(volume = name, error = error.message(), "cannot detach volume");
-            }
-            attached.push(image);
-        }
-        // The kernel has detached these while no driver was running.
-        let restore = || Device::all().for_each(discard::restore);
-        thread::Builder::new().name("loop-devices".into()).spawn(restore).at("thread")?;
-        self.recover_freezes(&attached)
-    }
-
-    fn recover_freezes(&self, attached: &[PathBuf]) -> Result<(), Status> {
-        let is_first = self.freezes.create_dir();
-        if self.volumes.was_copying(is_first)? || self.snapshots.was_copying(is_first)? {
-            for image in attached {
-                if let Err(error) = self.freezes.thaw_without_note(image) {
-                    tracing::warn!(image = %image.display(), error = error.message(), "cannot thaw");
-                }
-            }
-        }
-        for image in self.freezes.images(&self.volumes.dir) {
-            let freezes = self.freezes.clone();
-            // A freeze that is still under way must not delay the other volumes.
-            let recover = move || match freezes.recover(&image) {
-                Ok(()) => tracing::info!(image = %image.display(), "interrupted freeze ended"),
-                Err(error) => {
-                    tracing::warn!(image = %image.display(), error = error.message(), "cannot thaw");
-                }
-            };
-            thread::Builder::new().name("thaw".into()).spawn(recover).at("thread")?;
-        }
-        Ok(())
-    }
-
-    /// Bytes for new volumes. What existing ones may still need is not among them.
-    fn free_space(&self) -> Result<u64, Status> {
-        self.disk.free_space(&self.volumes, &self.snapshots)
-    }
-
-    /// Fails before anything is written, if the disk has no room for so many more bytes.
-    fn check_space(&self, size: u64, thin: bool) -> Result<(), Status> {
-        let (free, needed) = (self.free_space()?, if thin { 1 } else { size });
-        if needed <= free {
-            return Ok(());
-        }
-        let reason = format!("{size} bytes are needed, but only {free} are free");
-        Err(Status::resource_exhausted(reason))
     }
 }

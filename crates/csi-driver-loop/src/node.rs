@@ -1,8 +1,9 @@
 //! What the Node service has to know about images: each one is a disk through a loop device.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use csi_identity::Fault;
 use csi_identity::proto::csi::v1::CapacityRange;
 use csi_node::{At, Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
@@ -10,6 +11,8 @@ use tonic::Status;
 use crate::file_system::FileSystem;
 use crate::images::Image;
 use crate::loop_device::Device;
+use crate::pools::Found;
+use crate::store::{Sort, Store};
 use crate::{Driver, discard};
 
 /// How many free loop devices are tried for a thin volume.
@@ -18,7 +21,12 @@ const ATTEMPTS: usize = 8;
 #[tonic::async_trait]
 impl Storage for Driver {
     async fn find(&self, id: &str) -> Result<Option<Source>, Status> {
-        let image = self.image_path(id);
+        let image = match self.pools.locate_for_unstage(id) {
+            Ok(Some((store, name))) => store.volumes.path(name),
+            Ok(None) => return Err(not_found(id)),
+            // Pods have to end without the disk too.
+            Err(_) => return Ok(last_device(id).map(|device| Disk::at(device.path()).into())),
+        };
         if !image.try_exists().at(&image)? {
             return Err(not_found(id));
         }
@@ -27,36 +35,53 @@ impl Storage for Driver {
     }
 
     async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
-        let mut image = self.volume(&volume.id)?;
-        if volume.is_block != image.facts.fs.is_none() {
-            self.change_access_type(&mut image)?;
+        let Found { store, mut image } = self.volume(&volume.id)?;
+        if !volume.is_read_only && store.disk.is_read_only()? {
+            return Err(Status::unavailable(format!("pool {} is read-only", store.pool)));
         }
-        if let Err(error) = image.take_space(self.disk.available()?) {
+        if volume.is_block != image.facts.fs.is_none() {
+            store.change_access_type(&mut image)?;
+        }
+        if let Err(error) = image.take_space(store.disk.available()?) {
             tracing::warn!(volume = image.id, error = error.message(), "cannot take all space");
         }
         let serial = serial(&image.path)?;
         let disk = if volume.is_block {
             // What users write to raw volumes expects sectors of this size.
-            Disk::at(self.attach_image(&image, 512, volume.is_read_only)?.path())
+            Disk::at(store.attach_image(&image, 512, volume.is_read_only)?.path())
         } else {
             // Ours have 4096 bytes, with which direct I/O always works. Others come from backups.
-            until_unmounted(self.attach_image(&image, sector_size(&image.path)?, false)?)?
+            until_unmounted(store.attach_image(&image, sector_size(&image.path)?, false)?)?
         };
         Ok(Source::from(disk.serial(serial).local()).options(image.facts.thin.then_some("discard")))
     }
 
     async fn release(&self, id: &str) -> Result<(), Status> {
-        let image = self.image_path(id);
-        self.thick.forget(&image);
-        Device::release(&image)?.into_iter().for_each(discard::restore);
+        let device = match self.pools.locate_for_unstage(id) {
+            Ok(Some((store, name))) => {
+                store.thick.forget(&store.volumes.path(name));
+                Device::release(&store.volumes.path(name))?
+            }
+            Ok(None) => None,
+            Err(_) => {
+                let device = last_device(id);
+                device.filter(|it| !it.is_temporary()).map(Device::detach).transpose()?;
+                device
+            }
+        };
+        device.into_iter().for_each(discard::restore);
         Ok(())
     }
 
+    async fn fault(&self, id: &str) -> Option<Fault> {
+        self.pools.fault_of(id)
+    }
+
     async fn expand(&self, id: &str, range: CapacityRange) -> Result<u64, Status> {
-        let image = self.volume(id)?;
+        let Found { store, image } = self.volume(id)?;
         let size = self.kind().grown_size(image.size, range)?;
         // After any other code, the kubelet would not mount the volume again until it has grown.
-        self.grow(image, size).map_err(|error| {
+        store.grow(image, size).map_err(|error| {
             let reason = format!("{}; the kubelet tries again for the next pod", error.message());
             Status::failed_precondition(reason)
         })?;
@@ -65,15 +90,12 @@ impl Storage for Driver {
 }
 
 impl Driver {
-    fn volume(&self, id: &str) -> Result<Image, Status> {
-        self.volumes.find(id)?.ok_or_else(|| not_found(id))
+    fn volume(&self, id: &str) -> Result<Found, Status> {
+        self.pools.find(Sort::Volume, id)?.ok_or_else(|| not_found(id))
     }
+}
 
-    /// A volume has to be unstaged also if its description is damaged, or its node was renamed.
-    fn image_path(&self, id: &str) -> PathBuf {
-        self.volumes.path(id.rsplit('/').next().unwrap_or_default())
-    }
-
+impl Store {
     /// Backup tools fill a raw block volume, and then use it as a file system.
     fn change_access_type(&self, image: &mut Image) -> Result<(), Status> {
         let refuse = |reason| Err(Status::failed_precondition(format!("{} {reason}", image.id)));
@@ -138,6 +160,10 @@ fn until_unmounted(device: Device) -> Result<Disk, Status> {
 fn serial(image: &Path) -> Result<String, Status> {
     let file = image.canonicalize().at(image)?;
     Ok(file.file_name().unwrap_or_default().to_string_lossy().into_owned())
+}
+
+fn last_device(id: &str) -> Option<Device> {
+    Device::last_with(&format!("{}.img", id.rsplit('/').next()?))
 }
 
 fn not_found(id: &str) -> Status {

@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use csi_node::At;
-use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, open, statfs, statvfs};
+use rustix::fs::{
+    IFlags, Mode, OFlags, StatVfsMountFlags, ioctl_getflags, ioctl_setflags, open, statfs, statvfs,
+};
 use tonic::Status;
 
-use crate::images::{Facts, Image, Images, Source};
+use crate::images::{Entry, Images};
 use crate::system::mounts;
 
 /// As the kernel identifies Btrfs.
@@ -35,34 +37,64 @@ impl Disk {
 
     /// Bytes for new volumes. What existing ones may still need is not among them.
     pub(crate) fn free_space(&self, volumes: &Images, snapshots: &Images) -> Result<u64, Status> {
-        let reserved = reserved(&volumes.list()?, &snapshots.list()?);
+        let reserved = reserved(&volumes.scan()?.0, &snapshots.scan()?.0);
         Ok(self.available()?.saturating_sub(reserved))
     }
 
     /// Bytes that volumes may take, new and existing ones together.
     pub(crate) fn available(&self) -> Result<u64, Status> {
+        Ok(self.room()?.available)
+    }
+
+    pub(crate) fn room(&self) -> Result<Room, Status> {
         let disk = statvfs(&self.dir).at(&self.dir)?;
         let kept = disk.f_blocks / 100 * u64::from(self.keep_free);
-        Ok(disk.f_bavail.saturating_sub(kept) * disk.f_frsize)
+        let [size, free, available] =
+            [disk.f_blocks, disk.f_bavail, disk.f_bavail.saturating_sub(kept)]
+                .map(|blocks| blocks.saturating_mul(disk.f_frsize));
+        Ok(Room { size, free, available })
+    }
+
+    pub(crate) fn is_read_only(&self) -> Result<bool, Status> {
+        Ok(statvfs(&self.dir).at(&self.dir)?.f_flag.contains(StatVfsMountFlags::RDONLY))
+    }
+}
+
+/// The bytes of a disk, as `df` shows them.
+#[derive(Clone, Copy)]
+pub(crate) struct Room {
+    pub(crate) size: u64,
+    pub(crate) free: u64,
+    /// Without the share that stays free.
+    pub(crate) available: u64,
+}
+
+impl Room {
+    /// File systems refuse writes before the last block is gone.
+    pub(crate) fn is_full(&self) -> bool {
+        self.free < (self.size / 100).min(16 << 20)
     }
 }
 
 /// Bytes that volumes may still need.
-fn reserved(volumes: &[Image], snapshots: &[Image]) -> u64 {
+pub(crate) fn reserved(volumes: &[Entry], snapshots: &[Entry]) -> u64 {
     // Snapshots are never written. Their volume needs new blocks for those that it shares with them, but only
     // once, however many snapshots there are.
     let mut shared = HashMap::new();
-    for Facts { source, reserved, .. } in snapshots.iter().map(|snapshot| &snapshot.facts) {
-        let most = shared.entry(source.as_ref().map(Source::id)).or_insert(0);
-        *most = *reserved.max(most);
+    for facts in snapshots.iter().filter_map(|snapshot| snapshot.facts.as_ref()) {
+        // The rest of the ID changes when the disk moves to another node.
+        let volume = facts.source.as_ref().and_then(|it| it.id().rsplit('/').next());
+        let most = shared.entry(volume).or_insert(0);
+        *most = facts.reserved.max(*most);
     }
-    let needed = |volume: &Image| {
+    let needed = |volume: &Entry| {
+        let facts = volume.facts.as_ref()?;
         // A thick volume may need its holes again.
-        let holes = if volume.facts.thin { 0 } else { volume.holes };
-        let shared = shared.get(&Some(&*volume.id)).copied().unwrap_or_default();
-        volume.facts.reserved + holes + shared
+        let holes = if facts.thin { 0 } else { volume.size.saturating_sub(volume.allocated) };
+        let shared = shared.get(&Some(&*volume.name)).copied().unwrap_or_default();
+        Some(facts.reserved + holes + shared)
     };
-    volumes.iter().map(needed).sum()
+    volumes.iter().filter_map(needed).sum()
 }
 
 /// On Btrfs, lets images keep the blocks that were taken for them. Otherwise each write takes new
@@ -96,11 +128,10 @@ mod tests {
 
     use super::*;
 
-    fn image(name: &str, source: Option<&str>, reserved: u64) -> Image {
+    fn image(name: &str, source: Option<&str>, reserved: u64) -> Entry {
         let facts = json!({"fs": "ext4", "source": source.map(|id| json!({"volume": id})), "reserved": reserved});
         let facts = serde_json::from_value(facts).unwrap();
-        let (id, name) = (format!("n/{name}"), name.to_owned());
-        Image { id, name, path: PathBuf::new(), size: 10, holes: 0, facts }
+        Entry { name: name.to_owned(), size: 10, allocated: 10, facts }
     }
 
     #[test]
@@ -117,7 +148,7 @@ mod tests {
     #[test]
     fn a_share_of_the_kubelets_disk_stays_free() {
         let folder = tempfile::tempdir().unwrap();
-        let images = Images::open(folder.path().join("volumes"), "node-1").unwrap();
+        let images = Images::at(folder.path(), "", "node-1");
         let free = |kubelet_dir: &str, keep_free| {
             let disk = Disk::new(folder.path(), Path::new(kubelet_dir), keep_free).unwrap();
             disk.free_space(&images, &images).unwrap()

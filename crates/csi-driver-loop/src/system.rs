@@ -1,8 +1,16 @@
-//! What the driver asks the kernel: its version, and its mounts.
+//! What the driver asks of the kernel: its version, its mounts, and calls that may hang.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use anyhow::bail;
 use csi_identity::Mounts;
 use csi_node::At;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use tonic::Status;
 
 /// XFS volumes need it: today's `mkfs.xfs` makes file systems that older kernels do not mount.
@@ -11,6 +19,36 @@ const OLDEST_KERNEL: (u32, u32) = (5, 10);
 /// All mounts that this process sees.
 pub(crate) fn mounts() -> Result<Mounts, Status> {
     Mounts::read().at("/proc/self/mountinfo")
+}
+
+/// Whether something is mounted at a directory. It does not read the mount table, which can be long.
+pub(crate) fn is_mount_point(dir: &Path) -> io::Result<bool> {
+    let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty())?;
+    Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Writes a small file in one step, also across a power cut.
+pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let new = path.with_file_name(format!(".{name}.new"));
+    let mut file = File::create(&new)?;
+    file.write_all(content).and_then(|()| file.sync_all())?;
+    fs::rename(new, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
+}
+
+/// Asks a disk on a separate thread. None if it has not answered in time.
+pub(crate) fn within<T: Send + 'static>(
+    limit: Duration,
+    question: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, answer) = mpsc::sync_channel(1);
+    // The caller may have given up.
+    thread::Builder::new()
+        .name("ask-disk".into())
+        .spawn(move || _ = sender.send(question()))
+        .ok()?;
+    answer.recv_timeout(limit).ok()
 }
 
 /// Fails on a kernel that is too old for the driver.

@@ -8,9 +8,6 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
-use std::{io, thread};
 
 use csi_node::At;
 use parking_lot::Mutex;
@@ -22,11 +19,9 @@ use crate::images::{allocate, holes};
 use crate::loop_device::Device;
 use crate::space::Disk;
 
-const INTERVAL: Duration = Duration::from_secs(2);
-
 /// The images that keep their space, with what is known about their holes.
-#[derive(Clone)]
-pub(crate) struct Thick(Arc<Mutex<HashMap<PathBuf, Holes>>>);
+#[derive(Default)]
+pub(crate) struct Thick(Mutex<HashMap<PathBuf, Holes>>);
 
 #[derive(Clone, Copy, Default)]
 struct Holes {
@@ -36,20 +31,13 @@ struct Holes {
 }
 
 impl Thick {
-    pub(crate) fn start(disk: Disk) -> io::Result<Self> {
-        let thick = Self(Arc::default());
-        let all = Arc::clone(&thick.0);
-        thread::Builder::new().name("keep-space".into()).spawn(move || {
-            loop {
-                thread::sleep(INTERVAL);
-                let images = all.lock().clone();
-                for (image, before) in images {
-                    let after = before.refill(&image, &disk);
-                    all.lock().entry(image).and_modify(|holes| *holes = after);
-                }
-            }
-        })?;
-        Ok(thick)
+    /// Fills the holes that have come since the last time.
+    pub(crate) fn refill(&self, disk: &Disk) {
+        let images = self.0.lock().clone();
+        for (image, before) in images {
+            let after = before.refill(&image, disk);
+            self.0.lock().entry(image).and_modify(|holes| *holes = after);
+        }
     }
 
     pub(crate) fn keep(&self, image: &Path, device: Device) {

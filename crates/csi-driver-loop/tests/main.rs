@@ -11,6 +11,7 @@ mod freeze;
 #[cfg(feature = "virtual-machine")]
 mod machine;
 mod node;
+mod pools;
 mod space;
 
 use std::env;
@@ -102,7 +103,11 @@ impl Node {
     }
 
     fn restart(&mut self) {
-        self.driver = spawn(&self.endpoint(), &self.data_dir, &[]);
+        self.restart_with(&[]);
+    }
+
+    fn restart_with(&mut self, options: &[&str]) {
+        self.driver = spawn(&self.endpoint(), &self.data_dir, options);
     }
 
     /// Lets the driver find this shell script in place of a tool.

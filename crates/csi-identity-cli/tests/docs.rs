@@ -222,7 +222,7 @@ fn anchor_of(heading: &str) -> String {
 #[test]
 fn images_are_built_with_all_packages() {
     let read = |file| fs::read_to_string(root().join(file)).unwrap();
-    let (manifest, files) = (read("Cargo.toml"), read("deploy/Dockerfile.dockerignore"));
+    let (manifest, files) = (read("Cargo.toml"), read(".dockerignore"));
     let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
     for member in members.split(", ") {
         let folder = member.trim_matches('"').trim_end_matches("/*");

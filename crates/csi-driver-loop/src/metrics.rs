@@ -1,0 +1,75 @@
+//! The numbers of pools and volumes for Prometheus. They come from memory, never from a disk.
+//!
+//! The text is written directly: a registry would keep a second copy of each volume's labels.
+
+use std::fmt::Write;
+
+use crate::pool::{Seen, State};
+use crate::usage::Volume;
+
+type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
+
+const OF_POOLS: [Gauge<Seen>; 8] = [
+    ("up", "Whether pods can write to its volumes", |it| Some(it.health.state.is_up().into())),
+    ("size_bytes", "Size of its disk", |it| Some(it.room?.size)),
+    ("free_bytes", "Free space of its disk", |it| Some(it.room?.free)),
+    ("available_bytes", "Room for new volumes", |it| {
+        Some(it.room?.available.saturating_sub(it.usage.as_ref()?.reserved))
+    }),
+    ("allocated_bytes", "What its volumes and snapshots take", |it| {
+        Some(it.usage.as_ref()?.allocated)
+    }),
+    ("promised_bytes", "That, and all that volumes may still take", |it| {
+        Some(it.usage.as_ref()?.promised)
+    }),
+    ("volumes", "Number of its volumes", |it| Some(it.usage.as_ref()?.volumes.len() as u64)),
+    ("snapshots", "Number of its snapshots", |it| Some(it.usage.as_ref()?.snapshots as u64)),
+];
+
+const OF_VOLUMES: [Gauge<Volume>; 2] = [
+    ("size_bytes", "Size of the volume", |it| Some(it.size)),
+    ("allocated_bytes", "What the volume takes on the disk", |it| Some(it.allocated)),
+];
+
+/// Writing to a string cannot fail.
+pub(crate) fn write(text: &mut String, mut pools: Vec<(String, Seen)>) {
+    pools.retain(|(_, seen)| seen.health.state != State::Absent);
+    describe(text, "pool_state", "1 for the current state of the pool");
+    for (pool, seen) in &pools {
+        for (state, name) in State::NAMES {
+            let value = u8::from(state == seen.health.state);
+            _ = writeln!(text, "csi_loop_pool_state{{pool=\"{pool}\",state=\"{name}\"}} {value}");
+        }
+    }
+    for (name, help, read) in OF_POOLS {
+        describe(text, &format!("pool_{name}"), help);
+        for (pool, value) in pools.iter().filter_map(|(pool, seen)| Some((pool, read(seen)?))) {
+            _ = writeln!(text, "csi_loop_pool_{name}{{pool=\"{pool}\"}} {value}");
+        }
+    }
+    for (name, help, read) in OF_VOLUMES {
+        describe(text, &format!("volume_{name}"), help);
+        for (pool, seen) in &pools {
+            for volume in seen.usage.iter().flat_map(|usage| &usage.volumes) {
+                _ = write!(text, "csi_loop_volume_{name}{{pool=\"{pool}\"");
+                add_label(text, "persistentvolume", &volume.name);
+                if let Some((namespace, claim)) =
+                    volume.claim.as_ref().and_then(|it| it.split_once('/'))
+                {
+                    add_label(text, "claim_namespace", namespace);
+                    add_label(text, "persistentvolumeclaim", claim);
+                }
+                _ = writeln!(text, "}} {}", read(volume).unwrap_or_default());
+            }
+        }
+    }
+}
+
+fn describe(text: &mut String, name: &str, help: &str) {
+    _ = writeln!(text, "# HELP csi_loop_{name} {help}.\n# TYPE csi_loop_{name} gauge");
+}
+
+fn add_label(text: &mut String, name: &str, value: &str) {
+    let value = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+    _ = write!(text, ",{name}=\"{value}\"");
+}

@@ -1,0 +1,83 @@
+//! Brings the state of the pools to the log, Probe, the health of the storage, and the metrics.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use csi_identity::{Plugin, Readiness, ReadinessHandle};
+use parking_lot::Mutex;
+
+use crate::metrics;
+use crate::pool::{Health, Seen, State};
+use crate::pools::Pools;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+struct Report {
+    pools: Pools,
+    readiness: ReadinessHandle,
+    /// By the name of each pool, or the ID of a lost disk.
+    last: Mutex<BTreeMap<String, Health>>,
+}
+
+/// Reports now. The future keeps it up to date.
+pub(crate) fn start(pools: Pools, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
+    let report = Arc::new(Report { pools, readiness: plugin.readiness(), last: Mutex::default() });
+    report.update();
+    let shown = Arc::clone(&report);
+    plugin.metrics().add_text(move |text| metrics::write(text, shown.all()));
+    async move {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            report.update();
+        }
+    }
+}
+
+impl Report {
+    /// Each pool as it is now, and each lost disk as one that is missing.
+    fn all(&self) -> Vec<(String, Seen)> {
+        let seen = |(name, health): (&String, &Health)| {
+            let pool = self.pools.all().find(|pool| pool.name == *name);
+            (name.clone(), pool.map_or_else(|| Seen::closed(health.clone()), |pool| pool.seen()))
+        };
+        self.last.lock().iter().map(seen).collect()
+    }
+
+    fn update(&self) {
+        self.find_twins();
+        let lost = self.pools.lost_disks().into_iter();
+        let lost = lost.map(|(disk, reason)| (disk, State::Missing.because(reason)));
+        let pools = self.pools.all().map(|pool| (pool.name.clone(), pool.health()));
+        let (new, mut last) = (BTreeMap::from_iter(lost.chain(pools)), self.last.lock());
+        for name in last.keys().filter(|name| !new.contains_key(*name)) {
+            self.readiness.set_fault(&format!("pool {name}"), None);
+        }
+        for (pool, health) in new.iter().filter(|(name, health)| last.get(*name) != Some(health)) {
+            let reason = &health.reason;
+            match health.state {
+                State::Ready => tracing::info!(pool, "pool is ready"),
+                State::Absent => tracing::info!(pool, reason, "pool is not used"),
+                _ => tracing::warn!(pool, reason, "pool has a fault"),
+            }
+            self.readiness.set_fault(&format!("pool {pool}"), health.fault());
+        }
+        *last = new;
+        // A full or read-only pool still counts: its pods have to end, which needs the registration.
+        let readiness = match self.pools.stores().next() {
+            Some(_) => Readiness::Ready,
+            None => Readiness::Starting("no pool can be read".into()),
+        };
+        self.readiness.set("pools", readiness);
+    }
+
+    fn find_twins(&self) {
+        for pool in self.pools.all() {
+            let disk = pool.disk_id();
+            let mut others = self.pools.all().filter(|it| it.name != pool.name && disk.is_some());
+            let twin = others.find(|it| it.disk_id() == disk).map(|it| it.name.clone());
+            *pool.twin.lock() = twin;
+        }
+    }
+}

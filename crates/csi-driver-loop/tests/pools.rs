@@ -1,0 +1,331 @@
+//! Several pools, and what operators see of them.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use super::*;
+
+/// A node whose pools are directories in its folder, and that serves metrics.
+struct Pools {
+    node: Node,
+    address: String,
+}
+
+impl Pools {
+    /// Runs a script in the folder, and starts with these pools as `NAME=DIR`.
+    async fn start(script: &str, pools: &[&str]) -> Self {
+        let mut pools_node = Self { node: Node::start().await, address: String::new() };
+        pools_node.sh(script);
+        pools_node.restart(pools).await;
+        pools_node
+    }
+
+    async fn restart(&mut self, pools: &[&str]) {
+        self.node.kill();
+        self.address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let folder = format!("={}/", path(self.node.folder.path()));
+        let pools = pools.iter().map(|it| format!("--pool={}", it.replace('=', &folder)));
+        let options = Vec::from_iter(pools.chain([format!("--http-endpoint={}", self.address)]));
+        self.node.restart_with(&Vec::from_iter(options.iter().map(String::as_str)));
+        self.node.until_ready().await;
+    }
+
+    fn sh(&self, script: &str) -> String {
+        run("sh", &["-ec", &format!("cd {}; {script}", path(self.node.folder.path()))])
+    }
+
+    async fn create(&mut self, name: &str, pool: &str) -> Result<Volume, Status> {
+        self.node.create(in_pool(pool, request(name, MIB, raw()))).await
+    }
+
+    fn metrics(&self) -> String {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        answer
+    }
+
+    /// Waits until metrics, Probe and health agree on the state of `fast`. Returns the reason.
+    async fn until_fast_is(&mut self, state: &str) -> String {
+        let line = format!("csi_loop_pool_state{{pool=\"fast\",state=\"{state}\"}} 1");
+        let (client, start) = (Client::new(self.node.endpoint(), LIMIT), Instant::now());
+        loop {
+            let is_shown = self.metrics().contains(&line);
+            let (ready, faults) = client.probe_with_faults().await.unwrap();
+            let health =
+                self.node.node.node_get_storage_health(NodeGetStorageHealthRequest::default());
+            let health = health.await.unwrap().into_inner().backend_health;
+            let entries = Vec::from_iter(health.into_iter().map(|it| it.message));
+            assert_eq!(ready, Some(true));
+            if is_shown && faults.is_none() == (state == "ready") && entries == faults.as_slice() {
+                return faults.unwrap_or_default();
+            }
+            assert!(start.elapsed() < LIMIT * 3, "not {state}: {faults:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn room(&mut self, pool: &str) -> i64 {
+        let parameters = [("pool".into(), pool.into())].into();
+        let request = GetCapacityRequest { parameters, ..Default::default() };
+        self.node.controller.get_capacity(request).await.unwrap().into_inner().available_capacity
+    }
+
+    /// The default pool works whatever has happened to the other.
+    async fn assert_only_fast_has_stopped(&mut self) {
+        assert_eq!(self.room("fast").await, 0);
+        assert_eq!(code(self.create("refused", "fast").await), Code::ResourceExhausted);
+        assert!(self.room("default").await > 0);
+        let volume = self.create("other", "default").await.unwrap();
+        for _ in 0..2 {
+            self.node.delete(&volume).await.unwrap();
+        }
+    }
+
+    async fn assert_not_deleted(&mut self, volume: &Volume, reason: &str) {
+        let error = self.node.delete(volume).await.unwrap_err();
+        assert!(error.code() == Code::Unavailable && error.message().contains(reason), "{error}");
+        let list = self.node.controller.list_volumes(ListVolumesRequest::default()).await;
+        assert_eq!(code(list), Code::Unavailable);
+    }
+}
+
+fn in_pool(pool: &str, mut request: CreateVolumeRequest) -> CreateVolumeRequest {
+    request.parameters.insert("pool".into(), pool.into());
+    request
+}
+
+const TWO: [&str; 2] = ["fast=a", "slow=b"];
+const PREPARE: &str = "mkdir -p a/volumes b/volumes";
+
+#[tokio::test]
+async fn volumes_and_copies_are_in_the_pool_of_their_class() {
+    let mut pools = Pools::start("mkdir -p a/volumes b", &TWO).await;
+    let fast = pools.create("one", "fast").await.unwrap();
+    assert_eq!(fast.volume_id, format!("node-1/{}/one", pools.sh("cat a/disk-id").trim()));
+    // The class was replaced while the first answer was on its way.
+    assert_eq!(pools.create("one", "").await.unwrap(), fast);
+    pools.sh("printf text | dd of=a/volumes/one.img conv=notrunc");
+    let snapshot = pools.node.snapshot(&fast, "monday").await.unwrap();
+    for (name, source) in
+        [("clone", from_volume(&fast.volume_id)), ("restored", from_snapshot(&snapshot))]
+    {
+        let copy =
+            CreateVolumeRequest { volume_content_source: source, ..request(name, MIB, raw()) };
+        assert_eq!(pools.node.create(copy).await.unwrap().volume_id, format!("node-1/{name}"));
+        assert_eq!(pools.sh(&format!("head -c4 data/volumes/{name}.img")), "text");
+    }
+    assert_eq!(pools.sh("ls a/snapshots"), "monday.img\nmonday.json\n");
+
+    for (pool, reason) in
+        [("slow", "not on this node"), ("slwo", "expected one of default, fast, slow")]
+    {
+        let error = pools.create("two", pool).await.unwrap_err();
+        assert!(
+            error.code() == Code::ResourceExhausted && error.message().contains(reason),
+            "{error}"
+        );
+        assert_eq!(pools.room(pool).await, 0);
+    }
+    assert_eq!(pools.sh("ls -A b"), "");
+    assert!(!pools.metrics().contains("slow"));
+}
+
+#[tokio::test]
+async fn changed_settings_lose_no_volume() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let (named, plain) =
+        (pools.create("named", "fast").await.unwrap(), pools.create("plain", "").await.unwrap());
+
+    pools.restart(&["fast=b"]).await;
+    pools.assert_not_deleted(&named, "no pool has the disk that pool fast had in").await;
+    let disk = pools.sh("cat a/disk-id");
+    assert!(pools.metrics().contains(&format!("csi_loop_pool_up{{pool=\"{}\"}} 0", disk.trim())));
+    // For a rollback
+    assert!(pools.sh("cat place-of-volumes").starts_with(&pools.node.path("data\n")));
+
+    pools.node.data_dir = pools.node.folder.path().join("new");
+    pools.restart(&[]).await;
+    pools.assert_not_deleted(&plain, "no pool has the disk that pool default had in").await;
+
+    // Also without the files with their IDs
+    pools.sh("rm a/disk-id data/disk-id");
+    pools.restart(&["renamed=a", "former=data"]).await;
+    for volume in [&named, &plain, &named, &plain] {
+        pools.node.delete(volume).await.unwrap();
+    }
+    assert_eq!(pools.sh("find . -name '*.img'"), "");
+}
+
+#[tokio::test]
+async fn a_repeated_deletion_spares_an_image_of_the_same_name_in_another_pool() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let old = pools.create("one", "fast").await.unwrap();
+    pools.node.delete(&old).await.unwrap();
+    pools.create("one", "slow").await.unwrap();
+    pools.node.delete(&old).await.unwrap();
+    pools.node.delete(&Volume { volume_id: "node-1/one".into(), ..old }).await.unwrap();
+    assert_eq!(pools.sh("find . -name '*.img'"), "./b/volumes/one.img\n");
+}
+
+#[tokio::test]
+async fn a_disk_and_its_copy_are_both_refused() {
+    let mut pools = Pools::start("mkdir -p a/volumes b", &["fast=a"]).await;
+    let volume = pools.create("one", "fast").await.unwrap();
+    pools.sh("cp -a a/. b; rm a/volumes/*");
+    pools.restart(&TWO).await;
+    pools.assert_not_deleted(&volume, "has the same disk-id").await;
+    pools.restart(&["fast=b"]).await;
+    pools.node.delete(&volume).await.unwrap();
+    assert_eq!(pools.sh("find . -name '*.img'"), "");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_directory_under_the_disk_gets_no_volume() {
+    let mut pools = Pools::start("mkdir -p a/volumes; mount -t tmpfs tmpfs a", &["fast=a"]).await;
+    pools.sh("umount --lazy a");
+    pools.create("one", "fast").await.unwrap_err();
+    pools.until_fast_is("missing").await;
+    pools.restart(&["fast=a"]).await;
+    pools.until_fast_is("missing").await;
+    assert_eq!(pools.sh("find a"), "a\na/volumes\n");
+}
+
+#[tokio::test]
+async fn the_missing_disk_of_an_earlier_version_is_noticed() {
+    let mut pools = Pools::start("mkdir -p a/volumes", &["fast=a"]).await;
+    pools.node.kill();
+    pools.sh(r"rm -r disks data/*; printf '%s\n/' $PWD/data >place-of-volumes");
+    pools.node.restart();
+    assert!(!pools.node.driver.wait().unwrap().success());
+    assert!(pools.node.log().contains("are gone; mount their disk"));
+
+    pools.restart(&["fast=a"]).await;
+    let old = Volume { volume_id: "node-1/old".into(), ..Default::default() };
+    pools.assert_not_deleted(&old, "are gone").await;
+    pools.create("new", "fast").await.unwrap();
+    assert_eq!(pools.sh("ls -A data"), "");
+    pools.sh("rm disks/_default");
+    wait_for("the pool starts empty", || pools.metrics().contains(r#"up{pool="default"} 1"#));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_that_is_full_read_only_or_gone_stops_only_its_pool() {
+    // The second mount keeps the files while the first is gone.
+    let disk = "mkdir a disk; mount -t tmpfs -o size=64M tmpfs disk; mount --bind disk a";
+    let mut pools = Pools::start(disk, &["fast=a"]).await;
+    let volume = pools.create("one", "fast").await.unwrap();
+    for (fault, state, repair) in [
+        ("! cat /dev/zero >a/other", "full", "rm a/other"),
+        ("mount -o remount,bind,ro a", "read_only", "mount -o remount,bind,rw a"),
+        ("umount --lazy a", "missing", r#"[ -z "$(ls -A a)" ]; mount --bind disk a"#),
+    ] {
+        pools.sh(fault);
+        if state == "missing" {
+            // Also before the driver has noticed
+            assert_eq!(code(pools.node.delete(&volume).await), Code::Unavailable);
+            pools.restart(&["fast=a"]).await;
+        }
+        assert!(pools.until_fast_is(state).await.starts_with("pool fast: "));
+        pools.assert_only_fast_has_stopped().await;
+        pools.sh(repair);
+        pools.until_fast_is("ready").await;
+    }
+    pools.node.delete(&volume).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn pods_end_without_their_disk() {
+    let disk = "mkdir a disk; mount -t tmpfs tmpfs disk; mount --bind disk a";
+    let mut pools = Pools::start(disk, &["fast=a"]).await;
+    let (mut volumes, uid) = (Vec::new(), format!("pvc-{:035}", fastrand::u64(..)));
+    for (name, capability) in [(format!("{uid}a"), raw()), (format!("{uid}b"), mounted(""))] {
+        let wanted = in_pool("fast", request(&name, 16 * MIB, capability.clone()));
+        let volume = pools.node.create(wanted).await.unwrap();
+        pools.node.stage(&volume, capability).await.unwrap();
+        volumes.push(volume);
+    }
+    pools.sh("umount --lazy a");
+    pools.restart(&["fast=a"]).await;
+    let reason = pools.until_fast_is("missing").await;
+    for volume in &volumes {
+        let volume_id = volume.volume_id.clone();
+        let request = NodeGetVolumeHealthRequest { volume_id, ..Default::default() };
+        let health = pools.node.node.node_get_volume_health(request).await.unwrap().into_inner();
+        assert_eq!(health.volume_health.unwrap().health_statuses[0].message, reason);
+        pools.node.unstage(volume).await.unwrap();
+    }
+    let attached = || run("losetup", &["--list", "--output=BACK-FILE"]);
+    wait_for("the devices are free", || !attached().contains(&uid));
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn a_disk_that_hangs_delays_no_scrape_and_stops_only_its_pool() {
+    let mut pools = Pools::start("mkdir a disk", &[]).await;
+    let mut bindfs = Command::new("bindfs");
+    let mut server =
+        bindfs.args(["-f", &pools.node.path("disk"), &pools.node.path("a")]).spawn().unwrap();
+    wait_for("it is mounted", || !pools.node.mounts().is_empty());
+    pools.restart(&["fast=a"]).await;
+    pools.sh(&format!("kill -STOP {}", server.id()));
+    let test = tokio::spawn(async move {
+        // Before the driver has noticed
+        pools.create("early", "default").await.unwrap();
+        assert!(pools.until_fast_is("hanging").await.ends_with("does not answer"));
+        pools.assert_only_fast_has_stopped().await;
+        pools
+    });
+    let result = tokio::time::timeout(LIMIT * 4, test).await;
+    run("kill", &["-CONT", &server.id().to_string()]);
+    let mut pools = result.unwrap().unwrap();
+    pools.until_fast_is("ready").await;
+    server.kill().unwrap();
+    server.wait().unwrap();
+    pools.until_fast_is("failed").await;
+}
+
+#[tokio::test]
+async fn metrics_and_list_show_each_volume() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let mut thin = in_pool("slow", request("a\"b", 64 * MIB, raw()));
+    let claim =
+        [("csi.storage.k8s.io/pvc/namespace", "shop"), ("csi.storage.k8s.io/pvc/name", "data")];
+    thin.parameters
+        .extend([("thin", "true")].iter().chain(&claim).map(|it| (it.0.into(), it.1.into())));
+    let id = pools.node.create(thin).await.unwrap().volume_id;
+    let labels = r#"pool="slow",persistentvolume="a\"b",claim_namespace="shop",persistentvolumeclaim="data""#;
+    for line in [
+        format!("csi_loop_volume_size_bytes{{{labels}}} {}\n", 64 * MIB),
+        format!("csi_loop_volume_allocated_bytes{{{labels}}} 0\n"),
+        "csi_loop_pool_volumes{pool=\"fast\"} 0\n".into(),
+        "csi_plugin_ready 1\n".into(),
+    ] {
+        wait_for(&line, || pools.metrics().contains(&line));
+    }
+
+    let metrics = pools.metrics();
+    let bytes = |name| {
+        let start = format!("csi_loop_pool_{name}_bytes{{pool=\"slow\"}} ");
+        metrics.lines().find_map(|line| line.strip_prefix(&start)).unwrap().parse::<i64>().unwrap()
+    };
+    assert_eq!(bytes("promised") - bytes("allocated"), 64 * MIB);
+
+    let mut list = Command::new(env!("CARGO_BIN_EXE_csi-driver-loop"));
+    list.args(["list", "--endpoint", &pools.node.endpoint().to_string()]);
+    let output = list.args(["--kubeconfig", &pools.node.path("none")]).output().unwrap();
+    let (table, errors) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let row = Vec::from_iter(table.lines().nth(1).unwrap().split_whitespace());
+    // Without an answer of the cluster, nothing is called unknown.
+    assert_eq!(row, [&*id, "slow", "volume", "64Mi", "0", "no", "shop/data", "?"]);
+    assert!(
+        output.status.code() == Some(1) && errors.contains("cannot ask the cluster"),
+        "{errors}"
+    );
+}
