@@ -1,15 +1,17 @@
 """The chart of csi-driver-loop: its installation, its values, and mistakes that it refuses."""
 
+import json
 import re
 import shutil
+from pathlib import Path
 
 import pytest
 
-from harness import cluster, loop
-from harness.cluster import DATA, helm, kubectl
+from harness import cluster, leftovers, loop
+from harness.cluster import DATA, KUBELET, helm, kubectl
 from harness.loop import CHART, OPTIONS
 from harness.processes import Failure
-from harness.workloads import create, wait_until_ready
+from harness.workloads import create, execute, wait_until_ready
 
 VALUES = {
     "dataDirectory=/data": "additional properties 'dataDirectory' not allowed",
@@ -19,6 +21,23 @@ VALUES = {
     "driverName=Loop": 'driverName: expected lower-case letters, digits, dots and dashes, got "Loop"',
     "startupTaint=a:NoSchedule": "startupTaint: expected a key without value and effect",
     "startupTaint=a,sidecars=true": "startupTaint: nothing would remove the taint",
+    "pools.fast=mnt/fast": 'pools.fast: expected an absolute path, got "mnt/fast"',
+    "pools.fast=/fast": "pools.fast: the driver mounts the parent of /fast, and / would hide files of its container",
+    "pools.fast=/mnt/../usr/lib/fast": "and /usr/lib would hide files of its container",
+    "pools.Fast=/mnt/fast": 'pools: expected a name of up to 63 lower-case letters, digits and dashes, got "Fast"',
+    "pools.default=/mnt/fast": "pools.default: this is the name of the pool in dataDir",
+    "pools.a=/mnt/a,pools.b=/mnt/a/": "pools.b: /mnt/a is also the directory of pools.a",
+    f"pools.a={DATA}": f"pools.a: {DATA} is also the directory of dataDir",
+    "pools.a=/mnt/a,images.driver=csi-driver-loop:0.1.1": "pools: the image of 0.1.1 has no pools",
+    "storageClass.pool=a": 'storageClass.pool: expected one of default, got "a"',
+    "pools.a=/mnt/a,storageClasses.b.pool=b": 'storageClasses.b.pool: expected one of default, a, got "b"',
+    "storageClasses.loop.thin=true": "storageClasses.loop: storageClass.name has this name too",
+    "storageClasses.a.name=b": "storageClasses.a.name: the key is the name of the class",
+    "storageClasses.A.thin=true": "storageClasses.A: expected lower-case letters",
+    "storageClasses.a.type=xfs": "additional properties 'type' not allowed",
+    "podLabels.app=other": "podLabels.app: the DaemonSet selects its pods by this label",
+    "monitoring.rules.enabled=true": "monitoring.rules: nothing scrapes the driver",
+    "monitoring.rules.enabled=true,monitoring.rules.selector=a,monitoring.rules.disabled={Full}": 'got "Full"',
 }
 # What a second installation needs for itself, and what is said without it
 SECOND = {
@@ -30,6 +49,17 @@ SECOND = {
 MIRRORED = "--set=images.driver=mirror.example.org/csi-driver-loop:v0.1.0"
 # `--reuse-values` from an older release leaves the values unset.
 UNSET = "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"
+NEWER_KEYS = ["pools", "storageClasses", "monitoring", "imagePullSecrets", "resources", "sidecarResources", "labels"]
+NEWER_KEYS += ["annotations", "podLabels", "podAnnotations", "priorityClassName", "storageClass.pool"]
+NEWER_KEYS += [f"{name}.{key}" for name in ("storageClass", "snapshotClass") for key in ("labels", "annotations")]
+NEWER_KEYS += ["storageClass.mountOptions", "storageClass.allowedTopologies"]
+# The directories of pools, and what the driver mounts for them
+POOL_MOUNTS = {
+    "/mnt/fast /mnt/slow/ /srv/big": ["/mnt", "/srv"],
+    "/mnt/fast /mnt/fast/inner /mnt/disks/slow /mnt-2/a": ["/mnt", "/mnt-2"],
+    f"{DATA}/fast {DATA}/disks/slow {KUBELET}/big": [],
+    f"{DATA}-2/fast": [f"{DATA}-2"],
+}
 
 
 def test_ready_without_snapshots_and_with_them():
@@ -70,6 +100,99 @@ def test_data_directory_above_that_of_the_kubelet():
 
 def test_selinux():
     assert "path: /sys/fs/selinux" in template("--set=seLinux=true")
+    for is_on in (True, False):
+        _, *sidecars = pod_of(objects(f"--set=sidecars=true,seLinux={is_on}"))["spec"]["containers"]
+        assert {"seLinuxOptions" in it["securityContext"] for it in sidecars} == {is_on}
+
+
+def test_openshift_allows_the_pods():
+    assert "securitycontextconstraints" in template("--api-versions=security.openshift.io/v1")
+    assert "securitycontextconstraints" not in template()
+
+
+def test_oldest_kubernetes():
+    assert "kind: DaemonSet" in template("--kube-version=1.24.0-eks-1")
+    expect_refusal("chart requires kubeVersion", "template", "loop", CHART, "--kube-version=1.23.17")
+
+
+def test_values_of_older_releases_give_the_same_objects():
+    for sidecars in ("--set=sidecars=true", "--set=sidecars=false"):
+        options = [sidecars, loop.WITH_SNAPSHOTS]
+        assert template(*options, *(f"--set={key}=null" for key in NEWER_KEYS)) == template(*options)
+
+
+@pytest.mark.parametrize("directories", POOL_MOUNTS)
+def test_parents_of_pools_are_mounted(directories):
+    pod = pod_of(objects(*(f"--set=pools.p{number}={it}" for number, it in enumerate(directories.split()))))["spec"]
+    paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"]}
+    mounts = [it for it in pod["containers"][0]["volumeMounts"] if it.get("mountPropagation") == "HostToContainer"]
+    assert [it["mountPath"] for it in mounts] == [str(DATA), *POOL_MOUNTS[directories]]
+    assert all(paths[it["name"]] == it["mountPath"] for it in mounts)
+
+
+def test_pool_next_to_the_kubelet(loop_driver):
+    """Its parent includes the mounts of all volumes."""
+    pool = Path("/var/lib/next")
+    (pool / "volumes").mkdir(parents=True)
+    values = f"--set=pools.next={pool},storageClasses.next.pool=next,storageClasses.next.mountOptions={{noatime}}"
+    loop.upgrade(values)
+    create("next", "next", "50Mi")
+    wait_until_ready("next")
+    assert "noatime" in execute("next", "grep /data /proc/mounts")
+    assert len(list(pool.glob("volumes/*.img"))) == 1
+    # The new pod starts with a copy of that mount.
+    loop.upgrade(values, "--set=podAnnotations.restart=1")
+    leftovers.delete_workloads()
+    leftovers.nothing_is_left()
+    assert not list(pool.glob("volumes/*"))
+
+    changed = 'StorageClass next has "next", which cannot change to "default"; choose a new name in storageClasses'
+    with pytest.raises(Failure, match=changed):
+        loop.upgrade(values, "--set=storageClasses.next.pool=default")
+    second = [f"--set={it}" for it in (*SECOND, f"pools.other={pool}")]
+    expect_refusal(f"another installation has its volumes in {pool}", "install", "second", CHART, *second)
+    loop.upgrade()
+    shutil.rmtree(pool)
+
+
+def test_classes_have_their_own_defaults():
+    values = "--set=pools.a=/mnt/a,storageClass.fsType=xfs,storageClasses.a.pool=a,storageClasses.b.pool=default"
+    found = objects(values, "--set=storageClasses.b.thin=true,storageClasses.b.default=true,storageClasses.gone=null")
+    classes = {it["metadata"]["name"]: it for it in found if it["kind"] == "StorageClass"}
+    assert {name: it["parameters"] for name, it in classes.items()} == {
+        "loop": {"csi.storage.k8s.io/fstype": "xfs", "thin": "false"},
+        "a": {"csi.storage.k8s.io/fstype": "ext4", "thin": "false", "pool": "a"},
+        "b": {"csi.storage.k8s.io/fstype": "ext4", "thin": "true"},
+    }
+    key = "storageclass.kubernetes.io/is-default-class"
+    assert [name for name, it in classes.items() if it["metadata"]["annotations"][key] == "true"] == ["b"]
+
+
+def test_metadata_and_resources():
+    values = [
+        "labels.team=1",
+        "labels.app=mine",
+        "annotations.note=a",
+        "podLabels.tier=b",
+        "podAnnotations.scrape=true",
+    ]
+    values += ["imagePullSecrets[0].name=mirror", "resources.limits.memory=1Gi", "monitoring.dashboard.enabled=true"]
+    found = objects("--namespace=storage", *(f"--set={it}" for it in values))
+    assert {(it["metadata"]["labels"]["team"], it["metadata"]["annotations"]["note"]) for it in found} == {("1", "a")}
+    namespaced = {it["kind"] for it in found if it["metadata"].get("namespace") == "storage"}
+    assert namespaced == {"ServiceAccount", "Role", "RoleBinding", "DaemonSet", "ConfigMap"}
+    pod = pod_of(found)
+    assert pod["metadata"] == {"labels": {"app": "loop", "team": "1", "tier": "b"}, "annotations": {"scrape": "true"}}
+    assert pod["spec"]["imagePullSecrets"] == [{"name": "mirror"}]
+    assert pod["spec"]["containers"][0]["resources"]["limits"] == {"memory": "1Gi"}
+
+
+def test_rules_can_be_disabled_and_select_another_job():
+    rules = "--set=monitoring.rules.enabled=true,monitoring.rules.disabled={CSILoopDiskFilling}"
+    manifest = template(rules, '--set=monitoring.rules.selector=job="mine"')
+    assert "CSILoopDiskNearlyFull" in manifest
+    assert "CSILoopDiskFilling" not in manifest
+    assert set(re.findall('job=~?"[^"]*"', manifest)) == {'job="mine"'}
 
 
 @pytest.mark.parametrize("value", VALUES)
@@ -108,6 +231,18 @@ def test_uninstalled_driver_leaves_the_csinode(loop_driver):
 
 def template(*options):
     return helm("template", "loop", CHART, *options)
+
+
+def objects(*options):
+    """What `template` prints, parsed."""
+    parse = r"""patch --local --filename=- --type=merge --patch={} --output='jsonpath={@}{"\n"}'"""
+    text = kubectl(parse, input=template(*options))
+    return [json.loads(line) for line in text.splitlines()]
+
+
+def pod_of(found):
+    [daemon_set] = [it for it in found if it["kind"] == "DaemonSet"]
+    return daemon_set["spec"]["template"]
 
 
 def expect_refusal(message, *arguments):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import cluster
+from harness import cluster, loop
 from harness.build import DRIVER_PAGE, NEWCOMER
 from harness.cluster import kubectl, until
 from harness.leftovers import nothing_is_left
@@ -61,7 +61,11 @@ def test_inline_volume_of_the_example():
 
 
 def test_manifests_in_the_readme_of_csi_driver_loop():
-    manifest = "---\n".join(blocks(LOOP_PAGE, "yaml"))
+    examples = blocks(LOOP_PAGE, "yaml")
+    for values in (it for it in examples if "apiVersion:" not in it):
+        (cluster.WORK / "values.yaml").write_text(values)
+        cluster.helm("template", "loop", loop.CHART, f"--values={cluster.WORK}/values.yaml")
+    manifest = "---\n".join(it for it in examples if "apiVersion:" in it)
     cluster.import_images(manifest)
     kubectl("apply -f -", input=manifest)
     kubectl("wait --for=condition=Ready pod --all --timeout=120s")

@@ -10,7 +10,8 @@ dataDir: /var/lib/csi-driver-loop
 
 # More pools, which a class chooses by name. A node has a pool if a disk is mounted at that directory, or if you have
 # created a directory `volumes` in it. The driver gets the parent directory, so that disks can come and go while it runs.
-# That parent cannot be / or a directory of the system, such as /usr or /var.
+# That parent cannot be / or a directory of the system, such as /usr or /var. To remove a pool or a class with
+# `--set KEY=null`, use --reset-then-reuse-values: with --reuse-values, Helm keeps it.
 #
 #   pools:
 #     fast: /mnt/fast

@@ -1,4 +1,4 @@
-{{- /* The directory of each named pool, as JSON. A null removes a pool that earlier values had. */}}
+{{- /* The directory of each named pool, as JSON. A null removes a pool that an earlier values file has. */}}
 {{- define "csi-driver-loop.pools" }}
 {{- $pools := dict }}
 {{- range $name, $path := .Values.pools }}
