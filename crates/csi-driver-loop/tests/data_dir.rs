@@ -158,6 +158,18 @@ async fn a_second_driver_waits_and_is_alive() {
     second.wait().unwrap();
 }
 
+#[tokio::test]
+async fn a_second_driver_takes_over_the_socket_and_keeps_its_port() {
+    let mut first = Node::start().await;
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let second = spawn(&first.endpoint(), &first.data_dir, &["--http-endpoint", &port]);
+    wait_for("it answers health checks", || TcpStream::connect(&port).is_ok());
+    first.kill();
+    first.driver = second;
+    first.until_ready().await;
+    TcpStream::connect(&port).unwrap();
+}
+
 /// One call of `losetup` for each would take more than ten seconds.
 #[tokio::test]
 async fn many_volumes_do_not_delay_the_start() {

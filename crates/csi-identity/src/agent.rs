@@ -103,11 +103,11 @@ impl Agent {
         let result = match self.registrar {
             Some(registrar) => registrar.run(&mut shutdown).await,
             None => {
-                shutdown.await;
-                return Ok(());
+                shutdown.as_mut().await;
+                Ok(())
             }
         };
-        match result {
+        let result = match result {
             Err(error @ Error::RegistryRemoved(_)) if self.is_in_plugin && !http.is_empty() => {
                 tracing::error!("{error}");
                 self.health.request_restart(error.to_string());
@@ -115,6 +115,9 @@ impl Agent {
                 Ok(())
             }
             result => result,
-        }
+        };
+        // The caller may bind the same port next. Dropping the tasks would close it only later.
+        http.shutdown().await;
+        result
     }
 }
