@@ -35,8 +35,12 @@ pub(crate) async fn volume_health(
         Some(Fault::Degraded(reason)) => entries.push(entry(Degraded, "StorageDegraded", &reason)),
         Some(fault) => return vec![entry(Inaccessible, "StorageUnreachable", fault.reason())],
     }
+    let mounts = || points(request).ok().map(|points| points.map(|it| Some(it?.id)));
+    let before = mounts();
     entries.extend(match examine(storage, request, limit.min(LONGEST_WAIT)).await {
         Ok(None) => None,
+        // No lock keeps a pod from ending meanwhile.
+        _ if mounts() != before => None,
         Ok(Some(it)) if it == TURNED_READ_ONLY => Some(entry(Degraded, "TurnedReadOnly", &it)),
         Ok(Some(reason)) => Some(entry(Inaccessible, "MountUnusable", &reason)),
         Err(error) => {
@@ -57,9 +61,7 @@ async fn examine(
     request: &NodeGetVolumeHealthRequest,
     limit: Duration,
 ) -> Result<Option<String>, Status> {
-    let point = |path: &str| if path.is_empty() { Ok(None) } else { Point::at(Path::new(path)) };
-    let published = point(&request.volume_publish_path)?;
-    let staged = point(&request.staging_target_path)?;
+    let [published, staged] = points(request)?;
     for point in published.iter().chain(&staged) {
         if let Err(reason) = look(point, limit)? {
             return Ok(Some(reason));
@@ -67,16 +69,18 @@ async fn examine(
     }
     // After the mounts, because the driver may look at storage that hangs, and has no time limit.
     let source = storage.find(&request.volume_id).await?;
-    if published.is_none() && staged.is_none() {
-        return Ok(None);
-    }
-    let gone = || Ok(Some("the volume is mounted, but no longer attached to this node".into()));
+    // For a raw block volume, the kubelet names no mount.
+    let is_mounted = published.is_some() || staged.is_some();
+    let gone = || {
+        Ok(is_mounted.then(|| "the volume is mounted, but no longer attached to this node".into()))
+    };
     let source = match source.map(|it| it.kind) {
         None => return gone(),
         Some(Kind::Disk(disk)) => match disk.open_if_there()? {
             Some(device) => Kind::Disk(device),
             None => return gone(),
         },
+        Some(_) if !is_mounted => return Ok(None),
         Some(other) => other.open(limit)?,
     };
     match (staged, &source) {
@@ -91,6 +95,12 @@ async fn examine(
         }
         (None, _) => Ok(None),
     }
+}
+
+/// The mounts at the publish path and at the staging path.
+fn points(request: &NodeGetVolumeHealthRequest) -> Result<[Option<Point>; 2], Status> {
+    let point = |path: &str| if path.is_empty() { Ok(None) } else { Point::at(Path::new(path)) };
+    Ok([point(&request.volume_publish_path)?, point(&request.staging_target_path)?])
 }
 
 fn entry(status: VolumeHealthErrorType, reason: &str, message: &str) -> VolumeHealthEntry {
