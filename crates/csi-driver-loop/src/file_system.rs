@@ -68,6 +68,9 @@ impl FileSystem {
                 mkfs.args(["-q", "-f", "-ssize=4096", "-K"]);
             }
         }
-        run(mkfs.arg(image)).map(drop)
+        run(mkfs.arg(image)).map(drop).map_err(|error| {
+            let noise = " is mounted; mke2fs forced anyway. Hope /etc/mtab is incorrect.";
+            Status::new(error.code(), error.message().replace(noise, ":"))
+        })
     }
 }

@@ -69,6 +69,9 @@ pub(crate) struct Facts {
     /// Whether it was created as a raw block volume, and has got its file system from its user.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) was_raw: bool,
+    /// Whether it was created with the blocks of its source, and not with a copy of them.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(crate) shares_blocks: bool,
     /// The disk that its ID names. None if it was created in the default pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) disk: Option<String>,
@@ -98,11 +101,26 @@ pub(crate) enum Source {
 impl Facts {
     pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
         let (created, disk, claim) = (SystemTime::now(), None, None);
-        Self { fs, thin, source, created, reserved: 0, was_raw: false, disk, claim }
+        Self {
+            fs,
+            thin,
+            source,
+            created,
+            reserved: 0,
+            was_raw: false,
+            shares_blocks: false,
+            disk,
+            claim,
+        }
     }
 }
 
 impl Source {
+    /// The rest of the ID changes when the disk moves to another node.
+    pub(crate) fn name(&self) -> &str {
+        self.id().rsplit('/').next().unwrap_or_default()
+    }
+
     pub(crate) fn id(&self) -> &str {
         match self {
             Self::Volume(id) | Self::Snapshot(id) => id,
@@ -255,9 +273,9 @@ impl Images {
             let file = self.begin(name)?;
             if let Some(from) = from
                 && copy(from, &file)?
-                && !(from.facts.thin && facts.thin)
             {
-                facts.reserved = from.size;
+                facts.shares_blocks = true;
+                facts.reserved = if from.facts.thin && facts.thin { 0 } else { from.size };
             }
             resize(&file, size, facts.thin).at(&new_image)?;
             if let (None, Some(fs)) = (from, facts.fs) {

@@ -152,7 +152,9 @@ async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [Row]) -> anyhow::Res
     let keys = rows.iter().map(|row| key(row.kind == "snapshot", &row.id));
     let mut objects: HashMap<_, Vec<Known>> = keys.map(|key| (key, Vec::new())).collect();
     let add = |it: Known| {
-        objects.get_mut(&key(it.is_snapshot, &it.handle)).map_or((), |all| all.push(it))
+        if let Some(all) = objects.get_mut(&key(it.is_snapshot, &it.handle)) {
+            all.push(it);
+        }
     };
     inventory(client, add).await?;
     for row in rows {

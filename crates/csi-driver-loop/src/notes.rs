@@ -29,6 +29,8 @@ pub(crate) struct Note {
     pub(crate) dir: PathBuf,
     /// Where the directory is on its disk: `/` if it is the whole disk.
     pub(crate) place: PathBuf,
+    /// As `statvfs` identifies it.
+    pub(crate) file_system: Option<u64>,
     pub(crate) has_images: bool,
     /// Whether it has images whose IDs name no disk.
     pub(crate) has_plain_ids: bool,
@@ -42,12 +44,18 @@ impl Notes {
     /// Takes over what an earlier version has noted, and forgets empty disks that no pool has now.
     pub(crate) fn update(&self, node: &str, dirs: &[&Path]) {
         let earlier = fs::read_to_string(self.0.with_file_name(EARLIER_FILE)).unwrap_or_default();
-        if let Some((dir, place)) = earlier.split_once('\n').filter(|_| !self.0.exists()) {
+        if let Some((dir, place)) = earlier.split_once('\n')
+            && !self
+                .of(dir.as_ref())
+                .iter()
+                .any(|it| it.1.has_images && it.1.place == Path::new(place))
+        {
             let (node, pool) = (node.to_owned(), DEFAULT.to_owned());
             let (dir, place) = (dir.into(), place.into());
+            let (file_system, has_images, has_plain_ids) = (None, true, true);
             self.write(
                 None,
-                &Note { node, pool, dir, place, has_images: true, has_plain_ids: true },
+                &Note { node, pool, dir, place, file_system, has_images, has_plain_ids },
             );
         }
         for (disk, note) in self.all() {
@@ -73,32 +81,35 @@ impl Notes {
         self.all().into_iter().filter(|(_, note)| note.dir == dir).collect()
     }
 
-    /// Replaces the notes of its directory, except those of other disks with images. Returns whether it
-    /// has worked.
-    pub(crate) fn write(&self, disk: Option<&str>, note: &Note) -> bool {
+    /// Replaces the notes of its directory, except those of other disks with images. Writes only what
+    /// has changed.
+    pub(crate) fn write(&self, disk: Option<&str>, note: &Note) {
         let name = disk.map_or_else(|| format!("_{}", note.pool), str::to_owned);
-        let file = self.file(&name);
-        let text = fs::create_dir_all(&self.0).and_then(|()| Ok(serde_json::to_vec(note)?));
-        if let Err(error) = text.and_then(|text| replace_file(&file, &text)) {
-            tracing::warn!(file = %file.display(), "cannot note where the volumes are: {error}");
-            return false;
+        if !save(&self.file(&name), &serde_json::to_vec(note).unwrap_or_default()) {
+            return;
         }
         for (other, old) in self.of(&note.dir).into_iter().filter(|it| it.0 != name) {
             // A disk without an ID has got one since.
-            if !is_disk(&other) || !old.has_images {
+            if disk.is_some() && (!is_disk(&other) || !old.has_images || old.was_emptied(note)) {
                 remove(&self.file(&other));
             }
         }
-        if note.pool == DEFAULT {
-            let file = self.0.with_file_name(EARLIER_FILE);
-            let text = [&note.dir, &note.place].map(|it| it.as_os_str().as_bytes()).join(&b'\n');
-            return if note.has_images {
-                replace_file(&file, &text).is_ok()
-            } else {
-                remove(&file)
-            };
+        let earlier = self.0.with_file_name(EARLIER_FILE);
+        if note.pool == DEFAULT && note.has_images {
+            save(
+                &earlier,
+                &[&note.dir, &note.place].map(|it| it.as_os_str().as_bytes()).join(&b'\n'),
+            );
+        } else if note.pool == DEFAULT {
+            remove(&earlier);
         }
-        true
+    }
+
+    /// All files that remember the disks of a pool.
+    pub(crate) fn files(&self, pool: &str, dir: &Path) -> Vec<PathBuf> {
+        let earlier = Some(self.0.with_file_name(EARLIER_FILE));
+        let earlier = earlier.filter(|file| pool == DEFAULT && file.exists());
+        self.of(dir).iter().map(|(disk, _)| self.file(disk)).chain(earlier).collect()
     }
 
     pub(crate) fn file(&self, disk: &str) -> PathBuf {
@@ -107,10 +118,24 @@ impl Notes {
 }
 
 impl Note {
-    /// Whether an empty directory in this place stands in for the noted one. An unused directory may
-    /// get a disk mounted on it, which makes its place shorter.
-    pub(crate) fn is_missed_at(&self, place: &Path) -> bool {
-        place != self.place && (self.has_images || place.iter().count() > self.place.iter().count())
+    /// Whether a directory in this place only stands in for the noted one.
+    pub(crate) fn is_missed_at(&self, place: &Path, is_empty: bool) -> bool {
+        // Under a mount point, the place is the path of that point and then the noted place.
+        let is_unmounted = place.ends_with(self.place.strip_prefix("/").unwrap_or(&self.place));
+        place != self.place
+            && if is_empty {
+                is_unmounted || self.has_images
+            } else {
+                is_unmounted && self.has_images
+            }
+    }
+
+    /// Whether the same directory is empty now, as after a new installation. A whole disk that is
+    /// empty may be another one with the same device number.
+    fn was_emptied(&self, now: &Self) -> bool {
+        (&self.place, self.file_system) == (&now.place, now.file_system)
+            && !now.has_images
+            && now.place != Path::new("/")
     }
 }
 
@@ -126,12 +151,25 @@ pub(crate) fn place(dir: &Path) -> Result<PathBuf, Status> {
     place.ok_or_else(|| Status::internal(format!("{}: no mount", path.display())))
 }
 
-/// Returns whether it is gone.
-fn remove(file: &Path) -> bool {
-    let error = fs::remove_file(file).err().filter(|error| error.kind() != ErrorKind::NotFound);
-    error
-        .inspect(|error| tracing::warn!(file = %file.display(), "cannot remove: {error}"))
-        .is_none()
+/// Returns whether the file has this content now.
+fn save(file: &Path, content: &[u8]) -> bool {
+    if fs::read(file).is_ok_and(|old| old == content) {
+        return true;
+    }
+    let result =
+        fs::create_dir_all(file.with_file_name("")).and_then(|()| replace_file(file, content));
+    let report = |error: &io::Error| {
+        tracing::warn!(file = %file.display(), "cannot note where the volumes are: {error}");
+    };
+    result.inspect_err(report).is_ok()
+}
+
+fn remove(file: &Path) {
+    if let Err(error) = fs::remove_file(file)
+        && error.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(file = %file.display(), "cannot remove: {error}");
+    }
 }
 
 #[cfg(test)]
@@ -140,17 +178,21 @@ mod tests {
 
     #[test]
     fn an_empty_mount_point_is_told_from_a_new_disk() {
+        // Whether it is missed if the directory is empty, and if it has images
         for (noted, has_images, now, expected) in [
-            ("/", true, "/mnt/fast", true),
-            ("/", false, "/mnt/fast", true),
-            ("/", true, "/", false),
-            ("/mnt/fast", false, "/", false),
-            ("/mnt/fast", true, "/", true),
+            ("/", true, "/mnt/fast", [true, true]),
+            ("/loop", true, "/mnt/disk/loop", [true, true]),
+            ("/", false, "/mnt/fast", [true, false]),
+            ("/", true, "/", [false, false]),
+            ("/mnt/fast", false, "/", [false, false]),
+            ("/mnt/fast", true, "/", [true, false]),
+            ("/@/data", true, "/@/.snapshots/5/data", [true, false]),
         ] {
-            let (node, pool, dir) = Default::default();
-            let note =
-                Note { node, pool, dir, place: noted.into(), has_images, has_plain_ids: false };
-            assert_eq!(note.is_missed_at(now.as_ref()), expected, "{noted} {has_images} {now}");
+            let (node, pool, dir, file_system, has_plain_ids) = Default::default();
+            let place = noted.into();
+            let note = Note { node, pool, dir, place, file_system, has_images, has_plain_ids };
+            let found = [true, false].map(|is_empty| note.is_missed_at(now.as_ref(), is_empty));
+            assert_eq!(found, expected, "{noted} {has_images} {now}");
         }
     }
 }

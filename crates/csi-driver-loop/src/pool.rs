@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use csi_identity::Fault;
 use csi_node::At;
 use parking_lot::Mutex;
+use rustix::fs::fstatvfs;
 use tonic::Status;
 
 use crate::id::{DEFAULT, is_label};
@@ -265,8 +266,11 @@ impl Pool {
         self.allow(LONG_LIMIT);
         read_from_disk(dir)?;
         let place = place(dir)?;
-        let is_missed = !notes.is_empty() && notes.iter().all(|(_, it)| it.is_missed_at(&place));
-        if is_missed && is_empty(dir).at(dir)? {
+        let is_empty = is_empty(dir).at(dir)?;
+        // A directory that was never used does not outweigh a disk that was.
+        let has_used = notes.iter().any(|(_, note)| note.has_images);
+        let mut relevant = notes.iter().filter(|(_, note)| note.has_images == has_used).peekable();
+        if relevant.peek().is_some() && relevant.all(|it| it.1.is_missed_at(&place, is_empty)) {
             return Err(missing());
         }
         if self.name == DEFAULT {
@@ -281,13 +285,15 @@ impl Pool {
             }
         }
         let (node, pool, dir) = (setup.node.clone(), self.name.clone(), dir.clone());
-        let note = Note { node, pool, dir, place, has_images: false, has_plain_ids: false };
+        let file_system = Some(fstatvfs(&lock).at(&dir)?.f_fsid);
+        let (has_images, has_plain_ids) = (false, false);
+        let note = Note { node, pool, dir, place, file_system, has_images, has_plain_ids };
         Ok(Store::open(note, lock, setup)?)
     }
 
     fn gone(&self, notes: &Notes) -> String {
-        let files = notes.of(&self.dir).into_iter();
-        let files = Vec::from_iter(files.map(|(disk, _)| notes.file(&disk).display().to_string()));
+        let files = notes.files(&self.name, &self.dir);
+        let files = Vec::from_iter(files.iter().map(|file| file.to_string_lossy()));
         let (dir, files) = (self.dir.display(), files.join(" and "));
         format!(
             "the volumes in {dir} are gone; mount their disk, or delete {files} to go on without them"

@@ -37,10 +37,15 @@ type Located<'a> = Option<(Arc<Store>, &'a str)>;
 impl Pools {
     pub(crate) fn start(dir: PathBuf, mut all: Vec<Named>, setup: Setup) -> anyhow::Result<Self> {
         all.insert(0, Named { name: DEFAULT.to_owned(), dir });
-        for (index, Named { name, dir }) in all.iter().enumerate() {
-            for other in &all[..index] {
+        let real = |Named { dir, .. }: &Named| {
+            let link = dir.clone();
+            within(PATIENCE, move || link.canonicalize().ok()).flatten().unwrap_or(dir.clone())
+        };
+        let dirs = Vec::from_iter(all.iter().map(real));
+        for (index, Named { name, .. }) in all.iter().enumerate() {
+            for (other, dir) in all[..index].iter().zip(&dirs) {
                 ensure!(other.name != *name, "--pool: {name} is given twice");
-                ensure!(other.dir != *dir, "--pool: {name} has the directory of {}", other.name);
+                ensure!(*dir != dirs[index], "--pool: {name} has the directory of {}", other.name);
             }
         }
         setup.notes.update(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
@@ -145,7 +150,7 @@ impl Pools {
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
         let is_explained = |note: &Note| {
             self.all().any(|pool| match pool.health().state {
-                State::Starting | State::Busy => true,
+                State::Starting => true,
                 _ => pool.dir == note.dir && pool.store().is_err(),
             })
         };
@@ -187,22 +192,19 @@ impl Pools {
                 Err(error) => return Err(error),
             }
         }
-        // The directory of the default pool may have become that of another.
+        // The default pool may have got a name, or somebody has moved the files.
         let is_home = |store| matches!(&home, Some(Ok(home)) if Arc::ptr_eq(home, &store));
-        let notes = self.setup.notes.all();
         for store in self.stores().filter(|store| !is_home(Arc::clone(store))) {
-            let note = notes.iter().find(|note| store.is_noted(note));
-            let may_have = id.disk.is_none() && note.is_none_or(|(_, note)| note.has_plain_ids);
-            match may_have.then(|| look_in(&store, sort, id.name)) {
-                None => {}
-                Some(Some(Ok(Some(image)))) if image.facts.disk.is_none() => {
+            // Only a pool that may well have the image can keep this call from succeeding.
+            let is_likely = id.disk.is_none() && store.has_plain_ids();
+            match look_in(&store, sort, id.name) {
+                Some(Ok(Some(image))) if image.facts.disk.as_deref() == id.disk => {
                     return Ok(Some((store, id.name)));
                 }
-                Some(Some(Ok(_))) => store.check_there()?,
-                Some(Some(Err(error))) => return Err(error),
-                Some(None) => {
-                    Err(Status::unavailable(format!("pool {} does not answer", store.pool)))?
-                }
+                _ if !is_likely => {}
+                Some(Ok(_)) => store.check_there()?,
+                Some(Err(error)) => return Err(error),
+                None => Err(Status::unavailable(format!("pool {} does not answer", store.pool)))?,
             }
         }
         let could_have = |(disk, note): &&(String, Note)| match id.disk {
@@ -234,7 +236,7 @@ impl Pools {
         let (pool, dir, file) = (&note.pool, note.dir.display(), self.setup.notes.file(disk));
         format!(
             "no pool has the disk that pool {pool} had in {dir}; add it as a pool, or delete {} if its \
-             volumes are lost",
+             volumes are lost or elsewhere",
             file.display()
         )
     }

@@ -9,7 +9,7 @@ use rustix::fs::{
 };
 use tonic::Status;
 
-use crate::images::{Entry, Images};
+use crate::images::{Entry, Images, Source};
 use crate::system::mounts;
 
 /// As the kernel identifies Btrfs.
@@ -82,8 +82,7 @@ pub(crate) fn reserved(volumes: &[Entry], snapshots: &[Entry]) -> u64 {
     // once, however many snapshots there are.
     let mut shared = HashMap::new();
     for facts in snapshots.iter().filter_map(|snapshot| snapshot.facts.as_ref()) {
-        // The rest of the ID changes when the disk moves to another node.
-        let volume = facts.source.as_ref().and_then(|it| it.id().rsplit('/').next());
+        let volume = facts.source.as_ref().map(Source::name);
         let most = shared.entry(volume).or_insert(0);
         *most = facts.reserved.max(*most);
     }

@@ -55,8 +55,7 @@ pub(crate) struct Store {
     /// Device and inode of the directory of the volumes.
     identity: (u64, u64),
     notes: Notes,
-    /// What was last written, and for which ID.
-    note: Mutex<(Option<String>, Note)>,
+    note: Mutex<Note>,
     _lock: File,
 }
 
@@ -76,7 +75,7 @@ impl Store {
             disk: Disk::new(&dir, &setup.socket_dir, setup.keep_free)?,
             disk_id: OnceLock::new(),
             notes: setup.notes.clone(),
-            note: Mutex::new((Some(String::new()), note)),
+            note: Mutex::new(note),
             _lock: lock,
             pool,
             dir,
@@ -164,6 +163,10 @@ impl Store {
         Ok(image)
     }
 
+    pub(crate) fn has_plain_ids(&self) -> bool {
+        self.note.lock().has_plain_ids
+    }
+
     /// Whether this is the disk of a note.
     pub(crate) fn is_noted(&self, (disk, note): &(String, Note)) -> bool {
         if is_disk(disk) { self.disk_id() == Some(disk) } else { note.dir == self.dir }
@@ -212,12 +215,9 @@ impl Store {
     }
 
     fn change_note(&self, change: impl FnOnce(&mut Note)) {
-        let mut written = self.note.lock();
-        let mut new = (self.disk_id.get().cloned(), written.1.clone());
-        change(&mut new.1);
-        if new != *written && self.notes.write(new.0.as_deref(), &new.1) {
-            *written = new;
-        }
+        let mut note = self.note.lock();
+        change(&mut note);
+        self.notes.write(self.disk_id(), &note);
     }
 
     /// If the file was lost, the images or the node still know the ID. A failure is tried again later.

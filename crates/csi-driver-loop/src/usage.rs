@@ -1,5 +1,7 @@
 //! What the images of a pool take and may still take.
 
+use std::collections::HashSet;
+
 use tonic::Status;
 
 use crate::images::{Entry, Images};
@@ -39,7 +41,14 @@ impl Usage {
         };
         let (allocated, reserved) = (of_volumes + of_snapshots, reserved(&volumes, &snapshots));
         let thin = volumes.iter().filter(|it| it.facts.as_ref().is_none_or(|facts| facts.thin));
-        let unwritten = thin.map(|it| it.size.saturating_sub(it.allocated));
+        let sharing = volumes.iter().chain(&snapshots).filter_map(|it| {
+            let source = it.facts.as_ref().filter(|facts| facts.shares_blocks)?.source.as_ref()?;
+            Some([&*it.name, source.name()])
+        });
+        // A write to a shared block takes a new one.
+        let sharing = HashSet::<_>::from_iter(sharing.flatten());
+        let own = |it: &Entry| if sharing.contains(&*it.name) { 0 } else { it.allocated };
+        let unwritten = thin.map(|it| it.size.saturating_sub(own(it)));
         Ok(Self {
             snapshots: snapshots.len(),
             allocated,

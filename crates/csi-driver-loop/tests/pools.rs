@@ -47,6 +47,21 @@ impl Pools {
         answer
     }
 
+    /// What the alerts compare with the free space.
+    fn still_needed(&self, pool: &str) -> i64 {
+        let metrics = self.metrics();
+        let bytes = |name| {
+            let start = format!("csi_loop_pool_{name}_bytes{{pool=\"{pool}\"}} ");
+            metrics
+                .lines()
+                .find_map(|line| line.strip_prefix(&start))
+                .unwrap()
+                .parse::<i64>()
+                .unwrap()
+        };
+        bytes("promised") - bytes("allocated")
+    }
+
     /// Waits until metrics, Probe and health agree on the state of `fast`. Returns the reason.
     async fn until_fast_is(&mut self, state: &str) -> String {
         let line = format!("csi_loop_pool_state{{pool=\"fast\",state=\"{state}\"}} 1");
@@ -171,6 +186,54 @@ async fn a_repeated_deletion_spares_an_image_of_the_same_name_in_another_pool() 
 }
 
 #[tokio::test]
+async fn a_volume_whose_files_were_moved_to_another_pool_is_found() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let volume = pools.create("one", "fast").await.unwrap();
+    pools.sh("mv a/volumes/* b/volumes");
+    pools.node.delete(&volume).await.unwrap();
+    assert_eq!(pools.sh("find . -name '*.img'"), "");
+}
+
+#[tokio::test]
+async fn a_new_installation_in_an_emptied_directory_has_no_fault() {
+    let mut pools = Pools::start("true", &[]).await;
+    let volume = pools.create("one", "").await.unwrap();
+    pools.node.kill();
+    pools.sh("rm -r data");
+    pools.restart(&[]).await;
+    pools.node.delete(&volume).await.unwrap();
+    assert_eq!(pools.metrics().matches("\ncsi_loop_pool_up").count(), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_old_copy_under_the_mount_point_is_not_the_disk() {
+    let mut pools = Pools::start("mkdir a; mount -t tmpfs tmpfs a", &["fast=a"]).await;
+    pools.create("old", "fast").await.unwrap();
+    pools.sh("cp -a a copy");
+    let new = pools.create("new", "fast").await.unwrap();
+    pools.node.kill();
+    pools.sh("umount --lazy a; cp -a copy/. a");
+    pools.restart(&["fast=a"]).await;
+    pools.assert_not_deleted(&new, "are gone").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn blocks_that_a_snapshot_shares_are_promised_again() {
+    let disk = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
+                for try in 1 2 3; do mount -o loop disk a && break; done";
+    let mut pools = Pools::start(disk, &["fast=a"]).await;
+    let mut thin = in_pool("fast", request("thin", 8 * MIB, raw()));
+    thin.parameters.insert("thin".into(), "true".into());
+    let volume = pools.node.create(thin).await.unwrap();
+    pools.sh("dd if=/dev/urandom of=a/volumes/thin.img bs=1M count=8 conv=notrunc,fsync");
+    pools.node.snapshot(&volume, "monday").await.unwrap();
+    pools.restart(&["fast=a"]).await;
+    assert_eq!(pools.still_needed("fast"), 8 * MIB);
+}
+
+#[tokio::test]
 async fn a_disk_and_its_copy_are_both_refused() {
     let mut pools = Pools::start("mkdir -p a/volumes b", &["fast=a"]).await;
     let volume = pools.create("one", "fast").await.unwrap();
@@ -205,10 +268,10 @@ async fn the_missing_disk_of_an_earlier_version_is_noticed() {
 
     pools.restart(&["fast=a"]).await;
     let old = Volume { volume_id: "node-1/old".into(), ..Default::default() };
-    pools.assert_not_deleted(&old, "are gone").await;
+    pools.assert_not_deleted(&old, "place-of-volumes to go on without them").await;
     pools.create("new", "fast").await.unwrap();
     assert_eq!(pools.sh("ls -A data"), "");
-    pools.sh("rm disks/_default");
+    pools.sh("rm disks/_default place-of-volumes");
     wait_for("the pool starts empty", || pools.metrics().contains(r#"up{pool="default"} 1"#));
 }
 
@@ -309,12 +372,7 @@ async fn metrics_and_list_show_each_volume() {
         wait_for(&line, || pools.metrics().contains(&line));
     }
 
-    let metrics = pools.metrics();
-    let bytes = |name| {
-        let start = format!("csi_loop_pool_{name}_bytes{{pool=\"slow\"}} ");
-        metrics.lines().find_map(|line| line.strip_prefix(&start)).unwrap().parse::<i64>().unwrap()
-    };
-    assert_eq!(bytes("promised") - bytes("allocated"), 64 * MIB);
+    assert_eq!(pools.still_needed("slow"), 64 * MIB);
 
     let mut list = Command::new(env!("CARGO_BIN_EXE_csi-driver-loop"));
     list.args(["list", "--endpoint", &pools.node.endpoint().to_string()]);

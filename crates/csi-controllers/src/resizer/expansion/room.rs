@@ -41,7 +41,7 @@ pub(super) async fn find_obstacle(
     let labels = ListParams::default().labels(&driver.selector());
     let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?;
     let answer = plugin.capacity(&class.unwrap_or_default(), driver.topology()).await?;
-    // The volume is here, so it is in another place than new ones of its class.
+    // The volume may be elsewhere than new ones of its class, as in a renamed pool. The kubelet finds out.
     if answer.refusal.is_some() {
         return Ok(None);
     }
