@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
@@ -14,11 +13,23 @@ from harness import cluster, leftovers, scripted, workloads
 from harness.cluster import KUBELET, NODE, api, kubectl
 from harness.killer import Killer
 from harness.machines import MACHINES, Machine
+from harness.nodes import (
+    HOSTNAME,
+    NODES,
+    check,
+    checksums,
+    create,
+    is_rolled_out,
+    join,
+    node_of,
+    nodes_with_capacity,
+    until,
+    wait_on,
+    write,
+)
 from harness.objects import (
     CLAIMS,
-    PODS,
     attachments,
-    capacities,
     events_about,
     get,
     registered,
@@ -27,14 +38,11 @@ from harness.objects import (
 )
 from harness.processes import BUILT
 from harness.scripted import DIR, KUBECONFIG, SOCKET, NetworkDriver
-from harness.workloads import CLONE, RESTORE, execute, take_snapshot
+from harness.workloads import CLONE, RESTORE, take_snapshot
 
 pytestmark = [pytest.mark.usefixtures("three_nodes"), pytest.mark.timeout(900)]
 
 SECOND, THIRD = MACHINES
-NODES = [NODE, *cluster.MORE_NODES]
-DAEMON_SET = "/apis/apps/v1/namespaces/kube-system/daemonsets/loop"
-HOSTNAME = "kubernetes.io/hostname"
 IMMEDIATE = """\
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -45,9 +53,6 @@ provisioner: loop.csi.internal
 COUNT = "i=0; while true; do i=$((i + 1)); echo $i >> /data/count; sync /data/count; sleep 0.5; done"
 # The scripted driver of each node is restarted as long as this file exists.
 RESTART = DIR / "restart"
-
-# The checksum of what was written last to each claim
-checksums: dict[str, str] = {}
 
 
 @pytest.fixture(scope="module")
@@ -60,13 +65,7 @@ def leaving_in_the_end():
 @pytest.fixture
 def three_nodes(loop_driver, leaving_in_the_end):
     """The two more nodes stay for the next test of this file."""
-    if SECOND.is_installed():
-        return
-    images = [container["image"] for container in api(DAEMON_SET)["spec"]["template"]["spec"]["containers"]]
-    for machine in MACHINES:
-        machine.install([*images, "docker.io/library/pause:1", "docker.io/library/busybox:latest"])
-    until("the driver is ready on all nodes", is_rolled_out)
-    until("all nodes publish their capacity", lambda: nodes_with_capacity() == set(NODES))
+    join()
 
 
 @pytest.fixture
@@ -320,78 +319,13 @@ def expect_calm(*claims: str) -> None:
         assert attempts(claim) - before <= 4, f"{claim} is tried again without a backoff"
 
 
-def create(
-    name: str,
-    node: str,
-    storage_class: str = "loop",
-    *,
-    size: str = "16Mi",
-    source: dict[str, str] | None = None,
-    command: str = "sleep infinity",
-    is_required: bool = False,
-) -> None:
-    """Creates a claim, and a StatefulSet whose one pod has it at /data and prefers a node."""
-    claim = {"accessModes": ["ReadWriteOnce"], "storageClassName": storage_class, "dataSource": source}
-    api(CLAIMS, {"metadata": {"name": name}, "spec": {**claim, "resources": {"requests": {"storage": size}}}})
-    container = {"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", command]}
-    term = {"weight": 100, "preference": {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [node]}]}}
-    pod = {
-        "containers": [{**container, "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
-        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
-        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}},
-        "nodeSelector": {HOSTNAME: node} if is_required else {},
-        "terminationGracePeriodSeconds": 1,
-    }
-    labels = {"app": name}
-    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
-    api("/apis/apps/v1/namespaces/default/statefulsets", {"metadata": {"name": name}, "spec": spec})
-
-
 def delete(*names: str) -> None:
     kubectl(f"delete statefulset,pvc {' '.join(names)} --wait=false")
-
-
-def write(name: str) -> str:
-    checksums[name] = execute(f"{name}-0", "head -c 1000000 /dev/urandom | tee /data/file | md5sum; sync /data/file")
-    return checksums[name]
-
-
-def check(name: str, checksum: str) -> None:
-    assert execute(f"{name}-0", "md5sum < /data/file") == checksum, f"{name} has the wrong content"
 
 
 def numbers(node: str) -> list[int]:
     return workloads.numbers(f"writer-{node}-0")
 
 
-def node_of(name: str) -> str | None:
-    """Where the pod of a claim is ready."""
-    for pod in api(f"{PODS}?labelSelector=app={name}")["items"]:
-        conditions = {it["type"]: it["status"] for it in pod["status"].get("conditions", [])}
-        if conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]:
-            return pod["spec"]["nodeName"]
-    return None
-
-
 def selected_node(claim: str) -> str | None:
     return get(claim)["metadata"].get("annotations", {}).get("volume.kubernetes.io/selected-node")
-
-
-def nodes_with_capacity() -> set[str]:
-    return {node for capacity in capacities() for node in capacity["nodeTopology"]["matchLabels"].values()}
-
-
-def is_rolled_out() -> bool:
-    daemon_set = api(DAEMON_SET)
-    status = daemon_set["status"]
-    is_current = status["observedGeneration"] == daemon_set["metadata"]["generation"]
-    return is_current and status.get("updatedNumberScheduled") == status["numberReady"] == len(NODES)
-
-
-def wait_on(node: str, *names: str) -> None:
-    until(f"{', '.join(names)} on {node}", lambda: all(node_of(name) == node for name in names))
-
-
-def until(what: str, condition: Callable[[], object], seconds: int = 120) -> None:
-    """Three nodes on one machine take longer."""
-    cluster.until(what, condition, seconds)

@@ -69,7 +69,6 @@ SHELL = '#!/bin/busybox sh\n[ -e /etc/group ] || echo root:x:0: 2>/dev/null >/et
 def test_sidecar_suite(pytestconfig):
     focus, groups = (SAMPLE, GROUP_SAMPLE) if pytestconfig.option.sample else (FOCUS, GROUP_SNAPSHOTS)
     import_images()
-    use_central_snapshot_controller()
     runs = [
         ginkgo.Run(RESULTS / "volumes", ["--procs=8", "--timeout=45m", *focus, *LEFT_OUT]),
         # These have their own time limit, because one that fails waits for 50 minutes.
@@ -120,10 +119,3 @@ def import_images() -> None:
     for image, name in ginkgo.images().items():
         if name in IMAGES:
             cluster.import_image(image, IMAGES[name], COMMANDS.get(name), built=programs)
-
-
-def use_central_snapshot_controller() -> None:
-    """Replaces that of csi-driver-loop, which assigns snapshots to nodes. The tests' snapshotters ignore those."""
-    cluster.stop_part("snapshot-controller")
-    kubeconfig = f"--kubeconfig={cluster.WORK}/admin.kubeconfig"
-    cluster.run(BUILT / "snapshot-controller", kubeconfig, log="snapshot-controller")

@@ -22,6 +22,7 @@ NEEDED = {
     "fio": "fio",
     "/usr/bin/time": "time",
     "pgrep": "procps",
+    "prometheus": "prometheus",
     "musl-gcc": "musl-tools",
 }
 # What the images of csi-identity are built for

@@ -33,6 +33,11 @@ def create(
     claim = {"accessModes": ["ReadWriteOnce"], "storageClassName": storage_class, "volumeMode": mode}
     claim |= {"resources": {"requests": {"storage": size}}, "dataSource": source}
     api(CLAIMS, {"metadata": {"name": name}, "spec": claim})
+    start_pod(name, command, mode)
+
+
+def start_pod(name: str, command: str = "sleep infinity", mode: str = "Filesystem") -> None:
+    """Creates a pod for the claim of the same name."""
     container: cluster.Json = {
         "name": "main",
         "image": "busybox",
@@ -63,16 +68,17 @@ def take_snapshot(seconds: int = 30) -> None:
     kubectl(f"wait --for=jsonpath={{.status.readyToUse}}=true volumesnapshot/monday --timeout={seconds}s")
 
 
-def grow(name: str, size: str) -> None:
-    """Expands the volume of a running pod."""
-    before = megabytes(name)
+def grow(name: str, size: str, pod: str = "") -> None:
+    """Expands the volume of a running pod, which by default has the name of its claim."""
+    pod = pod or name
+    before = megabytes(pod)
     patch = {"spec": {"resources": {"requests": {"storage": size}}}}
     kubectl(f"patch pvc {name} --patch '{json.dumps(patch)}'")
 
     def has_grown() -> bool:
         # The kubelet looks once a minute, or when the pod changes.
-        kubectl(f"annotate pod {name} --overwrite time={time.time()}")
-        return megabytes(name) > before
+        kubectl(f"annotate pod {pod} --overwrite time={time.time()}")
+        return megabytes(pod) > before
 
     until("the file system grows", has_grown, 60)
 
