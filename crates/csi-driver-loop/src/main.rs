@@ -15,6 +15,7 @@
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
 //! | `report.rs`, `usage.rs`, `metrics.rs`, `list.rs` | what operators see |
 //! | `start.rs` | the driver waits for its disks, and for an earlier driver |
+//! | `memory.rs` | free memory goes back to the node |
 
 mod controller;
 mod copy;
@@ -25,6 +26,8 @@ mod id;
 mod images;
 mod list;
 mod loop_device;
+#[cfg(target_env = "gnu")]
+mod memory;
 mod metrics;
 mod mount_options;
 mod node;
@@ -102,6 +105,8 @@ async fn main() -> anyhow::Result<ExitCode> {
 }
 
 async fn serve(mut args: Args) -> anyhow::Result<()> {
+    #[cfg(target_env = "gnu")]
+    tokio::spawn(memory::keep_small());
     let options = &args.csi.plugin;
     let node = options.node_id.clone().context("the node's name is missing; set --node-id")?;
     check_kernel(&uname().release().to_string_lossy())?;
