@@ -99,7 +99,7 @@ def test_metrics_agree_with_the_disk_and_fill_the_dashboard(prometheus):
 
     until("the claim that waits has an alert", lambda: "CSIObjectWaiting" in alerts(), 30)
     assert "default/waiting" in alerts()["CSIObjectWaiting"]["annotations"]["description"]
-    assert "CSILoopPoolOvercommitted" in alerts()
+    until("the pool counts as overcommitted", lambda: "CSILoopPoolOvercommitted" in alerts(), 30)
 
     [text] = api("/api/v1/namespaces/kube-system/configmaps/loop-dashboard")["data"].values()
     dashboard = json.loads(text.replace("$job", JOB).replace("$node", NODE).replace("$pool", ".*"))

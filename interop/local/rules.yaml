@@ -91,7 +91,7 @@ tests:
           - exp_labels: {severity: warning, job: disk, controller: provisioner, exported_namespace: shop, name: data}
             exp_annotations:
               summary: A claim, volume or snapshot waits for a CSI driver.
-              description: The provisioner of disk keeps failing for shop/data. The object's events say why.
+              description: The controller "provisioner" of disk keeps failing for shop/data. The object's events say why.
 
   - name: pool down
     interval: 1m

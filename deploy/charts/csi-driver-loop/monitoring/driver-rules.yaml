@@ -59,5 +59,5 @@ groups:
         annotations:
           summary: A claim, volume or snapshot waits for a CSI driver.
           description: >-
-            The {{ $labels.controller }} of {{ $labels.job }} keeps failing for
+            The controller "{{ $labels.controller }}" of {{ $labels.job }} keeps failing for
             {{ with $labels.exported_namespace }}{{ . }}/{{ end }}{{ $labels.name }}. The object's events say why.
