@@ -165,7 +165,9 @@ def help_kubernetes() -> list[str]:
     """Restarts parts of Kubernetes that have missed something, which they notice only then."""
     until("all pods are deleted", lambda: not api(PODS)["items"], 120)
     # What needs no help is done after this.
-    time.sleep(30)
+    time.sleep(15)
+    mark_deleted_contents()
+    time.sleep(15)
     missed = {
         # It takes a driver that dies before NodeGetCapabilities for one that has not mounted the volume.
         "kubelet": any(cluster.KUBELET.glob("pods/*/volumes/kubernetes.io~csi/*/mount")),
@@ -181,6 +183,16 @@ def help_kubernetes() -> list[str]:
         kubectl("rollout restart daemonset/loop --namespace=kube-system")
         kubectl("rollout status daemonset/loop --namespace=kube-system --timeout=60s")
     return parts
+
+
+def mark_deleted_contents() -> None:
+    """If its patch fails once, the snapshot-controller has this annotation only in its cache. No snapshotter deletes
+    a snapshot without it."""
+    key = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
+    for metadata in (content["metadata"] for content in api(CONTENTS)["items"]):
+        if "deletionTimestamp" in metadata and key not in metadata.get("annotations", {}):
+            print(f"the snapshot-controller has not marked {metadata['name']}")
+            kubectl(f"annotate volumesnapshotcontent {metadata['name']} {key}=yes")
 
 
 def what_is_left() -> str:
