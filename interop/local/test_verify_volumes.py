@@ -95,7 +95,7 @@ def results(report):
 
 
 def files(folder):
-    return [path for path in folder.rglob("*") if path.is_file()]
+    return [path for path in folder.rglob("*") if path.is_file() and path.name != "disk-id"]
 
 
 def test_each_rule_has_a_fault(ours):
@@ -115,7 +115,7 @@ def test_fault_is_found_by_its_rule_alone(ours, programs, folder, fault):
 def test_without_a_fault_each_capability_is_proved(ours, programs, folder):
     code, report, failed = verify(ours, faulty(programs, folder, "none"), *QUICK)
     assert code == 0 and not [rule for rule in failed if rule >= "CSI-ID-200"], failed
-    assert set(results(report).values()) == {"proved"} and len(results(report)) == 15
+    assert set(results(report).values()) == {"proved"} and len(results(report)) == 16
 
 
 def test_what_cannot_be_deleted_is_listed_without_secrets(ours, programs, folder):

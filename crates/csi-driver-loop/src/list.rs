@@ -89,8 +89,11 @@ impl List {
             pools.dedup_by(|a, b| a.dir == b.dir);
         }
         let no_driver =
-            || format!("no driver has run at {}; set --data-dir and --node-id", self.endpoint);
-        let node = node.filter(|_| !pools.is_empty()).with_context(no_driver)?;
+            || format!("no driver runs at {}; set --data-dir and --node-id", self.endpoint);
+        // A driver without images may have no notes.
+        let is_empty = pools.is_empty() && self.endpoint.path().exists();
+        let node = node.filter(|_| !pools.is_empty()).or(is_empty.then(String::new));
+        let node = node.with_context(no_driver)?;
 
         let (mut rows, mut problems) = (Vec::new(), Vec::new());
         for pool in pools {

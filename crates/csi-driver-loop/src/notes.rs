@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use csi_node::At;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -21,6 +22,9 @@ const EARLIER_FILE: &str = "place-of-volumes";
 
 #[derive(Clone)]
 pub(crate) struct Notes(PathBuf);
+
+/// One pool must not remove the directory while another is about to write to it.
+static WRITING: Mutex<()> = Mutex::new(());
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Note {
@@ -56,6 +60,7 @@ impl Notes {
             self.write(
                 None,
                 &Note { node, pool, dir, place, file_system, has_images, has_plain_ids },
+                true,
             );
         }
         for (disk, note) in self.all() {
@@ -82,10 +87,13 @@ impl Notes {
     }
 
     /// Replaces the notes of its directory, except those of other disks with images. Writes only what
-    /// has changed.
-    pub(crate) fn write(&self, disk: Option<&str>, note: &Note) {
+    /// has changed. CSI wants no files next to the socket, so a note that is not needed is removed.
+    pub(crate) fn write(&self, disk: Option<&str>, note: &Note, is_needed: bool) {
+        let _writing = WRITING.lock();
         let name = disk.map_or_else(|| format!("_{}", note.pool), str::to_owned);
-        if !save(&self.file(&name), &serde_json::to_vec(note).unwrap_or_default()) {
+        if !is_needed {
+            remove(&self.file(&name));
+        } else if !save(&self.file(&name), &serde_json::to_vec(note).unwrap_or_default()) {
             return;
         }
         for (other, old) in self.of(&note.dir).into_iter().filter(|it| it.0 != name) {
@@ -103,6 +111,8 @@ impl Notes {
         } else if note.pool == DEFAULT {
             remove(&earlier);
         }
+        // Fails while there are notes.
+        _ = fs::remove_dir(&self.0);
     }
 
     /// All files that remember the disks of a pool.

@@ -122,7 +122,9 @@ impl Pools {
         if let Some(absent) = self.absent_disks().iter().find(|(_, note)| note.has_images) {
             return Err(Status::unavailable(self.why_absent(absent)));
         }
-        let lists: Result<Vec<_>, _> = self.stores().map(|it| it.images(sort).list()).collect();
+        let present = self.all().filter(|pool| pool.health().state != State::Absent);
+        let list = |pool: &Pool| pool.store().map_err(Status::unavailable)?.images(sort).list();
+        let lists: Result<Vec<_>, _> = present.map(list).collect();
         Ok(lists?.into_iter().flatten().collect())
     }
 

@@ -21,6 +21,8 @@ pub(crate) struct Disk {
     dir: PathBuf,
     /// Percentage that volumes leave free.
     keep_free: u8,
+    /// Whether the kubelet uses it too.
+    pub(crate) is_shared: bool,
 }
 
 impl Disk {
@@ -32,7 +34,7 @@ impl Disk {
         let is_shared = device(dir) == device(kubelet_dir);
         let keep_free = if is_shared { keep_free } else { 0 };
         tracing::info!(dir = %dir.display(), keep_free, "storing volumes");
-        Ok(Self { dir: dir.to_owned(), keep_free })
+        Ok(Self { dir: dir.to_owned(), keep_free, is_shared })
     }
 
     /// Bytes for new volumes. What existing ones may still need is not among them.

@@ -217,7 +217,8 @@ impl Store {
     fn change_note(&self, change: impl FnOnce(&mut Note)) {
         let mut note = self.note.lock();
         change(&mut note);
-        self.notes.write(self.disk_id(), &note);
+        // The kubelet's own disk cannot be late or missing.
+        self.notes.write(self.disk_id(), &note, note.has_images || !self.disk.is_shared);
     }
 
     /// If the file was lost, the images or the node still know the ID. A failure is tried again later.

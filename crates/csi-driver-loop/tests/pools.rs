@@ -113,6 +113,9 @@ fn in_pool(pool: &str, mut request: CreateVolumeRequest) -> CreateVolumeRequest 
 }
 
 const TWO: [&str; 2] = ["fast=a", "slow=b"];
+/// The driver of another test may just be replacing the free loop device.
+const XFS_AT_A: &str = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
+                        for try in 1 2 3; do mount -o loop disk a && break; done";
 const PREPARE: &str = "mkdir -p a/volumes b/volumes";
 
 #[tokio::test]
@@ -203,6 +206,7 @@ async fn a_new_installation_in_an_emptied_directory_has_no_fault() {
     pools.restart(&[]).await;
     pools.node.delete(&volume).await.unwrap();
     assert_eq!(pools.metrics().matches("\ncsi_loop_pool_up").count(), 1);
+    assert_eq!(pools.sh("ls"), "csi.log\ncsi.sock\ndata\n");
 }
 
 #[tokio::test]
@@ -221,9 +225,7 @@ async fn an_old_copy_under_the_mount_point_is_not_the_disk() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn blocks_that_a_snapshot_shares_are_promised_again() {
-    let disk = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
-                for try in 1 2 3; do mount -o loop disk a && break; done";
-    let mut pools = Pools::start(disk, &["fast=a"]).await;
+    let mut pools = Pools::start(XFS_AT_A, &["fast=a"]).await;
     let mut thin = in_pool("fast", request("thin", 8 * MIB, raw()));
     thin.parameters.insert("thin".into(), "true".into());
     let volume = pools.node.create(thin).await.unwrap();
@@ -261,7 +263,7 @@ async fn a_directory_under_the_disk_gets_no_volume() {
 async fn the_missing_disk_of_an_earlier_version_is_noticed() {
     let mut pools = Pools::start("mkdir -p a/volumes", &["fast=a"]).await;
     pools.node.kill();
-    pools.sh(r"rm -r disks data/*; printf '%s\n/' $PWD/data >place-of-volumes");
+    pools.sh(r"rm -r data/*; printf '%s\n/' $PWD/data >place-of-volumes");
     pools.node.restart();
     assert!(!pools.node.driver.wait().unwrap().success());
     assert!(pools.node.log().contains("are gone; mount their disk"));
@@ -304,8 +306,7 @@ async fn a_disk_that_is_full_read_only_or_gone_stops_only_its_pool() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn pods_end_without_their_disk() {
-    let disk = "mkdir a disk; mount -t tmpfs tmpfs disk; mount --bind disk a";
-    let mut pools = Pools::start(disk, &["fast=a"]).await;
+    let mut pools = Pools::start(XFS_AT_A, &["fast=a"]).await;
     let (mut volumes, uid) = (Vec::new(), format!("pvc-{:035}", fastrand::u64(..)));
     for (name, capability) in [(format!("{uid}a"), raw()), (format!("{uid}b"), mounted(""))] {
         let wanted = in_pool("fast", request(&name, 16 * MIB, capability.clone()));
