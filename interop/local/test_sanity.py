@@ -24,7 +24,7 @@ SKIPPED = {
     "expand": ("ControllerExpandVolume", "NodeExpandVolume does everything"),
     "modify": ("ControllerModifyVolume", "there is nothing to change"),
     "group": ("group snapshots", "the volumes of a node have no common state"),
-    "health": ("health of volumes", "alpha; pods see errors of the disk"),
+    "health": ("health of volumes in the Controller service", "the Node service reports it"),
     "accessibility": ("topology of snapshots", "alpha; the ID of a snapshot names its node"),
 }
 
