@@ -147,8 +147,8 @@ impl Pools {
         Health { reason: pool.describe(&health), ..health }.fault()
     }
 
-    /// Disks with images that no pool has, and whose place is taken by another or is no pool's. Each
-    /// has its ID and the reason.
+    /// The ID and the reason for each disk with images that was replaced, or whose pool was removed.
+    /// A pool that is down reports its disk itself.
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
         let is_explained = |note: &Note| {
             self.all().any(|pool| match pool.health().state {

@@ -42,11 +42,7 @@ async fn a_pod_gets_its_volume_whatever_is_on_the_staging_path() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_failed_file_system_is_mounted_again_when_its_pods_are_gone() {
-    let error = "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
-    let shutdown = "xfs_io -x -c shutdown staging";
-    for (fs_type, options, fault) in
-        [("xfs", "", shutdown), ("ext4", "", shutdown), ("ext4", "errors=remount-ro", error)]
-    {
+    for (fs_type, options, fault) in FAILURES {
         let mut node = Node::filled(fs_type).await;
         node.set_options(options);
         node.start_pod("old").await;

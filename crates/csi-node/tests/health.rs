@@ -5,11 +5,7 @@ use super::*;
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_file_system_that_has_failed_is_an_entry() {
-    let error = "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
-    let shutdown = "xfs_io -x -c shutdown staging";
-    for (fs_type, options, fault) in
-        [("xfs", "", shutdown), ("ext4", "", shutdown), ("ext4", "errors=remount-ro", error)]
-    {
+    for (fs_type, options, fault) in FAILURES {
         let mut node = Node::filled(fs_type).await;
         node.set_options(options);
         node.start_pod("pod").await;

@@ -35,6 +35,12 @@ use rustix::mount::{UnmountFlags, unmount};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
+const SHUTDOWN: &str = "xfs_io -x -c shutdown staging";
+const EXT4_ERROR: &str = "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
+/// A file system, its mount options, and a command that makes it fail.
+const FAILURES: [(&str, &str, &str); 3] =
+    [("xfs", "", SHUTDOWN), ("ext4", "", SHUTDOWN), ("ext4", "errors=remount-ro", EXT4_ERROR)];
+
 const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
 
 /// A node with one volume. Each call gets a new service, as after a restart of the driver.

@@ -97,7 +97,7 @@ impl Shortage {
         self.classes.has(&class) != Some(false) && claims.insert(id, class).is_none()
     }
 
-    /// None if there may be room, or if it is for another node to say why there is none.
+    /// Why the class has no room. None if some node may have room, or if another node reports it.
     async fn reason(&self, name: &str) -> Result<Option<String>, Error> {
         let Context { client, driver, config, plugin, .. } = &self.context;
         let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
