@@ -144,6 +144,7 @@ tests:
       - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="thin"}', values: 15 14 5 4}
       - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="thin"}', values: 85 86 95 96}
       - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="thin"}', values: 200x3}
+      - {series: 'csi_loop_pool_keep_free_bytes{job="loop", instance="a", pool="thin"}', values: 0x3}
       - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="thick"}', values: 100x3}
       - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="thick"}', values: 50 50 50 0}
       - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="thick"}', values: 50 50 50 100}
@@ -167,6 +168,36 @@ tests:
               description: >-
                 The disk of pool thin on a has 4% free, and its volumes may write more than that. Their writes fail when
                 it is full. Delete volumes or snapshots, run fstrim on thin volumes, or enlarge the disk.
+
+  - name: thick volumes may fill their own disk, but not the kubelet's
+    interval: 1m
+    input_series:
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="own"}', values: 100x3}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="own"}', values: 5x3}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="own"}', values: 93x3}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="own"}', values: 95x3}
+      - {series: 'csi_loop_pool_keep_free_bytes{job="loop", instance="a", pool="own"}', values: 0x3}
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="kubelet"}', values: 100x3}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="kubelet"}', values: 5x3}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="kubelet"}', values: 93x3}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="kubelet"}', values: 95x3}
+      - {series: 'csi_loop_pool_keep_free_bytes{job="loop", instance="a", pool="kubelet"}', values: 20x3}
+      - {series: 'csi_loop_pool_size_bytes{job="loop", instance="a", pool="older-driver"}', values: 100x3}
+      - {series: 'csi_loop_pool_free_bytes{job="loop", instance="a", pool="older-driver"}', values: 5x3}
+      - {series: 'csi_loop_pool_allocated_bytes{job="loop", instance="a", pool="older-driver"}', values: 93x3}
+      - {series: 'csi_loop_pool_promised_bytes{job="loop", instance="a", pool="older-driver"}', values: 95x3}
+    alert_rule_test:
+      - alertname: CSILoopDiskNearlyFull
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: loop, instance: a, pool: kubelet}
+            exp_annotations:
+              summary: The disk of a pool is nearly full.
+              description: The disk of pool kubelet on a has 5% free.
+          - exp_labels: {severity: warning, job: loop, instance: a, pool: older-driver}
+            exp_annotations:
+              summary: The disk of a pool is nearly full.
+              description: The disk of pool older-driver on a has 5% free.
 
   - name: filling
     interval: 1m

@@ -15,8 +15,15 @@ groups:
             {{ range printf "csi_loop_pool_state{job=%q, instance=%q, pool=%q} == 1" $labels.job $labels.instance $labels.pool | query }}{{ .Labels.state }}{{ end }}.
             Check its disk, and the driver's log.
 
+      # Volumes may take a whole disk, if the kubelet does not use that disk and all their writes fit.
       - alert: CSILoopDiskNearlyFull
-        expr: csi_loop_pool_free_bytes{job=~".+"} / csi_loop_pool_size_bytes{job=~".+"} < 0.15
+        expr: >-
+          csi_loop_pool_free_bytes{job=~".+"} / csi_loop_pool_size_bytes{job=~".+"} < 0.15
+          unless (
+            csi_loop_pool_keep_free_bytes{job=~".+"} == 0
+            and csi_loop_pool_promised_bytes{job=~".+"} - csi_loop_pool_allocated_bytes{job=~".+"}
+              <= csi_loop_pool_free_bytes{job=~".+"}
+          )
         for: 1m
         labels:
           severity: warning
