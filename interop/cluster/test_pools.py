@@ -1,55 +1,28 @@
-"""Three nodes with different disks: pools, their faults, and the README's steps for nodes and disks that go."""
+"""Three nodes with different disks: pools and their faults."""
 
 import json
 import re
 import time
-from pathlib import Path
 
 import pytest
 
-from harness import cluster, leftovers, loop, status
-from harness.cluster import NODE, WORK, api, kubectl, shell
+from harness import cluster, leftovers, status
+from harness.cluster import NODE, api, kubectl, shell
 from harness.machines import MACHINES
 from harness.nodes import check, create, join, until, wait_on, write
-from harness.objects import CSINODES, PODS, capacities, get, volume_of, wait_for_event
-from harness.pages import ROOT, blocks
-from harness.workloads import CLONE, RESTORE, execute, grow, take_snapshot
+from harness.objects import CSINODES, PODS, get, wait_for_event
+from harness.pools import PARENT, Disk, add_pools, wait_for_room
+from harness.workloads import CLONE, RESTORE, execute, take_snapshot
 
 pytestmark = [pytest.mark.usefixtures("pools"), pytest.mark.timeout(900)]
 
 SECOND, THIRD = MACHINES
-PARENT = Path("/var/lib/disks")
-POOLS = ["fast", "slow", "nowhere"]
-VALUES = [f"--set=pools.{it}={PARENT / it},storageClasses.{it}.pool={it}" for it in POOLS]
-REMOVE_NODE, FIND_LOST, DELETE_LOST, MOVE = blocks(ROOT / "crates/csi-driver-loop/README.md", "bash")
-
-
-class Disk:
-    """An XFS that can be mounted on any node."""
-
-    def __init__(self, name, size="1G"):
-        self.image = WORK / f"{name}.disk"
-        shell(f"truncate --size={size} {self.image}; mkfs.xfs -q {self.image}")
-
-    def mount(self, node, pool):
-        self.node, self.dir = node, PARENT / pool
-        self.shell(f"mount -o loop {self.image} {self.dir}")
-        return self
-
-    def shell(self, command):
-        machine = [it.first_process() for it in MACHINES if it.name == self.node]
-        enter = ["nsenter", f"--target={machine[0]}", "--mount", "--pid"] if machine else []
-        return cluster.output([*enter, "sh", "-euc", command])
-
-    def has(self, claim):
-        return f"{get(claim)['spec']['volumeName']}.img" in self.shell(f"ls {self.dir}/volumes")
 
 
 @pytest.fixture
 def pools(loop_driver, viewer):
     """Each test ends with its cluster, after checking that its volumes can be deleted."""
-    shell(f"mkdir -p {' '.join(str(PARENT / it) for it in POOLS)}")
-    loop.upgrade(*VALUES)
+    add_pools()
     yield
     cluster.stop()
 
@@ -120,68 +93,6 @@ def test_claims_get_the_right_disks_and_a_fault_stops_one_pool():
     assert not list(PARENT.glob("*/*")), "the first node has written to a mount point"
 
 
-def test_a_disk_moves_and_its_node_is_gone_for_good():
-    join()
-    disk = Disk("moving", "2G").mount(SECOND.name, "fast")
-    wait_for_room("fast", SECOND.name)
-    xfs = loop.XFS.replace("loop-xfs", "fast-xfs").replace("fstype: xfs", "fstype: xfs, pool: fast")
-    kubectl("apply -f -", input=xfs)
-    create("original", SECOND.name, "fast-xfs", size="300Mi")
-    create("lost", SECOND.name)
-    create("bystander", NODE)
-    wait_on(SECOND.name, "original", "lost")
-    monday = write("original")
-    take_snapshot(60)
-    tuesday = write("original")
-    snapshot = {"volumeSnapshotClassName": "loop", "source": {"persistentVolumeClaimName": "lost"}}
-    head = {"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": "lost"}}
-    kubectl("apply -f -", input=json.dumps(head | {"spec": snapshot}))
-    kubectl("wait --for=jsonpath={.status.readyToUse}=true volumesnapshot/lost --timeout=60s")
-    print(list_images(SECOND.name))
-    rows = json.loads(list_images(SECOND.name, "--output=json"))["images"]
-    assert {(it["pool"], it["kind"], it["claim"], it["in_use"], it["known"]) for it in rows} == {
-        ("fast", "volume", "default/original", True, True),
-        ("fast", "snapshot", "default/monday", False, True),
-        ("default", "volume", "default/lost", True, True),
-        ("default", "snapshot", "default/lost", False, True),
-    }
-
-    uid = get("original")["metadata"]["uid"]
-    SECOND.cut_power()
-    run_steps(REMOVE_NODE)
-    # As another pool
-    until("the disk is free", lambda: not shell(f"losetup --associated {disk.image}"))
-    disk.mount(THIRD.name, "slow")
-    wait_for_room("slow", THIRD.name)
-    assert list_images(THIRD.name).count("known as node-2/fast-") == 2
-    run_steps(MOVE)
-    wait_on(THIRD.name, "original")
-    check("original", tuesday)
-    assert get("original")["metadata"]["uid"] == uid
-    assert volume_of("original")["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-    create("restored", NODE, "slow", size="300Mi", source=RESTORE)
-    wait_on(THIRD.name, "restored")
-    check("restored", monday)
-    grow_claim("original", "400Mi")
-
-    lost = get("lost")["spec"]["volumeName"]
-    run_steps(FIND_LOST)
-    assert (WORK / "lost-volumes").read_text() == f"{lost} default lost\n"
-    run_steps(DELETE_LOST)
-    kubectl("delete statefulset lost --cascade=foreground")
-    create("lost", NODE)
-    wait_on(NODE, "lost")
-    assert lost not in kubectl("get pv")
-    until("the snapshot is gone", lambda: kubectl("get volumesnapshot -o name").count("\n") == 1)
-
-    kept = get("restored")["spec"]["volumeName"]
-    kubectl(f"patch pv {kept} --patch " + """'{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}'""")
-    leftovers.delete_workloads()
-    kubectl(f"delete pv {kept}")
-    until("only the retained image is left", lambda: len(list_images(THIRD.name).splitlines()) == 2)
-    assert re.search(f"{kept} .* no +default/restored +unknown", list_images(THIRD.name))
-
-
 def test_the_kubelet_shows_the_health_of_volumes_and_disks():
     for part, flags in {"apiserver": "", "kubelet": " --volume-stats-agg-period=2s"}.items():
         cluster.stop_part(part)
@@ -212,29 +123,6 @@ def test_the_kubelet_shows_the_health_of_volumes_and_disks():
     wait_on(NODE, "stopped", "orphan")
     until("the fault is gone", lambda: "Pool" not in storage_health())
     assert execute("stopped-0", "echo a > /data/a; cat /data/a") == "a\n"
-
-
-def wait_for_room(storage_class, *nodes):
-    def with_room():
-        own = [it for it in capacities() if it["storageClassName"] == storage_class and it["capacity"] != "0"]
-        return {node for it in own for node in it["nodeTopology"]["matchLabels"].values()}
-
-    until(f"room for {storage_class} on {nodes}", lambda: with_room() == set(nodes))
-
-
-def list_images(node, options=""):
-    pod = kubectl(f"get pod -n kube-system -l app=loop --field-selector=spec.nodeName={node} -o name").strip()
-    return kubectl(f"exec -n kube-system {pod} -- csi-driver-loop list {options}")
-
-
-def run_steps(script):
-    prefix = f'cd {WORK}; kubectl() {{ {" ".join(map(str, cluster.KUBECTL))} "$@"; }}\n'
-    print(cluster.output(["bash", "-ec", prefix + script]))
-
-
-def grow_claim(name, size):
-    grow(name, size, pod=f"{name}-0")
-    until("the claim has its size", lambda: get(name)["status"]["capacity"]["storage"] == size)
 
 
 def health_of(name):

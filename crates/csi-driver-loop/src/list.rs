@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
@@ -13,6 +13,7 @@ use csi_identity::Endpoint;
 use serde::Serialize;
 use tonic::Status;
 
+use crate::file_system::FileSystem;
 use crate::id::{DEFAULT, Id};
 use crate::images::Images;
 use crate::loop_device::Devices;
@@ -67,6 +68,13 @@ struct Row {
     /// None if the loop devices cannot be read.
     in_use: Option<bool>,
     damaged: bool,
+    /// None for a raw block volume, and if the image is damaged.
+    fs: Option<FileSystem>,
+    thin: bool,
+    /// Seconds since 1970. None if the image is damaged.
+    created: Option<u64>,
+    /// The ID of the volume or snapshot that it was copied from.
+    source: Option<String>,
     /// Whether the cluster has an object with this ID. None if it cannot be read.
     known: Option<bool>,
     /// The PersistentVolume or VolumeSnapshotContent.
@@ -111,7 +119,8 @@ impl List {
         let text = match self.output {
             Format::Text => table(&rows),
             Format::Json => {
-                format!("{:#}\n", serde_json::json!({"images": rows, "problems": problems}))
+                let json = serde_json::json!({"node": node, "images": rows, "problems": problems});
+                format!("{json:#}\n")
             }
         };
         match io::stdout().write_all(text.as_bytes()) {
@@ -129,9 +138,11 @@ fn read(pool: &Named, node: &str) -> Result<Vec<Row>, Status> {
         let images = Images::at(&pool.dir, dir, node);
         for entry in images.scan()?.0 {
             let (path, damaged) = (images.path(&entry.name), entry.facts.is_none());
-            let (disk, claim) = entry.facts.map(|it| (it.disk, it.claim)).unwrap_or_default();
+            let facts = entry.facts.as_ref();
+            let disk = facts.and_then(|facts| facts.disk.as_deref());
+            let age = facts.and_then(|facts| facts.created.duration_since(UNIX_EPOCH).ok());
             rows.push(Row {
-                id: Id { disk: disk.as_deref(), name: &entry.name }.on(node),
+                id: Id { disk, name: &entry.name }.on(node),
                 pool: pool.name.clone(),
                 kind,
                 file: path.display().to_string(),
@@ -139,9 +150,13 @@ fn read(pool: &Named, node: &str) -> Result<Vec<Row>, Status> {
                 allocated: entry.allocated,
                 in_use: devices.of(&path).ok().map(|device| device.is_some()),
                 damaged,
+                fs: facts.and_then(|facts| facts.fs),
+                thin: facts.is_some_and(|facts| facts.thin),
+                created: age.map(|age| age.as_secs()),
+                source: facts.and_then(|facts| Some(facts.source.as_ref()?.id().to_owned())),
                 known: None,
                 object: None,
-                claim,
+                claim: facts.and_then(|facts| facts.claim.clone()),
                 known_as: None,
             });
         }

@@ -14,6 +14,7 @@
 //! | `thick.rs`, `discard.rs` | volumes keep the space that they have taken |
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
 //! | `report.rs`, `usage.rs`, `metrics.rs`, `list.rs` | what operators see |
+//! | `recovery.rs` | commands for a lost disk, a moved disk and a rebuilt cluster |
 //! | `start.rs` | the driver waits for its disks, and for an earlier driver |
 //! | `memory.rs` | free memory goes back to the node |
 
@@ -34,6 +35,7 @@ mod node;
 mod notes;
 mod pool;
 mod pools;
+mod recovery;
 mod report;
 mod space;
 mod start;
@@ -48,7 +50,7 @@ use std::process::ExitCode;
 use std::thread;
 
 use anyhow::Context;
-use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use csi_controllers::{Controller, Local};
 use csi_identity::{Check, Plugin, VolumeExpansion};
 use csi_node::NodeService;
@@ -63,6 +65,7 @@ use crate::mount_options::TriedOptions;
 use crate::notes::Notes;
 use crate::pool::Named;
 use crate::pools::Pools;
+use crate::recovery::Recovery;
 use crate::store::Setup;
 use crate::system::check_kernel;
 
@@ -96,9 +99,13 @@ async fn main() -> anyhow::Result<ExitCode> {
     let log = tracing_subscriber::fmt().with_writer(io::stderr);
     log.with_ansi(io::stderr().is_terminal()).init();
     let command = Args::command().subcommand(List::command()).disable_help_subcommand(true);
+    let command = Recovery::augment_subcommands(command);
     let matches =
         command.subcommand_negates_reqs(true).args_conflicts_with_subcommands(true).get_matches();
     match matches.subcommand() {
+        Some((name, _)) if Recovery::has_subcommand(name) => {
+            Ok(Recovery::from_arg_matches(&matches)?.run())
+        }
         Some((_, matches)) => Box::pin(List::from_arg_matches(matches)?.run()).await,
         None => serve(Args::from_arg_matches(&matches)?).await.map(|()| ExitCode::SUCCESS),
     }

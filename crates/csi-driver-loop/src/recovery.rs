@@ -1,0 +1,197 @@
+//! Commands that repair the cluster's objects after a disk, a node or the whole cluster was lost.
+//!
+//! They run on the operator's machine, with the operator's credentials. Each collects facts, computes a
+//! plan in a pure function, and applies the plan after confirmation.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `facts.rs`, `collect.rs` | the API objects and the images of all nodes, and how they are read |
+//! | `object.rs`, `kubectl.rs` | API objects, and the requests for them |
+//! | `plan.rs` | what a plan consists of |
+//! | `lost.rs`, `moved.rs`, `rebuilt.rs` | the plan of each command |
+
+mod collect;
+#[cfg(test)]
+mod examples;
+mod facts;
+mod kubectl;
+mod lost;
+mod moved;
+mod object;
+mod plan;
+mod rebuilt;
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{self, ExitCode};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use self::collect::collect;
+use self::facts::Facts;
+use self::kubectl::Kubectl;
+use self::plan::Plan;
+use self::rebuilt::Assignment;
+
+const AFTER_HELP: &str = "Run this command where kubectl has an administrator's credentials, not in \
+    the driver's pod. It prints its plan, and asks before it changes anything. After an interruption, \
+    run it again.\n\nExits with 1 if something was skipped, refused or has failed.";
+
+#[derive(Subcommand)]
+pub(crate) enum Recovery {
+    /// Create the PVs, PVCs and snapshots for images that a rebuilt cluster does not know
+    #[command(after_help = AFTER_HELP)]
+    RecoverVolumes {
+        /// Recover an image, such as pvc-85f0..., under this PVC or VolumeSnapshot name; can be repeated
+        #[arg(long, value_name = "IMAGE=NAMESPACE/NAME")]
+        assign: Vec<Assignment>,
+        /// Do not recover this image; can be repeated
+        #[arg(long, value_name = "IMAGE")]
+        except: Vec<String>,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Point PVs and snapshots to the node that has their disk now
+    #[command(after_help = AFTER_HELP)]
+    MoveVolumes {
+        /// Name of the node that had the disk before
+        #[arg(long, value_name = "NODE")]
+        from: String,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Delete the PVCs, PVs and snapshots of a node whose images exist nowhere
+    #[command(after_help = AFTER_HELP)]
+    DeleteLostVolumes {
+        /// Name of the node that is gone, or that has lost a disk
+        #[arg(long, value_name = "NODE")]
+        node: String,
+        /// Give up this missing disk of a running node; can be repeated
+        #[arg(long, value_name = "DISK_ID")]
+        disk: Vec<String>,
+        #[command(flatten)]
+        options: Options,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct Options {
+    /// Apply the plan without asking
+    #[arg(long)]
+    yes: bool,
+    /// Directory for a backup of the objects that are changed or deleted
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    backup_dir: PathBuf,
+    /// Name of the driver: the chart's value driverName
+    #[arg(long, default_value = "loop.csi.internal")]
+    name: String,
+    /// Pass this kubeconfig to kubectl
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Use this context of the kubeconfig; by default the current context
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+}
+
+impl Recovery {
+    pub(crate) fn run(&self) -> ExitCode {
+        let result = self.plan_and_apply().inspect_err(|error| eprintln!("error: {error:#}"));
+        result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    }
+
+    fn plan_and_apply(&self) -> anyhow::Result<()> {
+        let (Self::RecoverVolumes { options, .. }
+        | Self::MoveVolumes { options, .. }
+        | Self::DeleteLostVolumes { options, .. }) = self;
+        let kubectl = Kubectl::new(options.kubeconfig.as_deref(), options.context.as_deref());
+        let make_plan = || self.plan(&collect(&kubectl, &options.name)?);
+        let mut plan = make_plan()?;
+        let context = kubectl.context().map(|name| format!(" in context {name}"));
+        say(&format!("Plan for {}{}:\n{plan}", options.name, context.unwrap_or_default()))?;
+        if !plan.changes.is_empty() {
+            if !options.yes {
+                confirm()?;
+                // A disk may have come back while the prompt was waiting.
+                let confirmed = plan.to_string();
+                plan = make_plan()?;
+                ensure!(
+                    plan.to_string() == confirmed,
+                    "the cluster has changed since the plan was printed; run the command again"
+                );
+            }
+            save(&plan, &options.backup_dir)?;
+            apply(&plan, &kubectl)?;
+        }
+        ensure!(plan.skipped.is_empty(), "incomplete: see the lines that start with \"skip\"");
+        Ok(())
+    }
+
+    fn plan(&self, facts: &Facts) -> anyhow::Result<Plan> {
+        match self {
+            Self::RecoverVolumes { assign, except, .. } => rebuilt::plan(facts, assign, except),
+            Self::MoveVolumes { from, .. } => moved::plan(facts, from),
+            Self::DeleteLostVolumes { node, disk, .. } => lost::plan(facts, node, disk),
+        }
+    }
+}
+
+fn confirm() -> anyhow::Result<()> {
+    ensure!(io::stdin().is_terminal(), "nothing was changed; add --yes to apply this plan");
+    eprint!("Apply this plan? Type yes: ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    ensure!(answer.trim() == "yes", "nothing was changed");
+    Ok(())
+}
+
+/// Writes the objects that the plan changes or deletes to a new file. Pods can contain passwords.
+fn save(plan: &Plan, dir: &Path) -> anyhow::Result<()> {
+    let objects = plan.changes.iter().flat_map(|change| &change.backup);
+    let items = Vec::from_iter(objects.map(|object| &object.json));
+    if items.is_empty() {
+        return Ok(());
+    }
+    let seconds = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+    let path = dir.join(format!("csi-driver-loop-backup-{seconds}-{}.json", process::id()));
+    let write = || {
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
+        file.write_all(format!("{list:#}\n").as_bytes())?;
+        file.sync_all()?;
+        File::open(dir)?.sync_all()
+    };
+    write().with_context(|| format!("cannot write the backup {}", path.display()))?;
+    say(&format!("Saved the old objects in {}", path.display()))
+}
+
+/// Continues after a failure, so that one namespace with a quota does not block all other PVCs.
+fn apply(plan: &Plan, kubectl: &Kubectl) -> anyhow::Result<()> {
+    let mut failures = 0;
+    for change in &plan.changes {
+        if failures > 0 && change.needs_earlier_changes() {
+            say(&format!("postponed: {}", change.summary))?;
+            continue;
+        }
+        match change.steps.iter().try_for_each(|step| kubectl.apply(step)) {
+            Ok(()) => say(&format!("done: {}", change.summary))?,
+            Err(error) => {
+                failures += 1;
+                say(&format!("failed: {}: {error:#}", change.summary))?;
+            }
+        }
+    }
+    if failures > 0 {
+        bail!("{failures} of {} changes failed; run the command again", plan.changes.len());
+    }
+    Ok(())
+}
+
+/// Unlike `println!`, this does not panic at a closed pipe.
+fn say(text: &str) -> anyhow::Result<()> {
+    Ok(writeln!(io::stdout(), "{text}")?)
+}

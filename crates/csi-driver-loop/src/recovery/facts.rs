@@ -1,0 +1,232 @@
+//! What the plans are computed from: the API objects, and what the driver on each node reports.
+
+use std::collections::{BTreeMap, HashMap};
+
+use anyhow::ensure;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::object::{Key, Kind, Object, image_name};
+
+/// Labels a ConfigMap that holds a PV while the PV is deleted and created again.
+pub(super) const MOVE_LABEL: &str = "csi-identity/moving-volume";
+/// The key of the PV in that ConfigMap.
+pub(super) const MOVE_DATA: &str = "volume.json";
+
+#[derive(Clone, Default)]
+pub(super) struct Facts {
+    /// Name of the driver whose objects may be changed.
+    pub(super) driver: String,
+    pub(super) objects: BTreeMap<Key, Object>,
+    pub(super) has_snapshot_api: bool,
+    /// The drivers of all installations that have answered. A disk can move between installations.
+    pub(super) drivers: Vec<Driver>,
+    /// Nodes that may have images and did not answer, with the reason.
+    pub(super) unreachable: BTreeMap<String, String>,
+}
+
+/// The driver of one installation on one node.
+#[derive(Clone)]
+pub(super) struct Driver {
+    pub(super) pod: DriverPod,
+    pub(super) listing: Listing,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct DriverPod {
+    pub(super) driver: String,
+    pub(super) node: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
+    pub(super) container: String,
+}
+
+/// The output of `csi-driver-loop list -o json`.
+#[derive(Clone, Default, Deserialize)]
+pub(super) struct Listing {
+    pub(super) node: String,
+    pub(super) images: Vec<Image>,
+    #[serde(default)]
+    pub(super) missing_disks: Vec<MissingDisk>,
+    #[serde(default)]
+    pub(super) unreadable_pools: Vec<String>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+pub(super) struct Image {
+    pub(super) id: String,
+    pub(super) pool: String,
+    /// `volume` or `snapshot`
+    pub(super) kind: String,
+    pub(super) size: u64,
+    pub(super) damaged: bool,
+    /// None for a raw block volume.
+    pub(super) fs: Option<String>,
+    pub(super) thin: Option<bool>,
+    pub(super) created: Option<u64>,
+    /// The PVC or VolumeSnapshot, as `namespace/name`.
+    pub(super) claim: Option<String>,
+}
+
+#[derive(Clone, Deserialize)]
+pub(super) struct MissingDisk {
+    pub(super) id: String,
+    pub(super) pool: String,
+    /// The IDs of its images. None if the node has not recorded them.
+    pub(super) images: Option<Vec<String>>,
+}
+
+/// An image, and the driver that has it.
+#[derive(Clone, Copy)]
+pub(super) struct Located<'a> {
+    pub(super) pod: &'a DriverPod,
+    pub(super) image: &'a Image,
+}
+
+impl Facts {
+    pub(super) fn get(&self, key: &Key) -> Option<&Object> {
+        self.objects.get(key)
+    }
+
+    pub(super) fn all(&self, kind: Kind) -> impl Iterator<Item = &Object> {
+        let rest = self.objects.range(kind.key("", "")..).map(|(_, object)| object);
+        rest.take_while(move |object| object.kind == kind)
+    }
+
+    /// The PVs, VolumeSnapshotContents or classes of this installation.
+    pub(super) fn own(&self, kind: Kind) -> impl Iterator<Item = &Object> {
+        self.all(kind).filter(|object| object.driver() == self.driver)
+    }
+
+    pub(super) fn has_node(&self, name: &str) -> bool {
+        self.objects.contains_key(&Kind::Node.key("", name))
+    }
+
+    /// This installation's driver on a node.
+    pub(super) fn driver_on(&self, node: &str) -> Option<&Driver> {
+        self.drivers.iter().find(|it| it.pod.node == node && it.pod.driver == self.driver)
+    }
+
+    /// All images by their names. A name has several images if somebody has copied the files.
+    pub(super) fn images(&self) -> BTreeMap<&str, Vec<Located<'_>>> {
+        let mut images = BTreeMap::<_, Vec<_>>::new();
+        for Driver { pod, listing } in &self.drivers {
+            for image in &listing.images {
+                images.entry(image_name(&image.id)).or_default().push(Located { pod, image });
+            }
+        }
+        images
+    }
+
+    /// The PVC or VolumeSnapshot of a PV or VolumeSnapshotContent, but not a newer one of that name.
+    pub(super) fn user_of(&self, object: &Object) -> Option<&Object> {
+        let (key, uid) = object.user();
+        self.get(&key).filter(|user| match uid {
+            "" => ["/spec/volumeName", "/spec/source/volumeSnapshotContentName"]
+                .iter()
+                .any(|pointer| user.text(pointer) == object.name()),
+            uid => user.uid() == uid,
+        })
+    }
+
+    /// The pods that use a PVC and are assigned to a node.
+    pub(super) fn pods_of<'a>(&'a self, pvc: &'a Object) -> impl Iterator<Item = &'a Object> {
+        let namespace = pvc.text("/metadata/namespace");
+        let rest = self.objects.range(Kind::Pod.key(namespace, "")..);
+        let pods =
+            rest.take_while(move |(key, _)| key.kind == Kind::Pod && key.namespace == namespace);
+        pods.map(|(_, pod)| pod).filter(|pod| {
+            let is_pvc = |volume: &Value| match volume["name"].as_str() {
+                Some(name) if volume["ephemeral"].is_object() => {
+                    pvc.name() == format!("{}-{name}", pod.name())
+                }
+                _ => volume["persistentVolumeClaim"]["claimName"] == pvc.name(),
+            };
+            !pod.text("/spec/nodeName").is_empty() && pod.items("/spec/volumes").iter().any(is_pvc)
+        })
+    }
+
+    /// The ConfigMaps of interrupted moves, each with the PV as it was before the move.
+    pub(super) fn moves(&self) -> impl Iterator<Item = (&Object, Object)> {
+        self.all(Kind::ConfigMap).filter_map(|record| {
+            let json = serde_json::from_str(record.json["data"][MOVE_DATA].as_str()?).ok()?;
+            let pv = Object { kind: Kind::Pv, json };
+            (pv.driver() == self.driver).then_some((record, pv))
+        })
+    }
+
+    /// The PVs and VolumeSnapshotContents of all drivers, by the names of their images.
+    pub(super) fn owners(&self) -> HashMap<String, &Object> {
+        let objects = self.all(Kind::Pv).chain(self.all(Kind::SnapshotContent));
+        objects.map(|object| (object.image_name(), object)).collect()
+    }
+
+    /// Fails if one of the chosen nodes did not answer.
+    pub(super) fn check_reachable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+        let nodes = self.unreachable.iter().filter(|(node, _)| is_chosen(node));
+        let lines = String::from_iter(nodes.map(|(node, why)| format!("\n  {node}: {why}")));
+        ensure!(
+            lines.is_empty(),
+            "cannot list the images of these nodes:{lines}\nwait for their drivers; if a node is gone \
+             for good, run `kubectl delete node NAME` first"
+        );
+        Ok(())
+    }
+
+    /// Fails if one of the chosen nodes may have images that it did not list.
+    pub(super) fn check_readable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+        self.check_reachable(&is_chosen)?;
+        let mut lines = String::new();
+        for Driver { pod, listing } in self.drivers.iter().filter(|it| is_chosen(&it.pod.node)) {
+            let pools = listing.unreadable_pools.iter();
+            lines.extend(pools.map(|pool| format!("\n  {}: pool {pool}", pod.node)));
+        }
+        ensure!(
+            lines.is_empty(),
+            "these pools may have images, but cannot be read:{lines}\n`csi-driver-loop list` on the \
+             node says why; if a disk is dead, unmount it first"
+        );
+        Ok(())
+    }
+
+    /// The node affinity of a PV on a node.
+    pub(super) fn affinity(&self, node: &str) -> Value {
+        // As in the driver: the prefix of a topology key has at most 63 characters.
+        let prefix = if self.driver.len() <= 54 { "topology." } else { "" };
+        let key = format!("{prefix}{}/node", self.driver.to_lowercase());
+        let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
+        json!({"required": {"nodeSelectorTerms": [term]}})
+    }
+}
+
+impl MissingDisk {
+    pub(super) fn may_have(&self, name: &str) -> bool {
+        self.images.as_ref().is_none_or(|ids| ids.iter().any(|id| image_name(id) == name))
+    }
+}
+
+impl Located<'_> {
+    pub(super) fn place(&self) -> String {
+        format!("pool {} of {}", self.image.pool, self.pod.node)
+    }
+
+    /// The one image that an object can point to, or why there is none.
+    pub(super) fn only(copies: &[Self], driver: &str) -> Result<Self, String> {
+        match copies {
+            [one] if one.pod.driver != driver => Err(format!(
+                "its image in {} belongs to the driver {}",
+                one.place(),
+                one.pod.driver
+            )),
+            [one] if one.image.damaged => Err(format!(
+                "the .json file of its image in {} is missing or damaged; repair the file first",
+                one.place()
+            )),
+            [one] => Ok(*one),
+            _ => {
+                let places = Vec::from_iter(copies.iter().map(Self::place)).join(" and in ");
+                Err(format!("its image is in {places}; remove the outdated copy first"))
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Talks to the cluster through kubectl, so that the operator's contexts and login plugins work.
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+
+use super::facts::DriverPod;
+use super::object::{Key, Kind, Object};
+use super::plan::Step;
+
+const CANNOT_RUN: &str = "cannot run kubectl";
+
+pub(super) struct Kubectl {
+    kubeconfig: Option<OsString>,
+    context: Option<String>,
+}
+
+impl Kubectl {
+    /// Keeps the context that is current now, even if another terminal switches to another cluster.
+    pub(super) fn new(kubeconfig: Option<&Path>, context: Option<&str>) -> Self {
+        let kubeconfig = kubeconfig.map(OsString::from);
+        let mut kubectl = Self { kubeconfig, context: context.map(str::to_owned) };
+        if context.is_none() {
+            // There is none with the credentials of a pod.
+            let current = kubectl.run(&["config", "current-context"], None).and_then(stdout);
+            kubectl.context = current.ok().map(|name| name.trim().to_owned());
+        }
+        kubectl
+    }
+
+    pub(super) fn context(&self) -> Option<&str> {
+        self.context.as_deref()
+    }
+
+    /// This is the first request, so it has the terminal: a login plugin may prompt.
+    pub(super) fn api_versions(&self) -> anyhow::Result<String> {
+        let mut command = self.command(&["api-versions"]);
+        let output = command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output();
+        let output = output.context(CANNOT_RUN)?;
+        ensure!(output.status.success(), "kubectl cannot reach the cluster");
+        stdout(output)
+    }
+
+    pub(super) fn list(&self, kinds: &[Kind], scope: &[&str]) -> anyhow::Result<Vec<Object>> {
+        let resources = Vec::from_iter(kinds.iter().copied().map(resource)).join(",");
+        let args = [&["get", &resources, "--output=json"], scope].concat();
+        let mut list: Value = serde_json::from_str(&stdout(self.run(&args, None)?)?)?;
+        let items: Vec<Value> = serde_json::from_value(list["items"].take())?;
+        let as_object = |json: Value| {
+            let kind = kinds.iter().find(|kind| json["kind"] == kind.api().1);
+            let kind =
+                *kind.with_context(|| format!("expected {resources}, got {}", json["kind"]))?;
+            Ok(Object { kind, json })
+        };
+        items.into_iter().map(as_object).collect()
+    }
+
+    /// Runs csi-driver-loop in the driver's container.
+    pub(super) fn exec(&self, pod: &DriverPod, args: &[&str]) -> anyhow::Result<Output> {
+        let DriverPod { namespace, name, container, .. } = pod;
+        let exec = ["exec", "--namespace", namespace, name, "--container", container];
+        self.run(&[&exec[..], &["--", "csi-driver-loop"], args].concat(), None)
+    }
+
+    pub(super) fn apply(&self, step: &Step) -> anyhow::Result<()> {
+        let output = match step {
+            Step::Create(object) => self.run(&["create", "--filename=-"], Some(&object.json))?,
+            Step::Patch { key, patch } | Step::PatchStatus { key, patch } => {
+                let (resource, patch) = (resource(key.kind), patch.to_string());
+                let mut args = vec!["patch", &resource, &key.name, "--type=merge"];
+                args.extend(["--namespace", &key.namespace, "--patch", &patch]);
+                args.extend(
+                    matches!(step, Step::PatchStatus { .. }).then_some("--subresource=status"),
+                );
+                self.run(&args, None)?
+            }
+            // A plain `kubectl delete` has no preconditions.
+            Step::Delete { key, preconditions } => {
+                let options = json!({
+                    "apiVersion": "v1",
+                    "kind": "DeleteOptions",
+                    "preconditions": preconditions,
+                });
+                self.run(&["delete", "--raw", &url(key), "--filename=-"], Some(&options))?
+            }
+            Step::ForgetDisk { pod, disk } => self.exec(pod, &["forget-disk", "--yes", disk])?,
+        };
+        match stdout(output) {
+            Err(error) if step.only_removes() && error.to_string().contains("(NotFound)") => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    fn run(&self, args: &[&str], input: Option<&Value>) -> anyhow::Result<Output> {
+        let mut command = self.command(args);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().context(CANNOT_RUN)?;
+        if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
+            // If kubectl has exited already, its own message says more than a broken pipe.
+            _ = stdin.write_all(input.to_string().as_bytes());
+        }
+        child.wait_with_output().context(CANNOT_RUN)
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new("kubectl");
+        if let Some(file) = &self.kubeconfig {
+            command.arg("--kubeconfig").arg(file);
+        }
+        if let Some(context) = &self.context {
+            command.args(["--context", context]);
+        }
+        command.args(args);
+        command
+    }
+}
+
+fn stdout(output: Output) -> anyhow::Result<String> {
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "kubectl: {} ({})", message.trim(), output.status);
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// With the API group, because other projects have resources named `volumesnapshots` too.
+fn resource(kind: Kind) -> String {
+    let (version, _, resource) = kind.api();
+    version.split_once('/').map_or(resource.to_owned(), |(group, _)| format!("{resource}.{group}"))
+}
+
+fn url(Key { kind, namespace, name }: &Key) -> String {
+    let (version, _, resource) = kind.api();
+    let root = if version.contains('/') { "apis" } else { "api" };
+    match namespace.is_empty() {
+        true => format!("/{root}/{version}/{resource}/{name}"),
+        false => format!("/{root}/{version}/namespaces/{namespace}/{resource}/{name}"),
+    }
+}

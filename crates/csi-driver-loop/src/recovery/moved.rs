@@ -1,0 +1,278 @@
+//! The plan of `move-volumes`: point PVs and snapshots to the node that has their images now.
+//!
+//! The ID and the node of a PV are immutable, so the PV is deleted and created again. Meanwhile a
+//! ConfigMap holds it, so that a later run on any machine can finish the move.
+
+use serde_json::{Value, json};
+
+use super::facts::{Facts, Located, MOVE_DATA, MOVE_LABEL};
+use super::object::{Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
+use super::plan::{Change, Plan, Step};
+
+/// On a PV that is about to be replaced: its reclaim policy before that was set to Retain.
+const OLD_POLICY: &str = "csi-identity/reclaim-policy";
+/// By these labels, a node finds its PVs. The new node sets them again if they are absent.
+const NODE_LABELS: [&str; 2] = ["csi.storage.k8s.io/drivername", "csi.storage.k8s.io/managed-by"];
+
+pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
+    // The old node may still use the images, and the new node may have only a backup.
+    facts.check_readable(|node| node == from)?;
+    let images = facts.images();
+    let mut plan = Plan::default();
+    for (node, reason) in &facts.unreachable {
+        plan.skip(format!("node {node}"), reason);
+    }
+
+    let mut deleted = Vec::new();
+    for (record, pv) in facts.moves().filter(|(_, pv)| pv.node() == from) {
+        match facts.get(&pv.key()) {
+            None => deleted.push(pv),
+            Some(current) if current.node() == from => {}
+            Some(_) => {
+                let mut change = Change::new(format!("delete {} of a finished move", record.key()));
+                change.delete(record);
+                plan.changes.push(change);
+            }
+        }
+    }
+    let objects = facts.own(Kind::Pv).chain(&deleted).chain(facts.own(Kind::SnapshotContent));
+    let mut is_disk_needed = false;
+    for object in objects.filter(|object| object.node() == from) {
+        let subject = facts.user_of(object).unwrap_or(object).key();
+        let Some(copies) = images.get(&*object.image_name()) else {
+            let text = format!("no node has the image of {subject}");
+            if deleted.contains(object) {
+                let advice =
+                    format!("if it is lost, delete the ConfigMap with the label {MOVE_LABEL}");
+                plan.skip(object.key(), format!("it is half moved, but {text}; {advice}"));
+            } else {
+                plan.notes.push(text);
+            }
+            continue;
+        };
+        if copies.iter().all(|copy| copy.pod.node == from) && !deleted.contains(object) {
+            continue;
+        }
+        let change = Located::only(copies, &facts.driver).and_then(|to| match object.kind {
+            Kind::Pv => move_volume(facts, object, to),
+            _ => Ok(move_snapshot(object, to)),
+        });
+        match change {
+            Ok(mut change) => {
+                change.summary =
+                    format!("move {subject} to {}{}", copies[0].place(), change.summary);
+                plan.changes.push(change);
+            }
+            Err(reason) => {
+                is_disk_needed = true;
+                plan.skip(subject, reason);
+            }
+        }
+    }
+
+    if let Some(old) = facts.driver_on(from).filter(|_| !is_disk_needed) {
+        for disk in &old.listing.missing_disks {
+            let has_moved = |id: &String| {
+                images
+                    .get(image_name(id))
+                    .is_some_and(|all| all.iter().all(|it| it.pod.node != from))
+            };
+            if disk.images.as_ref().is_some_and(|ids| !ids.is_empty() && ids.iter().all(has_moved))
+            {
+                plan.changes.push(Change::forget_disk(&old.pod, &disk.id, "which has moved"));
+            } else {
+                plan.notes.push(format!("{from} still waits for the disk {}", disk.id));
+            }
+        }
+    }
+    if plan.changes.is_empty() && plan.skipped.is_empty() {
+        plan.notes.push(format!("no other node has an image of a PV or snapshot of {from}"));
+    }
+    Ok(plan)
+}
+
+/// The summary of the result has only what is unusual.
+fn move_volume(facts: &Facts, old: &Object, to: Located<'_>) -> Result<Change, String> {
+    let mut change = Change::new(String::new());
+    let pvc = facts.user_of(old);
+    let exists = facts.get(&old.key()).is_some();
+    // Such a pod may still write to the old disk, and Kubernetes never moves it.
+    let is_on_old_node = |pod: &&Object| {
+        pod.text("/spec/nodeName") == old.node()
+            && facts.has_node(old.node())
+            && !["Succeeded", "Failed"].contains(&pod.text("/status/phase"))
+    };
+    if let Some(pod) =
+        pvc.filter(|_| exists).and_then(|pvc| facts.pods_of(pvc).find(is_on_old_node))
+    {
+        return Err(format!("{} uses it on {}; stop that pod first", pod.key(), old.node()));
+    }
+
+    let current_policy = old.text("/spec/persistentVolumeReclaimPolicy");
+    let old_policy = old.annotation(OLD_POLICY).unwrap_or(current_policy);
+    let is_released = !old.user().1.is_empty() && pvc.is_none_or(Object::is_terminating);
+    let policy = if is_released { "Retain" } else { old_policy };
+    if policy != old_policy {
+        change.summary = ", with the reclaim policy Retain because its PVC was deleted".to_owned();
+    }
+
+    let record = facts.moves().find(|(_, pv)| pv.name() == old.name()).map(|(record, _)| record);
+    let name = format!("csi-driver-loop-move-{}", old.name());
+    let record_key = record.map_or(Kind::ConfigMap.key(&to.pod.namespace, &name), Object::key);
+    if exists {
+        let data = json!({MOVE_DATA: old.json.to_string()});
+        if let Some(record) = record {
+            change.patch(record, json!({"data": data}));
+        } else {
+            let labels = json!({MOVE_LABEL: "true"});
+            let metadata = json!({"namespace": to.pod.namespace, "name": name, "labels": labels});
+            change
+                .create(Object::new(Kind::ConfigMap, json!({"metadata": metadata, "data": data})));
+        }
+        let retain = json!({
+            "metadata": {"annotations": {OLD_POLICY: old_policy}},
+            "spec": {"persistentVolumeReclaimPolicy": "Retain"},
+        });
+        change.patch(old, retain);
+    } else {
+        change.backup.push(old.clone());
+    }
+    // Before the PV is deleted, because Kubernetes then changes the PVC to Lost.
+    if let Some(pvc) = pvc.filter(|pvc| pvc.annotation(SELECTED_NODE) != Some(&to.pod.node)) {
+        change.patch(pvc, json!({"metadata": {"annotations": {SELECTED_NODE: to.pod.node}}}));
+    }
+    if exists {
+        change.delete_at_once(old);
+    }
+    change.create(replacement(facts, old, to, policy));
+    change.steps.push(Step::Delete { key: record_key, preconditions: Value::Null });
+    Ok(change)
+}
+
+fn replacement(facts: &Facts, old: &Object, to: Located<'_>, policy: &str) -> Object {
+    let mut metadata = old.json["metadata"].clone();
+    if let Some(fields) = metadata.as_object_mut() {
+        let kept = ["name", "labels", "annotations", "finalizers", "ownerReferences"];
+        fields.retain(|field, _| kept.contains(&field.as_str()));
+    }
+    for (field, keys) in [("labels", &NODE_LABELS[..]), ("annotations", &[OLD_POLICY])] {
+        if let Some(Value::Object(entries)) = metadata.get_mut(field) {
+            entries.retain(|key, _| !keys.contains(&key.as_str()));
+        }
+    }
+    let mut spec = old.json["spec"].clone();
+    spec["csi"]["volumeHandle"] = json!(to.image.id);
+    spec["nodeAffinity"] = facts.affinity(&to.pod.node);
+    spec["persistentVolumeReclaimPolicy"] = json!(policy);
+    Object::new(Kind::Pv, json!({"metadata": metadata, "spec": spec}))
+}
+
+/// The ID changes last, because the next run finds the VolumeSnapshotContent by its old ID.
+fn move_snapshot(content: &Object, to: Located<'_>) -> Change {
+    let mut change = Change::new(String::new());
+    change.patch(content, json!({"metadata": {"labels": {MANAGED_BY: to.pod.node}}}));
+    change.patch_status(content, json!({"snapshotHandle": to.image.id}));
+    change
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recovery::examples::{check_interruptions, cluster, lines};
+
+    const MOVE: &str = "move PVC default/data to pool default of node-2";
+    const FORGET: &str = "make node-1 forget the disk fast-1, which has moved";
+
+    /// The disk fast-1 has moved from node-1 to node-2.
+    fn example() -> Facts {
+        let mut facts = cluster(&["node-1", "node-2", "node-3"]);
+        facts.add_bound("node-1/fast-1/pvc-1", "data");
+        facts.miss_disk("node-1", "fast-1", Some(&["node-1/fast-1/pvc-1"]));
+        facts.add_image("node-2/fast-1/pvc-1", "default/data");
+        facts.edit(Kind::Pv, "pvc-1")["metadata"]["annotations"] = json!({"note": "b"});
+        facts
+    }
+
+    fn from_first(facts: &Facts) -> anyhow::Result<Plan> {
+        plan(facts, "node-1")
+    }
+
+    #[test]
+    fn an_interrupted_run_completes_and_keeps_the_fields_of_the_pv() {
+        let mut facts = example();
+        facts.add_snapshot("node-1/fast-1/snapshot-1", "monday");
+        facts.add_image("node-2/fast-1/snapshot-1", "");
+        let pv = facts.edit(Kind::Pv, "pvc-1");
+        pv["metadata"]["labels"] = json!({"team": "a", NODE_LABELS[1]: "node-1"});
+        pv["spec"]["mountOptions"] = json!(["noatime"]);
+        let mut spec = pv["spec"].clone();
+
+        let mut end = check_interruptions(&facts, from_first);
+        spec["csi"]["volumeHandle"] = "node-2/fast-1/pvc-1".into();
+        spec["nodeAffinity"] = facts.affinity("node-2");
+        let pv = end.edit(Kind::Pv, "pvc-1");
+        assert_eq!(pv["spec"], spec);
+        assert_eq!(pv["metadata"]["labels"], json!({"team": "a"}));
+        assert_eq!(pv["metadata"]["annotations"], json!({"note": "b"}));
+        assert_eq!(end.edit(Kind::Pvc, "data")["metadata"]["annotations"][SELECTED_NODE], "node-2");
+        let content = end.edit(Kind::SnapshotContent, "snapcontent-1");
+        assert_eq!(content["status"]["snapshotHandle"], "node-2/fast-1/snapshot-1");
+        assert_eq!(content["metadata"]["labels"][MANAGED_BY], "node-2");
+        assert_eq!(end.all(Kind::ConfigMap).count(), 0);
+        assert!(end.drivers[0].listing.missing_disks.is_empty());
+    }
+
+    #[test]
+    fn a_pv_whose_pvc_is_deleted_during_the_move_keeps_its_image() {
+        let steps = from_first(&example()).unwrap().changes.remove(0).steps;
+        let creation = steps.iter().rposition(|step| matches!(step, Step::Create(_))).unwrap();
+        for count in 0..=creation {
+            let mut facts = example();
+            steps[..count].iter().for_each(|step| facts.apply(step));
+            facts.edit(Kind::Pvc, "data")["metadata"]["uid"] = "newer".into();
+            let newer = facts.edit(Kind::Pvc, "data")["metadata"]["annotations"].clone();
+            let mut end = check_interruptions(&facts, from_first);
+            assert_eq!(
+                end.edit(Kind::Pv, "pvc-1")["spec"]["persistentVolumeReclaimPolicy"],
+                "Retain"
+            );
+            assert_eq!(end.edit(Kind::Pvc, "data")["metadata"]["annotations"], newer);
+        }
+    }
+
+    #[test]
+    fn only_an_unambiguous_image_is_used() {
+        let skip = |reason: &str| {
+            vec!["nothing to change".into(), format!("skip PVC default/data: {reason}")]
+        };
+        let cases: [(fn(&mut Facts), Vec<String>); 8] = [
+            (|_| {}, vec![MOVE.into(), FORGET.into()]),
+            (|it| it.remove_node("node-1"), vec![MOVE.into()]),
+            (
+                |it| it.drivers[0].listing.missing_disks[0].images = None,
+                vec![MOVE.into(), "note: node-1 still waits for the disk fast-1".into()],
+            ),
+            (
+                |it| _ = it.add_image("node-1/fast-1/pvc-1", ""),
+                skip("its image is in pool default of node-1 and in"),
+            ),
+            (
+                |it| _ = it.add_image("node-3/fast-1/pvc-1", ""),
+                skip("its image is in pool default of node-2 and in"),
+            ),
+            (|it| it.drivers[1].listing.images[0].damaged = true, skip("the .json file")),
+            (|it| it.add_pod("app", "node-1", "data"), skip("Pod default/app uses it on node-1")),
+            (
+                |it| _ = it.unreachable.insert("node-1".into(), "timeout".into()),
+                vec!["cannot list".into(), "node-1: timeout".into(), "wait for".into()],
+            ),
+        ];
+        for (change, expected) in cases {
+            let mut facts = example();
+            change(&mut facts);
+            let lines = lines(from_first(&facts));
+            assert_eq!(lines.len(), expected.len(), "{lines:?}");
+            assert!(lines.iter().zip(&expected).all(|(a, b)| a.starts_with(b)), "{lines:?}");
+        }
+    }
+}

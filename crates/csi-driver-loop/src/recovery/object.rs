@@ -1,0 +1,165 @@
+//! API objects as JSON, so that a replaced object keeps the fields that this version does not know.
+
+use std::fmt;
+
+use serde_json::Value;
+
+pub(super) const SNAPSHOT_API: &str = "snapshot.storage.k8s.io/v1";
+/// On a PVC: the node of its volume. The admission policy lets only that node report an expansion.
+pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// On a VolumeSnapshotContent: the node that has the snapshot.
+pub(super) const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    ConfigMap,
+    CsiNode,
+    Namespace,
+    Node,
+    Pod,
+    Pv,
+    Pvc,
+    Snapshot,
+    SnapshotClass,
+    SnapshotContent,
+    StorageClass,
+}
+
+/// Identifies an object. The namespace is empty for kinds that have none.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) kind: Kind,
+    pub(super) namespace: String,
+    pub(super) name: String,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Object {
+    pub(super) kind: Kind,
+    pub(super) json: Value,
+}
+
+impl Kind {
+    /// The API version, the kind, and the resource in URLs.
+    pub(super) fn api(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Self::ConfigMap => ("v1", "ConfigMap", "configmaps"),
+            Self::CsiNode => ("storage.k8s.io/v1", "CSINode", "csinodes"),
+            Self::Namespace => ("v1", "Namespace", "namespaces"),
+            Self::Node => ("v1", "Node", "nodes"),
+            Self::Pod => ("v1", "Pod", "pods"),
+            Self::Pv => ("v1", "PersistentVolume", "persistentvolumes"),
+            Self::Pvc => ("v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
+            Self::Snapshot => (SNAPSHOT_API, "VolumeSnapshot", "volumesnapshots"),
+            Self::SnapshotClass => (SNAPSHOT_API, "VolumeSnapshotClass", "volumesnapshotclasses"),
+            Self::SnapshotContent => {
+                (SNAPSHOT_API, "VolumeSnapshotContent", "volumesnapshotcontents")
+            }
+            Self::StorageClass => ("storage.k8s.io/v1", "StorageClass", "storageclasses"),
+        }
+    }
+
+    pub(super) fn key(self, namespace: &str, name: &str) -> Key {
+        Key { kind: self, namespace: namespace.to_owned(), name: name.to_owned() }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.kind {
+            Kind::Pv => "PV",
+            Kind::Pvc => "PVC",
+            kind => kind.api().1,
+        };
+        let slash = if self.namespace.is_empty() { "" } else { "/" };
+        write!(out, "{kind} {}{slash}{}", self.namespace, self.name)
+    }
+}
+
+impl Object {
+    /// Adds `apiVersion` and `kind`.
+    pub(super) fn new(kind: Kind, mut json: Value) -> Self {
+        let (version, name, _) = kind.api();
+        json["apiVersion"] = version.into();
+        json["kind"] = name.into();
+        Self { kind, json }
+    }
+
+    /// The string at a JSON pointer. Empty if there is none.
+    pub(super) fn text(&self, pointer: &str) -> &str {
+        self.json.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    /// The array at a JSON pointer. Empty if there is none.
+    pub(super) fn items(&self, pointer: &str) -> &[Value] {
+        self.json.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn annotation(&self, key: &str) -> Option<&str> {
+        self.json["metadata"]["annotations"][key].as_str()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.text("/metadata/name")
+    }
+
+    pub(super) fn uid(&self) -> &str {
+        self.text("/metadata/uid")
+    }
+
+    pub(super) fn key(&self) -> Key {
+        self.kind.key(self.text("/metadata/namespace"), self.name())
+    }
+
+    pub(super) fn is_terminating(&self) -> bool {
+        !self.text("/metadata/deletionTimestamp").is_empty()
+    }
+
+    /// The CSI driver of a PV, a VolumeSnapshotContent or a class.
+    pub(super) fn driver(&self) -> &str {
+        self.text(match self.kind {
+            Kind::Pv => "/spec/csi/driver",
+            Kind::StorageClass => "/provisioner",
+            Kind::SnapshotClass => "/driver",
+            _ => "/spec/driver",
+        })
+    }
+
+    /// The driver's ID in a PV or VolumeSnapshotContent. Empty while a snapshot is being taken.
+    pub(super) fn handle(&self) -> &str {
+        ["/spec/csi/volumeHandle", "/status/snapshotHandle", "/spec/source/snapshotHandle"]
+            .into_iter()
+            .map(|pointer| self.text(pointer))
+            .find(|handle| !handle.is_empty())
+            .unwrap_or_default()
+    }
+
+    /// The node that the ID of a PV or VolumeSnapshotContent names, or else the ID of its source.
+    pub(super) fn node(&self) -> &str {
+        let handle = Some(self.handle()).filter(|handle| !handle.is_empty());
+        let handle = handle.unwrap_or(self.text("/spec/source/volumeHandle"));
+        handle.split('/').next().unwrap_or_default()
+    }
+
+    /// The name of the image of a PV or VolumeSnapshotContent. It is the same on every node and disk.
+    pub(super) fn image_name(&self) -> String {
+        match self.handle() {
+            "" => format!("snapshot-{}", self.user().1),
+            handle => image_name(handle).to_owned(),
+        }
+    }
+
+    /// The PVC of a PV, or the VolumeSnapshot of a VolumeSnapshotContent, and its UID once it is bound.
+    pub(super) fn user(&self) -> (Key, &str) {
+        let (kind, reference) = match self.kind {
+            Kind::Pv => (Kind::Pvc, "claimRef"),
+            _ => (Kind::Snapshot, "volumeSnapshotRef"),
+        };
+        let field = |name| self.text(&format!("/spec/{reference}/{name}"));
+        (kind.key(field("namespace"), field("name")), field("uid"))
+    }
+}
+
+pub(super) fn image_name(id: &str) -> &str {
+    id.rsplit('/').next().unwrap_or_default()
+}

@@ -1,0 +1,302 @@
+"""The commands of docs/loop-recovery.md: a rebuilt cluster, a moved disk, a lost node and a lost disk."""
+
+import json
+import os
+import pty
+import re
+import shutil
+import signal
+import subprocess
+
+import pytest
+
+from harness import cluster, leftovers, loop, workloads
+from harness.cluster import DATA, KUBELET, NODE, WORK, api, kubectl, shell
+from harness.machines import MACHINES
+from harness.nodes import check, create, join, until, wait_on, write
+from harness.objects import CLAIMS, CONTENTS, SNAPSHOTS, VOLUMES, get, volume_of
+from harness.pools import Disk, add_pools, wait_for_room
+from harness.processes import BUILT
+from harness.workloads import RESTORE, execute, grow, take_snapshot
+
+pytestmark = [pytest.mark.usefixtures("own_cluster"), pytest.mark.timeout(900)]
+
+SECOND, THIRD = MACHINES
+# Kills the command after the first request that has the text KILL_AFTER in its arguments.
+KUBECTL = f"""\
+#!/bin/sh
+{cluster.KUBERNETES} kubectl "$@" || exit
+case "$*" in *"${{KILL_AFTER:-no request}}"*) kill -KILL $PPID;; esac
+"""
+FAST_XFS = loop.XFS.replace("loop-xfs", "fast-xfs").replace("fstype: xfs", "fstype: xfs, pool: fast")
+SHOP = """\
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: db, namespace: shop}
+spec: {storageClassName: loop, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
+"""
+SHOP_POD = """\
+apiVersion: v1
+kind: Pod
+metadata: {name: db, namespace: shop}
+spec:
+  terminationGracePeriodSeconds: 0
+  volumes: [{name: data, persistentVolumeClaim: {claimName: db}}]
+  containers:
+    - name: main
+      image: busybox
+      imagePullPolicy: Never
+      command: [sh, -c, "echo started >> /data/starts; sync /data/starts; sleep infinity"]
+      volumeMounts: [{name: data, mountPath: /data}]
+"""
+
+
+@pytest.fixture
+def own_cluster(loop_driver):
+    """Each test ends with its cluster, after checking that its volumes can be deleted."""
+    (WORK / "operator").mkdir()
+    (WORK / "operator/kubectl").write_text(KUBECTL)
+    (WORK / "operator/kubectl").chmod(0o755)
+    # The cluster's /dev has no terminals.
+    shell("mount -t devpts devpts /dev/pts")
+    yield
+    cluster.stop()
+
+
+@pytest.mark.parametrize("sidecars", [False, True], ids=["controllers", "sidecars"])
+def test_one_command_brings_all_pvcs_back_after_a_rebuild(sidecars):
+    create("pending", NODE)
+    wait_on(NODE, "pending")
+    retained = get("pending")["spec"]["volumeName"]
+    kubectl(f"patch pv {retained} --patch " + """'{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}'""")
+    leftovers.delete_workloads()
+    create("original", NODE, "loop-xfs", size="300Mi")
+    create("pending", NODE)
+    create("taken", NODE)
+    workloads.create("raw", "loop", "16Mi", mode="Block")
+    kubectl("create namespace shop")
+    kubectl("apply -f -", input=SHOP)
+    assert start_shop() == 1
+    wait_on(NODE, "original", "pending", "taken")
+    workloads.wait_until_ready("raw")
+    execute("raw", "echo precious | dd of=/data conv=fsync")
+    monday = write("original")
+    take_snapshot(60)
+    written = {name: write(name) for name in ("original", "pending", "taken")}
+    taken = get("taken")["spec"]["volumeName"]
+
+    rebuild_cluster()
+    if sidecars:
+        loop.use_sidecars(True)
+    assert not api(VOLUMES)["items"] and "shop" not in kubectl("get namespace")
+    # GitOps was faster: one PVC waits for its pod, and one has a new volume.
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": "loop",
+        "resources": {"requests": {"storage": "16Mi"}},
+    }
+    api(CLAIMS, {"metadata": {"name": "pending"}, "spec": spec})
+    create("taken", NODE)
+    wait_on(NODE, "taken")
+    newer = write("taken")
+
+    plan = run("recover-volumes", code=1)
+    assert f"{retained}: PVC default/pending belongs to" in plan and f"{taken}: PVC default/taken already has" in plan
+    assert "add --yes" in plan and len(api(VOLUMES)["items"]) == 1 and not backups()
+    command = f"recover-volumes --yes --assign {taken}=default/taken-before --except {retained}"
+    run(command)
+    assert "nothing to change" in run(command)
+
+    for name in ("original", "pending", "taken-before"):
+        workloads.start_pod(name)
+    workloads.start_pod("raw", mode="Block")
+    assert start_shop() == 2
+    workloads.wait_until_ready("original", "pending", "taken-before", "raw", seconds=120)
+    for name, checksum in written.items():
+        assert execute(name.replace("taken", "taken-before"), "md5sum < /data/file") == checksum
+    assert execute("raw", "head -c 8 /data") == "precious"
+    check("taken", newer)
+
+    kubectl("wait --for=jsonpath={.status.readyToUse}=true volumesnapshot/monday --timeout=60s")
+    create("restored", NODE, "loop-xfs", size="300Mi", source=RESTORE)
+    wait_on(NODE, "restored")
+    check("restored", monday)
+    snapshot("pending")
+    grow_pvc("original", "400Mi", pod="original")
+
+    kubectl("delete pod,pvc db --namespace shop")
+    leftovers.delete_workloads()
+    until("only the retained image is left", lambda: [it.stem for it in DATA.glob("*/*.img")] == [retained])
+    until("the objects are deleted", lambda: not api(VOLUMES)["items"] + api(CONTENTS)["items"])
+
+
+def test_a_disk_moves_and_its_node_is_gone_for_good():
+    add_pools()
+    join()
+    disk = Disk("moving", "2G").mount(SECOND.name, "fast")
+    wait_for_room("fast", SECOND.name)
+    kubectl("apply -f -", input=FAST_XFS)
+    create("original", SECOND.name, "fast-xfs", size="300Mi")
+    create("lost", SECOND.name)
+    create("bystander", NODE)
+    wait_on(SECOND.name, "original", "lost")
+    monday = write("original")
+    take_snapshot(60)
+    tuesday = write("original")
+    snapshot("lost")
+    rows = json.loads(list_images(SECOND.name, "--output=json"))["images"]
+    assert {(it["pool"], it["kind"], it["claim"], it["fs"], it["in_use"], it["known"]) for it in rows} == {
+        ("fast", "volume", "default/original", "xfs", True, True),
+        ("fast", "snapshot", "default/monday", "xfs", False, True),
+        ("default", "volume", "default/lost", "ext4", True, True),
+        ("default", "snapshot", "default/lost", "ext4", False, True),
+    }
+
+    uid, moved = get("original")["metadata"]["uid"], volume_of("original")
+    lost, name = get("lost")["spec"]["volumeName"], moved["metadata"]["name"]
+    move, delete = f"move-volumes --from {SECOND.name} --yes", f"delete-lost-volumes --node {SECOND.name}"
+    SECOND.cut_power()
+    for command in (move, f"{delete} --yes"):
+        assert f"cannot list the images of these nodes:\n  {SECOND.name}" in run(command, code=1)
+    SECOND.leave()
+    until("the disk is free", lambda: not shell(f"losetup --associated {disk.image}"))
+    # As another pool
+    disk.mount(THIRD.name, "slow")
+    wait_for_room("slow", THIRD.name)
+    assert list_images(THIRD.name).count("known as node-2/fast-") == 2
+    plan = run(delete, answer="no", code=1)
+    assert "skip PVC default/original: its image is in pool slow of node-3" in plan and not backups()
+
+    # Each run gets further than the previous run.
+    for request in ("delete --raw", '"finalizers":null', "create --filename", "managed-by"):
+        run(move, kill_after=request, code=-signal.SIGKILL)
+        assert (name in kubectl("get pv")) == ("finalizers" not in request)
+    run(move)
+    assert "nothing to change" in run(move) and "move" not in kubectl("get configmap --namespace kube-system")
+    assert moved["spec"] in [it.get("spec") for it in backups()]
+    wait_on(THIRD.name, "original")
+    check("original", tuesday)
+    assert get("original")["metadata"]["uid"] == uid
+    assert volume_of("original")["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+    create("restored", NODE, "slow", size="300Mi", source=RESTORE)
+    wait_on(THIRD.name, "restored")
+    check("restored", monday)
+    grow_pvc("original", "400Mi", pod="original-0")
+
+    run(f"{delete} --yes", kill_after="persistentvolumeclaims/lost", code=-signal.SIGKILL)
+    until("the PV has lost its PVC", lambda: api(f"{VOLUMES}/{lost}")["status"]["phase"] == "Released")
+    kubectl("delete statefulset lost --cascade=foreground")
+    create("lost", NODE)
+    wait_on(NODE, "lost")
+    assert f"done: delete PV {lost}" in run(delete, answer="yes")
+    assert lost not in kubectl("get pv") and "deletionTimestamp" not in get("lost")["metadata"]
+    until("the snapshot is gone", lambda: [it["metadata"]["name"] for it in api(SNAPSHOTS)["items"]] == ["monday"])
+    assert get("bystander")["status"]["phase"] == "Bound"
+
+    kept = get("restored")["spec"]["volumeName"]
+    kubectl(f"patch pv {kept} --patch " + """'{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}'""")
+    leftovers.delete_workloads()
+    kubectl(f"delete pv {kept}")
+    until("only the retained image is left", lambda: len(list_images(THIRD.name).splitlines()) == 2)
+    assert re.search(f"{kept} .* no +default/restored +unknown", list_images(THIRD.name))
+
+
+def test_a_lost_disk_takes_only_its_own_volumes():
+    add_pools()
+    dying = Disk("dying").mount(NODE, "fast")
+    wait_for_room("fast", NODE)
+    create("lost", NODE, "fast")
+    create("saved", NODE, "fast")
+    wait_on(NODE, "lost", "saved")
+    snapshot("lost")
+    saved = write("saved")
+    kubectl("delete statefulset saved --cascade=foreground")
+    until("the volume is unstaged", lambda: list_images(NODE).count(" yes ") == 1)
+    disk_id = volume_of("lost")["spec"]["csi"]["volumeHandle"].split("/")[1]
+    dying.shell(
+        f"cp {dying.dir}/volumes/{get('saved')['spec']['volumeName']}.* {DATA}/volumes; umount --lazy {dying.dir}"
+    )
+    wait_for_room("fast")
+    replacement = Disk("replacement").mount(NODE, "fast")
+    wait_for_room("fast", NODE)
+    create("healthy", NODE, "fast")
+    wait_on(NODE, "healthy")
+    healthy = write("healthy")
+
+    delete = f"delete-lost-volumes --node {NODE} --yes"
+    assert f"add `--disk {disk_id}`" in run(delete, code=1) and not backups()
+    run(f"{delete} --disk {disk_id}")
+    assert "nothing to change" in run(f"{delete} --disk {disk_id}")
+    until("the PVC is gone", lambda: {it["metadata"]["name"] for it in api(CLAIMS)["items"]} == {"saved", "healthy"})
+    until("the snapshot is gone", lambda: not api(SNAPSHOTS)["items"] + api(CONTENTS)["items"])
+    assert len(api(VOLUMES)["items"]) == 2 and not json.loads(list_images(NODE, "--output=json"))["missing_disks"]
+    check("healthy", healthy)
+    workloads.start_pod("saved")
+    workloads.wait_until_ready("saved")
+    assert execute("saved", "md5sum < /data/file") == saved
+
+    leftovers.delete_workloads()
+    until("the images are deleted", lambda: not shell(f"find {replacement.dir} {DATA} -name '*.img'"))
+
+
+def run(command, code=0, kill_after="", answer=None):
+    """What a command prints on the operator's machine. With an answer, it has a terminal."""
+    home = WORK / "operator"
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, f"{answer}\n".encode())
+    ended = subprocess.run(
+        [BUILT / "csi-driver-loop", *command.split(), f"--kubeconfig={WORK}/admin.kubeconfig"],
+        cwd=home,
+        env=os.environ | {"PATH": f"{home}:{os.environ['PATH']}", "KILL_AFTER": kill_after},
+        stdin=terminal if answer else subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=180,
+        check=False,
+    )
+    os.close(keyboard)
+    os.close(terminal)
+    print(f"$ csi-driver-loop {command}\n{ended.stdout}")
+    assert ended.returncode == code
+    return ended.stdout
+
+
+def backups():
+    files = list((WORK / "operator").glob("*.json"))
+    assert all(file.stat().st_mode & 0o777 == 0o600 for file in files)
+    return [item for file in files for item in json.loads(file.read_text())["items"]]
+
+
+def rebuild_cluster():
+    """Leaves only the driver's images: etcd and the kubelet's directory are new."""
+    cluster.cut_power()
+    del cluster.commands["snapshot-controller"]
+    shutil.rmtree(WORK / "etcd")
+    shell(f"find {KUBELET} -xdev -mindepth 1 -delete")
+    cluster.switch_on()
+    loop.install()
+
+
+def start_shop():
+    """Starts a pod in another namespace, and returns how many pods its volume has seen."""
+    until("the service account", lambda: cluster.read("/api/v1/namespaces/shop/serviceaccounts/default"))
+    kubectl("apply -f -", input=SHOP_POD)
+    kubectl("wait --namespace shop --for=condition=Ready pod/db --timeout=120s")
+    return kubectl("exec --namespace shop db -- sh -c 'sync /data/starts; cat /data/starts'").count("started")
+
+
+def snapshot(name):
+    """Takes a snapshot with the name of its PVC."""
+    kubectl("apply -f -", input=workloads.SNAPSHOT.replace("monday", name).replace("original", name))
+    kubectl(f"wait --for=jsonpath={{.status.readyToUse}}=true volumesnapshot/{name} --timeout=60s")
+
+
+def list_images(node, options=""):
+    pod = kubectl(f"get pod -n kube-system -l app=loop --field-selector=spec.nodeName={node} -o name").strip()
+    return kubectl(f"exec -n kube-system {pod} -- csi-driver-loop list {options}")
+
+
+def grow_pvc(name, size, pod):
+    grow(name, size, pod)
+    until("the PVC has its size", lambda: get(name)["status"]["capacity"]["storage"] == size)
