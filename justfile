@@ -16,7 +16,7 @@ lint-features:
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
     cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
 
-commands := "interop/run interop/bench interop/kernels interop/platforms/arm64 interop/platforms/kubernetes interop/platforms/nomad"
+commands := "interop/run interop/bench interop/disks/run interop/kernels interop/platforms/arm64 interop/platforms/kubernetes interop/platforms/nomad"
 
 # The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
@@ -49,6 +49,11 @@ kernels *OPTIONS:
 [positional-arguments]
 interop *OPTIONS:
     interop/run "$@"
+
+# csi-driver-loop with late, failed and replaced disks, as root; the randomized test with `just disks --seeds 1-200`
+[positional-arguments]
+disks *OPTIONS:
+    interop/disks/run "$@"
 
 # A real Kubernetes cluster on this machine, as root; `just cluster --help` lists the parts
 [positional-arguments]

@@ -1,0 +1,25 @@
+"""Gives each test a node. `run` prepares the environment."""
+
+import os
+
+import pytest
+
+from disks import linux
+from disks.node import Node
+
+
+@pytest.fixture(scope="session")
+def namespaces():
+    if "DISKS_MARK" not in os.environ:
+        pytest.exit("start these tests with interop/disks/run", 2)
+    linux.isolate()
+
+
+@pytest.fixture
+def node(namespaces, request, tmp_path):
+    """A node whose driver has not started yet. A test sets `node.pools` and adds disks first."""
+    node = Node(tmp_path / "driver.log", {})
+    yield node
+    if node.log.exists():
+        request.node.add_report_section("teardown", "driver", node.shorten(node.last_log_lines(40)))
+    node.close()

@@ -1,0 +1,108 @@
+"""A node's disk: a file in memory behind a loop device."""
+
+import itertools
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from disks import linux
+from disks.linux import MIB
+from disks.waiting import soon
+
+FILE_SYSTEMS = ("ext4", "xfs", "btrfs")
+MKFS_OPTIONS = {
+    "ext4": ["-b4096", "-m0", "-Enodiscard,lazy_journal_init=1"],
+    "xfs": ["-K", "-mreflink=1"],
+    "btrfs": ["-K"],
+}
+NUMBERS = itertools.count(1)
+
+
+class Disk:
+    """While the disk is plugged in, the test reaches its files at `path`, whatever the node has mounted."""
+
+    def __init__(self, fs: str, size: int) -> None:
+        self.fs, self.name = fs, f"disk-{next(NUMBERS)}"
+        self.path = Path("/run/disks", self.name)
+        self.is_dead = False
+        # The file has no name, so it cannot be left behind.
+        self.file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+        os.ftruncate(self.file, size)
+        linux.run(f"mkfs.{fs}", "-q", *MKFS_OPTIONS[fs], f"/proc/{os.getpid()}/fd/{self.file}")
+        self.path.mkdir(parents=True)
+        self.plug_in()
+
+    def plug_in(self) -> None:
+        self.device, self.descriptor = linux.attach(self.file)
+        self.is_dead = False
+        # The background work of ext4 would look like requests of the driver.
+        linux.mount(self.device, self.path, self.fs, options="noinit_itable" if self.fs == "ext4" else "")
+
+    def reconnect(self) -> bool:
+        """Gives the disk a new device, as a reset of its bus does. Returns false if the old device stays in use."""
+        self._unmount()
+        if not soon(lambda: not linux.is_in_use(self.device)):
+            return False
+        os.close(self.descriptor)
+        self.plug_in()
+        return True
+
+    def mount(self, at: Path, directory: str = "") -> None:
+        """Mounts the whole disk, or binds one of its directories."""
+        at.mkdir(parents=True, exist_ok=True)
+        (self.path / directory).mkdir(parents=True, exist_ok=True)
+        linux.mount(self.path / directory, at, flags=linux.MS_BIND)
+
+    def die(self, *, silently: bool = False) -> None:
+        """Makes all reads and writes fail until `reconnect`. Unsynced data is lost.
+
+        The kernel shuts an ext4 down when its device is removed, and so does this method unless `silently` is set.
+        Otherwise ext4 would take a block beyond the shrunken device for a lack of memory, and could retry for ever.
+        """
+        if self.is_dead:
+            return
+        self.is_dead = True
+        directory = os.open(self.path, os.O_RDONLY)
+        try:
+            linux.break_device(self.descriptor)
+            if self.fs == "ext4" and not silently:
+                linux.shut_down(directory)
+        finally:
+            os.close(directory)
+
+    def grow(self, size: int) -> None:
+        """Grows the device, but not its file system."""
+        os.ftruncate(self.file, size)
+        linux.run("losetup", "--set-capacity", self.device)
+
+    def size(self) -> int:
+        status = os.statvfs(self.path)
+        return status.f_blocks * status.f_frsize
+
+    def free(self) -> int:
+        status = os.statvfs(self.path)
+        return status.f_bavail * status.f_frsize
+
+    def occupy(self, name: str, leave: int) -> None:
+        """Grows a file until only `leave` bytes are free, or until the file system refuses."""
+        with (self.path / name).open("ab") as file:
+            for step in (64 * MIB, 4 * MIB, MIB // 4, 4096):
+                with suppress(OSError):
+                    while self.free() - step >= leave:
+                        os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step)
+                        # Btrfs counts new blocks only after a commit.
+                        linux.sync(self.path)
+
+    def requests(self) -> tuple[int, int]:
+        """The numbers of completed reads and writes."""
+        fields = Path("/sys/block", self.device.name, "stat").read_text().split()
+        return int(fields[0]), int(fields[4])
+
+    def close(self) -> None:
+        self._unmount()
+        os.close(self.descriptor)
+        os.close(self.file)
+
+    def _unmount(self) -> None:
+        if linux.mounts_below(self.path):
+            linux.unmount(self.path)

@@ -1,0 +1,193 @@
+"""System calls for namespaces, mounts, loop devices and extents that Python does not wrap."""
+
+import ctypes
+import errno
+import fcntl
+import os
+import socket
+import struct
+import subprocess
+import tempfile
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.processes import Argument, Failure
+
+MIB, GIB = 1 << 20, 1 << 30
+
+CLONE_NEWNS, CLONE_NEWNET, PR_SET_CHILD_SUBREAPER = 0x20000, 0x40000000, 36
+MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED, MNT_DETACH = 1 << 12, 1 << 14, 1 << 18, 1 << 20, 2
+SIOCSIFFLAGS, IFF_UP = 0x8914, 1
+LOOP_CLR_FD, LOOP_SET_STATUS64, LOOP_GET_STATUS64 = 0x4C01, 0x4C04, 0x4C05
+LOOP_CONFIGURE, LOOP_CTL_GET_FREE, LO_FLAGS_AUTOCLEAR = 0x4C0A, 0x4C82, 4
+FITHAW, FS_IOC_FIEMAP, FIEMAP_EXTENT_SHARED = 0xC0045878, 0xC020660B, 0x2000
+FS_IOC_SHUTDOWN, SHUTDOWN_NO_LOG_FLUSH = 0x8004587D, 2
+CAP_SYS_RESOURCE = 24
+
+LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+@dataclass(frozen=True)
+class Extents:
+    """The bytes of a file that need a new block when they are written."""
+
+    shared: int
+    holes: int
+
+
+def run(*command: Argument) -> str:
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    if ended.returncode:
+        raise Failure(f"{' '.join(map(str, command))}: exit code {ended.returncode}: {ended.stderr.strip()}")
+    return ended.stdout.strip()
+
+
+def isolate() -> None:
+    """Gives this thread and its future threads their own mounts, an empty /run, and a network with only loopback."""
+    _check(LIBC.unshare(CLONE_NEWNS | CLONE_NEWNET), "unshare")
+    # The children of a killed driver become ours, so that we can wait for them.
+    _check(LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), "prctl")
+    mount("none", "/", flags=MS_REC | MS_PRIVATE)
+    mount("tmpfs", "/run", "tmpfs", options="mode=755")
+    with socket.socket() as any_socket:
+        fcntl.ioctl(any_socket, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
+
+
+def mount(source: Argument, target: Argument, fs: str = "", flags: int = 0, options: str = "") -> None:
+    result = LIBC.mount(os.fsencode(source), os.fsencode(target), fs.encode(), ctypes.c_ulong(flags), options.encode())
+    _check(result, f"mount {source} at {target}")
+
+
+def unmount(target: Argument) -> None:
+    """Works like `umount --lazy`."""
+    _check(LIBC.umount2(os.fsencode(target), MNT_DETACH), f"unmount {target}")
+
+
+def mounts_below(directory: Path) -> list[Path]:
+    points = [Path(line.split()[4]) for line in Path("/proc/thread-self/mountinfo").read_text().splitlines()]
+    return [point for point in points if point.is_relative_to(directory)]
+
+
+def sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        _check(LIBC.syncfs(descriptor), f"sync {directory}")
+    finally:
+        os.close(descriptor)
+
+
+def thaw(directory: Argument) -> None:
+    """Thaws a file system if it is frozen."""
+    with suppress(OSError):
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.ioctl(descriptor, FITHAW)
+        finally:
+            os.close(descriptor)
+
+
+def attach(file: int) -> tuple[Path, int]:
+    """Returns a loop device for a file, and its descriptor. The kernel detaches the device after its last use."""
+    configuration = struct.pack("II52xI240x", file, 0, LO_FLAGS_AUTOCLEAR)
+    with open("/dev/loop-control", "rb") as control:
+        for _ in range(500):
+            device = Path(f"/dev/loop{fcntl.ioctl(control, LOOP_CTL_GET_FREE)}")
+            try:
+                with open(device, "r+b", buffering=0) as opened:
+                    fcntl.ioctl(opened, LOOP_CONFIGURE, configuration)
+                    return device, os.dup(opened.fileno())
+            except OSError as error:
+                # Another process has taken or removed the free device.
+                if error.errno not in (errno.EBUSY, errno.ENOENT, errno.ENXIO):
+                    raise
+                time.sleep(0.01)
+    raise Failure("no loop device stays free")
+
+
+def break_device(descriptor: int) -> None:
+    """Shrinks a loop device to one sector, so that reads and writes fail and unsynced data is lost."""
+    status = bytearray(232)
+    fcntl.ioctl(descriptor, LOOP_GET_STATUS64, status)
+    struct.pack_into("Q", status, 32, 512)
+    fcntl.ioctl(descriptor, LOOP_SET_STATUS64, status)
+
+
+def shut_down(directory: int) -> None:
+    """Stops a file system without writing its journal."""
+    fcntl.ioctl(directory, FS_IOC_SHUTDOWN, struct.pack("I", SHUTDOWN_NO_LOG_FLUSH))
+
+
+def is_in_use(device: Path) -> bool:
+    """Whether a device has a mounted file system in any namespace, even after a lazy unmount."""
+    try:
+        os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
+    except OSError as error:
+        return error.errno == errno.EBUSY
+    return False
+
+
+def loop_devices(word: str) -> dict[Path, str]:
+    """The loop devices whose file has this word in its name, and that name."""
+    names = {Path("/dev", entry.name): _backing_file(entry.name) for entry in Path("/sys/block").glob("loop*")}
+    return {device: name for device, name in names.items() if word in name}
+
+
+def detach_all(word: str, seconds: float = 20) -> None:
+    """Detaches the loop devices whose file has this word in its name. Their mounts have to be gone."""
+    start = time.monotonic()
+    while devices := loop_devices(word):
+        if time.monotonic() > start + seconds:
+            raise Failure(f"cannot detach {devices}")
+        for device in devices:
+            # While it is open, the device cannot pass to another process's file.
+            with suppress(OSError), open(device, "rb", buffering=0) as opened:
+                if word in _backing_file(device.name):
+                    fcntl.ioctl(opened, LOOP_CLR_FD)
+                    if time.monotonic() > start + 2 and is_in_use(device):
+                        _thaw_unmounted(device)
+        time.sleep(0.02)
+
+
+def extents(file: Path) -> Extents:
+    header, extent, count = struct.Struct("QQIII4x"), struct.Struct("QQQ16xI12x"), 256
+    position = mapped = shared = 0
+    with file.open("rb") as opened:
+        size = os.fstat(opened.fileno()).st_size
+        while position < size:
+            buffer = bytearray(header.pack(position, size - position, 0, 0, count) + bytes(count * extent.size))
+            fcntl.ioctl(opened, FS_IOC_FIEMAP, buffer)
+            found = header.unpack_from(buffer)[3]
+            if not found:
+                break
+            for start, _, length, flags in extent.iter_unpack(buffer[header.size :][: found * extent.size]):
+                length = min(start + length, size) - max(start, position)
+                mapped += length
+                shared += length if flags & FIEMAP_EXTENT_SHARED else 0
+                position = max(start, position) + length
+    return Extents(shared, size - mapped)
+
+
+def can_grow_mounted_ext4() -> bool:
+    capabilities = Path("/proc/self/status").read_text().split("CapEff:")[1].split()[0]
+    return bool(int(capabilities, 16) >> CAP_SYS_RESOURCE & 1)
+
+
+def _thaw_unmounted(device: Path) -> None:
+    """A frozen file system outlives its last mount, and only a new mount can thaw it."""
+    with tempfile.TemporaryDirectory() as point:
+        script = f"mount {device} {point} && fsfreeze --unfreeze {point}"
+        subprocess.run(["unshare", "--mount", "sh", "-c", script], capture_output=True, check=False)
+
+
+def _backing_file(device: str) -> str:
+    try:
+        return Path("/sys/block", device, "loop/backing_file").read_text().strip().rpartition("/")[2]
+    except OSError:
+        return ""
+
+
+def _check(result: int, action: str) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), f"{action}: {os.strerror(ctypes.get_errno())}")

@@ -1,0 +1,77 @@
+"""The steps that the named tests share."""
+
+import os
+import re
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Barrier
+from typing import Any
+
+from disks import linux
+from disks.client import Snapshot, Volume, code
+from disks.host import ROOT, Host
+from disks.linux import MIB
+from disks.waiting import soon
+
+
+class Node(Host):
+    def shell(self, script: str) -> str:
+        """Runs a script in the node's root directory."""
+        return linux.run("sh", "-ec", f"cd {ROOT}; {script}")
+
+    def unmount(self, at: str) -> None:
+        linux.unmount(ROOT / at)
+
+    def create(self, pool: str = "default", **fields: Any) -> Volume:
+        return self.client.create(self.volume(pool, **fields))
+
+    def take_snapshot(self, volume: Volume) -> Snapshot:
+        return self.client.create_snapshot(self.snapshot(), volume)
+
+    def write(self, volume: Volume, text: str) -> Volume:
+        """A pod writes a file and terminates."""
+        self.client.mount(volume).write_text(text)
+        self.client.unmount(volume)
+        return volume
+
+    def read(self, volume: Volume) -> str:
+        text = self.client.mount(volume).read_text()
+        self.client.unmount(volume)
+        return text
+
+    def wait_for(self, pool: str, *states: str) -> None:
+        assert soon(lambda: self.states().get(pool) in states), f"expected {pool} to be {states}, got {self.states()}"
+
+    def wait_until_all_are_ready(self) -> None:
+        assert soon(lambda: self.states() == dict.fromkeys(self.pools, "ready")), self.states()
+
+    def assert_is_unavailable(self, volume: Volume) -> None:
+        """No pod gets the volume, and the volume does not count as deleted."""
+        assert [code(self.client.mount, volume), code(self.client.delete, volume)] == ["UNAVAILABLE"] * 2
+
+    def gauge(self, name: str, pool: str) -> int:
+        [value] = re.findall(rf'^csi_loop_pool_{name}\{{pool="{pool}"\}} (\d+)', self.metrics(), re.MULTILINE)
+        return int(value)
+
+
+def overwrite(path: Path, size: int) -> None:
+    """Writes and syncs the start of a file or device."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
+        file.writelines([os.urandom(16) * (MIB // 16)] * (size // MIB))
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def together(call: Callable[[Any], object], arguments: list[Any]) -> list[str]:
+    """Makes all calls at the same moment, retries those that are ABORTED, and returns their gRPC codes."""
+    barrier = Barrier(len(arguments))
+
+    def one(argument: object) -> str:
+        codes: list[str] = []
+        barrier.wait()
+        soon(lambda: codes.append(code(call, argument)) or codes[-1] != "ABORTED")
+        return codes[-1]
+
+    with ThreadPoolExecutor(len(arguments)) as threads:
+        return list(threads.map(one, arguments))

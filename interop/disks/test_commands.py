@@ -1,0 +1,103 @@
+"""The commands that an operator runs in the driver's container: list, confirm-disk and forget-disk."""
+
+import json
+
+import pytest
+
+from disks.client import code
+from disks.host import ROOT
+from disks.waiting import soon
+
+
+@pytest.fixture
+def disk(node):
+    """The disk of the pool `slow`, on a node whose driver runs."""
+    node.pools["slow"] = "mnt/slow"
+    disk = node.add_disk("mnt/slow")
+    node.start()
+    node.wait_until_all_are_ready()
+    return disk
+
+
+def disk_id(disk):
+    return (disk.path / "disk-id").read_text().strip()
+
+
+def test_list_names_a_missing_disk_above_empty_pool_directories(node):
+    node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
+    # This start creates the directories under the mount point.
+    node.start()
+    node.stop()
+    disk = node.add_disk("mnt/ssd")
+    node.start()
+    volume = node.create()
+    node.reboot()
+    node.start()
+    node.wait_for("default", "missing")
+    ended = node.command("list", "--kubeconfig=/none", "-o", "json")
+    listed = json.loads(ended.stdout)
+    assert (ended.returncode, listed["images"]) == (1, [])
+    assert [(it["id"], it["pool"], it["images"]) for it in listed["missing_disks"]] == [
+        (disk_id(disk), "default", [volume.id])
+    ]
+    assert [problem for problem in listed["problems"] if "mnt/ssd" in problem]
+
+
+def test_confirm_disk_accepts_an_old_copy_only_after_confirmation(node, disk):
+    volume, copy = node.write(node.create("slow"), "monday"), node.add_disk()
+    node.shell(f"cp -a mnt/slow/. {copy.path}")
+    node.write(volume, "tuesday")
+    newer = node.create("slow")
+    node.unmount("mnt/slow")
+    copy.mount(ROOT / "mnt/slow")
+    node.wait_for("slow", "stale")
+
+    declined = node.command("confirm-disk", "slow", answer="no\n")
+    assert declined.returncode != 0
+    assert newer.name in declined.stdout + declined.stderr, "the plan does not name the volume that would be lost"
+    node.assert_is_unavailable(volume)
+
+    for _ in range(2):
+        confirmed = node.command("confirm-disk", "slow", "--yes")
+        assert confirmed.returncode == 0, confirmed.stderr
+    node.wait_until_all_are_ready()
+    node.restart()
+    assert node.read(volume) == "monday"
+    assert code(node.client.delete, newer) == "OK"
+
+
+def test_confirm_disk_refuses_an_unknown_pool(node, disk):
+    ended = node.command("confirm-disk", "slwo", "--yes")
+    assert ended.returncode != 0
+    assert "slwo" in ended.stderr
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["unmounted", "replaced"])
+def test_forget_disk_lets_the_volumes_of_a_lost_disk_be_deleted(node, disk, is_replaced):
+    lost, healthy = node.create("slow"), node.write(node.create(), "precious")
+    node.unmount("mnt/slow")
+    node.wait_for("slow", "missing")
+    if is_replaced:
+        node.add_disk("mnt/slow")
+        node.wait_for(disk_id(disk), "missing")
+
+    assert node.command("forget-disk", disk_id(disk), answer="no\n").returncode != 0
+    node.assert_is_unavailable(lost)
+
+    for _ in range(2):
+        forgotten = node.command("forget-disk", disk_id(disk), "--yes")
+        assert forgotten.returncode == 0, forgotten.stderr
+    assert soon(lambda: code(node.client.delete, lost) == "OK")
+    assert soon(lambda: "missing" not in node.states().values()), node.states()
+    node.restart()
+    assert code(node.client.delete, lost) == "OK"
+    assert node.client.volume_ids() == {healthy.id}
+    assert node.read(healthy) == "precious"
+
+
+def test_forget_disk_refuses_a_disk_that_a_pool_uses(node, disk):
+    volume = node.write(node.create("slow"), "precious")
+    ended = node.command("forget-disk", disk_id(disk), "--yes")
+    assert ended.returncode != 0
+    assert disk_id(disk) in ended.stderr
+    assert node.read(volume) == "precious"

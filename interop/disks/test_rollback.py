@@ -1,0 +1,39 @@
+"""A release can use the pools that this version has written, and this version can then use them again."""
+
+import pytest
+
+from disks.container import Version
+
+RELEASE = Version.released("d5bd879")
+
+
+@pytest.mark.skipif(not RELEASE.binary.exists(), reason="needs the binary that `--release d5bd879` builds")
+@pytest.mark.parametrize("fs", ["ext4", "xfs"])
+def test_rollback_and_upgrade_keep_all_volumes(node, fs):
+    node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
+    for at in node.pools.values():
+        node.add_disk(at, fs)
+    volumes, snapshots, doomed, running = {}, {}, [], []
+    for turn, version in enumerate([node.version, RELEASE, node.version]):
+        node.stop()
+        node.version = version
+        node.start()
+        node.wait_until_all_are_ready()
+        for volume in running:
+            node.client.data_path(volume).write_text(volumes[volume])
+            node.client.unmount(volume)
+        for volume in doomed:
+            node.client.delete(volume)
+        assert node.client.volume_ids() == {volume.id for volume in volumes}
+        assert node.client.snapshot_ids() == {snapshot.id for snapshot in snapshots}
+        volumes |= {node.create(source=snapshot): text for snapshot, text in snapshots.items()}
+        assert {volume: node.read(volume) for volume in volumes} == volumes
+
+        doomed, running = [node.create(pool) for pool in node.pools], []
+        for pool in node.pools:
+            volume = node.write(node.create(pool), f"{pool} {turn}")
+            snapshots[node.take_snapshot(volume)] = f"{pool} {turn}"
+            # This pod runs during the change of version, and writes afterwards.
+            node.client.mount(volume)
+            volumes[volume] = f"{pool} {turn}, later"
+            running.append(volume)

@@ -1,0 +1,183 @@
+"""Thick volumes keep their space, keepFree holds, and GetCapacity reports what is left."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from disks import linux
+from disks.client import code
+from disks.disk import FILE_SYSTEMS
+from disks.host import KEEP_FREE, ROOT
+from disks.linux import GIB, MIB
+from disks.node import overwrite, together
+from disks.waiting import soon
+
+REFLINKS = pytest.mark.parametrize("fs", ["xfs", "btrfs"])
+
+
+def small_disk(node, at, fs, free):
+    disk = node.add_disk(at, fs)
+    disk.occupy("ballast", free)
+    return disk
+
+
+def free_percent(disk):
+    linux.sync(disk.path)
+    return 100 * disk.free() / disk.size()
+
+
+@REFLINKS
+@pytest.mark.parametrize("rival", ["same pool", "other pool", "many at once"])
+def test_new_volumes_leave_the_space_that_a_snapshot_makes_necessary(node, fs, rival):
+    node.pools |= {"a": "mnt/disk/a", "b": "mnt/disk/b"}
+    disk = small_disk(node, "mnt/disk", fs, 200 * MIB)
+    node.shell("mkdir -p mnt/disk/a/volumes mnt/disk/b/volumes")
+    node.start()
+    volume = node.create("a", size=64 * MIB)
+    file = node.client.mount(volume)
+    overwrite(file, 48 * MIB)
+    node.take_snapshot(volume)
+    linux.sync(disk.path)
+    if rival == "many at once":
+        # The driver first tries the mount options, which delays each allocation.
+        claims = [node.volume("a", size=16 * MIB, mount_options=("noatime",)) for _ in range(8)]
+        assert set(together(node.client.create, claims)) == {"OK", "RESOURCE_EXHAUSTED"}
+    else:
+        pool = "a" if rival == "same pool" else "b"
+        node.create(pool, size=node.client.capacity(pool) - 4 * MIB, fs=None)
+    overwrite(file, 48 * MIB)
+
+
+@REFLINKS
+def test_each_of_many_restores_at_once_can_be_overwritten(node, fs):
+    node.pools["default"] = "mnt/disk"
+    small_disk(node, "mnt/disk", fs, 170 * MIB)
+    node.start()
+    source = node.create(size=32 * MIB, fs=None)
+    overwrite(node.client.mount(source), source.size)
+    snapshot = node.take_snapshot(source)
+    restores = [node.volume(size=source.size, fs=None, source=snapshot) for _ in range(10)]
+    assert set(together(node.client.create, restores)) == {"OK", "RESOURCE_EXHAUSTED"}
+    for volume in [*(restore for restore in restores if restore.id), source]:
+        overwrite(node.client.mount(volume), volume.size)
+
+
+def test_snapshots_at_once_leave_a_share_of_the_kubelets_disk_free(node):
+    disk = node.root_disk
+    disk.occupy("ballast", disk.size() * KEEP_FREE // 100 + 200 * MIB)
+    node.start()
+    volumes = [node.create(size=24 * MIB) for _ in range(6)]
+    for volume in volumes:
+        overwrite(node.client.mount(volume), 16 * MIB)
+    assert set(together(node.take_snapshot, volumes)) == {"OK", "RESOURCE_EXHAUSTED"}
+    assert free_percent(disk) > KEEP_FREE - 1
+
+
+def test_a_snapshot_of_a_thin_volume_leaves_a_share_of_the_kubelets_disk_free(node):
+    disk = node.root_disk
+    disk.occupy("ballast", disk.size() * KEEP_FREE // 100 + 80 * MIB)
+    node.start()
+    volume = node.create(size=100 * MIB, thin=True)
+    overwrite(node.client.mount(volume), 60 * MIB)
+    assert code(node.take_snapshot, volume) == "RESOURCE_EXHAUSTED"
+    assert free_percent(disk) > KEEP_FREE - 1
+
+
+def test_another_subvolume_of_the_kubelets_disk_leaves_a_share_free(node):
+    node.pools["slow"] = "mnt/slow"
+    disk = node.add_disk(fs="btrfs", size=GIB)
+    for name, at in (("@kubelet", "kubelet"), ("@slow", "mnt/slow")):
+        linux.run("btrfs", "subvolume", "create", disk.path / name)
+        disk.mount(ROOT / at, name)
+    node.start()
+    assert node.client.capacity("slow") <= disk.free() - disk.size() * (KEEP_FREE - 1) // 100
+    assert node.read(node.write(node.create("slow"), "precious")) == "precious"
+
+
+@REFLINKS
+def test_a_restored_volume_reserves_nothing_after_its_sources_are_deleted(node, fs):
+    node.pools["fast"] = "mnt/fast"
+    disk = node.add_disk("mnt/fast", fs)
+    node.start()
+    source = node.create("fast", size=48 * MIB, fs=None)
+    overwrite(node.client.mount(source), source.size)
+    node.client.unmount(source)
+    snapshot = node.take_snapshot(source)
+    node.create("fast", size=source.size, fs=None, source=snapshot)
+    node.client.delete(source)
+    node.client.delete(snapshot)
+
+    def withheld():
+        linux.sync(disk.path)
+        return disk.free() - node.client.capacity("fast")
+
+    assert soon(lambda: withheld() < 16 * MIB), withheld()
+
+
+@pytest.mark.parametrize("fs", FILE_SYSTEMS)
+def test_a_volume_of_the_reported_capacity_is_created_and_can_be_filled(node, fs):
+    node.pools["slow"] = "mnt/slow"
+    small_disk(node, "mnt/slow", fs, 100 * MIB)
+    node.start()
+    volume = node.create("slow", size=node.client.capacity("slow"), fs=None)
+    assert volume.size > 90 * MIB
+    overwrite(node.client.mount(volume), volume.size)
+
+
+def test_each_pool_reports_the_capacity_of_its_disk(node):
+    node.pools |= {"small": "mnt/small", "large": "mnt/large", "elsewhere": "mnt/elsewhere"}
+    node.add_disk("mnt/small", "xfs")
+    large = node.add_disk("mnt/large", "xfs", GIB)
+    node.start()
+    capacity = node.client.capacity
+    assert capacity("elsewhere") == 0 < capacity("small") < 400 * MIB < capacity("large") < GIB
+    large.grow(2 * GIB)
+    linux.run("xfs_growfs", large.path)
+    assert soon(lambda: min(node.gauge("available_bytes", "large"), capacity("large")) > GIB)
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool")
+def test_prometheus_accepts_the_metrics_of_pools(node):
+    node.pools["slow"] = "mnt/slow"
+    node.add_disk("mnt/slow")
+    node.start()
+    node.client.mount(node.create("slow"))
+    node.wait_until_all_are_ready()
+    subprocess.run(["promtool", "check", "metrics"], input=node.metrics(), text=True, check=True)
+
+
+@pytest.mark.parametrize("fs", [None, "ext4"])
+def test_a_thin_volume_above_the_reported_limit_is_refused(node, fs):
+    node.pools["default"] = "mnt/disk"
+    node.add_disk("mnt/disk", "xfs")
+    node.start()
+    largest = node.client.call("GetCapacity", parameters={"thin": "true"}).maximum_volume_size.value
+    assert largest > GIB
+    assert code(node.create, size=largest + MIB, fs=fs, thin=True) == "OUT_OF_RANGE"
+
+
+def system_calls(node, action):
+    """The least of several counts leaves out the driver's periodic work."""
+    pid, file, counts = node.process.pid, node.log.with_name("calls"), []
+    for _ in range(3):
+        with subprocess.Popen(["strace", "-f", "-q", "-c", "-U", "calls", "-o", file, "-p", str(pid)]) as tracer:
+            assert soon(lambda: "TracerPid:\t0" not in Path(f"/proc/{pid}/status").read_text())
+            action()
+            tracer.terminate()
+        counts.append(int(file.read_text().split()[-2]))
+    return min(counts)
+
+
+def test_ten_times_the_images_cost_at_most_twice_the_system_calls(node):
+    def create():
+        return node.create(size=MIB, fs=None, thin=True)
+
+    node.start()
+    costs = []
+    for new_pairs in (50, 450):
+        for _ in range(new_pairs):
+            node.take_snapshot(create())
+        costs.append([system_calls(node, action) for action in (create, node.client.capacity)])
+    assert all(many <= 2 * few for few, many in zip(*costs, strict=True)), costs

@@ -1,0 +1,299 @@
+"""The users of a seed: concurrent operations on volumes, which are retried as Kubernetes retries them."""
+
+import itertools
+import os
+import time
+from collections.abc import Callable, Iterable
+from concurrent import futures
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from random import Random
+
+from disks import linux
+from disks.client import CallError, Snapshot, Volume
+from disks.layout import Layout
+from disks.linux import MIB
+from disks.model import History, Image, pattern
+
+MAX_IMAGES = 24
+
+
+@dataclass
+class Task:
+    """An operation that is retried, in later rounds too, until it has a final result."""
+
+    name: str
+    attempt: Callable[[], object]
+    future: futures.Future[bool] | None = None
+    last_error: str = ""
+
+
+class Workload:
+    def __init__(self, layout: Layout, history: History, random: Random) -> None:
+        self.layout, self.history, self.random = layout, history, random
+        self.host, self.client = layout.host, layout.host.client
+        self.images: list[Image] = []
+        self.deleted: set[str] = set()
+        self.tasks: dict[Image, Task] = {}
+        self.threads = futures.ThreadPoolExecutor(2 * MAX_IMAGES)
+        self.versions = itertools.count(1)
+        # The mix of this seed
+        self.thin_share = random.choice([0, 0, 0.2, 0.6])
+        self.raw_share = random.choice([0.2, 0.5, 0.9])
+        self.copy_share = random.choice([0.2, 0.6, 0.9])
+        self.option_share = random.choice([0, 0, 0.5])
+        self.bursts = random.choice([[1, 2], [0, 1, 2, 4], [0, 1, 1, 10]])
+        self.delete_weight = random.choice([1, 2, 4])
+
+    # Rounds
+
+    def choose(self) -> None:
+        """Adds operations that Kubernetes could send at the same time."""
+        pick = self.random
+        sources = [image for image in self.existing() if self._task_name(image) != "expand"]
+        sources = pick.sample(sources, min(len(sources), pick.randint(1, 2)))
+        pools = [pool for place in self.layout.places if not place.has_blank_disk for pool in place.pools]
+        count = min(pick.choice(self.bursts) if self.images else 2, MAX_IMAGES - len(self.images))
+        for _ in range(count if pools else 0):
+            source = pick.choice(sources) if sources and pick.random() < self.copy_share else None
+            if source and source.is_volume() and pick.random() < 0.4:
+                self.snapshot(source)
+            else:
+                near = [source.volume.pool] * 3 if source and source.volume.pool in pools else []
+                self.create(self._new_volume(pick.choice(pools + near), source), source)
+        for image in self.existing():
+            if image not in self.tasks and (operation := pick.choice(self._operations(image))):
+                operation(image)
+
+    def launch(self) -> None:
+        for image, task in self.tasks.items():
+            task.future = task.future or self.threads.submit(self._retry, image, task)
+
+    def collect(self, seconds: float) -> bool:
+        """Waits for the running attempts, and returns whether all have ended. Writes to a frozen volume do not."""
+        _, running = futures.wait([task.future for task in self.tasks.values() if task.future], seconds)
+        for image, task in list(self.tasks.items()):
+            if task.future and task.future not in running:
+                is_final, task.future = task.future.result(), None
+                if is_final:
+                    del self.tasks[image]
+        self.images = [image for image in self.images if image.exists or image in self.tasks]
+        return not running
+
+    def lose_pods(self) -> None:
+        """The node has rebooted."""
+        for image in self.images:
+            image.has_pod = image.is_broken = False
+            if self._task_name(image) in ("write", "expand"):
+                del self.tasks[image]
+
+    def existing(self) -> list[Image]:
+        return [image for image in self.images if image.exists and self._task_name(image) != "delete"]
+
+    def volumes(self) -> list[Image]:
+        return [image for image in self.existing() if image.is_volume()]
+
+    def describe(self, images: Iterable[Image]) -> str:
+        tasks = {image.name: self.tasks[image] for image in images if image in self.tasks}
+        return "; ".join(f"{task.name} {name}: {task.last_error or 'no answer'}" for name, task in tasks.items())
+
+    # Operations. Each changes the model only after the driver has returned OK.
+
+    def create(self, volume: Volume, source: Image | None = None) -> Image:
+        place = self.layout.place_of(volume.pool)
+        image = Image(volume, volume, place.storage, place.pools[volume.pool], largest_size=volume.size)
+        kind = f"{volume.size // MIB} MiB, {volume.fs or 'raw'}, {'thin' if volume.thin else 'thick'}"
+        self._add(image, source, f"{kind}, in {volume.pool}", lambda: self.client.create(volume))
+        return image
+
+    def snapshot(self, source: Image) -> None:
+        snapshot = self.host.snapshot()
+        image = Image(snapshot, replace(source.volume), source.storage, source.pool_path)
+        image.largest_size = source.largest_size
+        self._add(image, source, "snapshot", lambda: self.client.create_snapshot(snapshot, source.volume))
+
+    def delete(self, image: Image) -> None:
+        def attempt() -> None:
+            self.client.delete(image.object)
+            image.exists = False
+            image.count_change()
+            self.deleted.add(image.name)
+
+        self.tasks[image] = Task("delete", attempt)
+
+    def mount(self, image: Image) -> None:
+        """Starts a pod, which reads its data."""
+
+        def attempt() -> None:
+            image.is_staged = True
+            self._note_needs(image)
+            path = self.client.mount(image.volume)
+            try:
+                if difference := image.content.difference(path):
+                    self.history.violate("data", f"{image.name}: {difference}")
+                self._check_size(image)
+                image.has_pod = True
+            except OSError as error:
+                image.is_broken = True
+                self.history.add(f"read {image.name}: {error.strerror}")
+                if not self._may_fail(image):
+                    self.history.violate("data", f"{image.name} cannot be read: {error.strerror}")
+
+        self.tasks[image] = Task("mount", attempt)
+
+    def unmount(self, image: Image) -> None:
+        def attempt() -> None:
+            image.has_pod = False
+            self.client.unmount(image.volume)
+            image.is_staged = image.is_broken = image.needs_blocks = False
+
+        self.tasks[image] = Task("unmount", attempt)
+
+    def write(self, image: Image, share: float | None = None) -> None:
+        version, share = next(self.versions), share or self.random.choice([0.1, 0.5, 1, 1])
+
+        def attempt() -> None:
+            self._note_needs(image)
+            try:
+                chunks = range(max(1, int(_writable_mib(image.volume, self._size(image)) * share)))
+                for target in [image, *image.copies]:
+                    target.content.allow(chunks, version)
+                descriptor = os.open(self.client.data_path(image.volume), os.O_WRONLY | os.O_CREAT)
+                with open(descriptor, "wb") as file:
+                    file.writelines(pattern(version, index) for index in chunks)
+                    file.flush()
+                    os.fsync(descriptor)
+            except OSError as error:
+                image.is_broken = True
+                self.history.add(f"write {image.name}, version {version}: {error.strerror}")
+                if not self._may_fail(image):
+                    free = image.storage.disk.free() // MIB
+                    self.history.violate("space", f"{image.name}: {error.strerror}, with {free} MiB free on the disk")
+                return
+            image.content.require(chunks, version)
+            image.count_change()
+            self.history.add(f"write {image.name}: version {version} is synced in {len(chunks)} MiB")
+
+        self.tasks[image] = Task("write", attempt)
+
+    def expand(self, image: Image) -> None:
+        size = image.largest_size = image.largest_size + self.random.choice([4, 8, 32]) * MIB
+
+        def attempt() -> None:
+            try:
+                self.client.expand(image.volume, size)
+            except CallError as error:
+                # The kubelet tries again only for the next pod.
+                if error.code != "FAILED_PRECONDITION":
+                    raise
+                self.history.add(f"expand {image.name} is refused: {error}")
+            else:
+                self._check_size(image)
+
+        self.tasks[image] = Task("expand", attempt)
+
+    def _new_volume(self, pool: str, source: Image | None) -> Volume:
+        pick = self.random
+        volume = self.host.volume(pool, thin=pick.random() < self.thin_share)
+        if source:
+            volume.fs, volume.source = source.volume.fs, source.object
+            volume.size = source.largest_size + pick.choice([0, 0, 0, 8]) * MIB
+        elif pick.random() < self.raw_share:
+            volume.fs, volume.size = None, pick.choice([4, 8, 16, 24]) * MIB
+        else:
+            volume.size = pick.choice([16, 24]) * MIB
+        if volume.fs and pick.random() < self.option_share:
+            volume.mount_options = (pick.choice(["noatime", "nodiratime"]),)
+        return volume
+
+    def _operations(self, image: Image) -> list[Callable[[Image], None] | None]:
+        # A finalizer protects the source of a copy.
+        deletes = [] if image.copies else [self.delete] * self.delete_weight
+        if isinstance(image.object, Snapshot):
+            return [None] * 6 + deletes
+        if image.is_broken:
+            return [self.unmount]
+        if image.has_pod:
+            can_grow = not image.copies and (not image.volume.fs or linux.can_grow_mounted_ext4())
+            return [None, None, self.unmount, self.unmount, *[self.write] * 5, self.expand if can_grow else None]
+        return [self.mount, self.mount, self.unmount] if image.is_staged else [None, *[self.mount] * 5, *deletes]
+
+    def _add(self, image: Image, source: Image | None, description: str, call: Callable[[], object]) -> None:
+        self.history.add(f"new {image.name}: {description}" + (f", from {source.name}" if source else ""))
+        if source:
+            # Until the copy exists, it may get any version that the source has.
+            source.copies.append(image)
+            image.content.versions = dict(source.content.versions)
+            source.needs_blocks |= self.layout.fs != "ext4" and source.storage.disk is image.storage.disk
+
+        def attempt() -> None:
+            try:
+                call()
+                image.exists = True
+                image.count_change()
+            except CallError as error:
+                # After these final errors, the PVC moves to another node or its user gives up.
+                is_raw_in_use = error.code == "FAILED_PRECONDITION" and "raw block volume in use" in str(error)
+                if error.code != "RESOURCE_EXHAUSTED" and not is_raw_in_use:
+                    raise
+                self.history.add(f"create {image.name} is refused: {error}")
+            if source:
+                source.copies.remove(image)
+
+        self.images.append(image)
+        self.tasks[image] = Task("create", attempt)
+
+    def _retry(self, image: Image, task: Task) -> bool:
+        """Returns whether the task has a final result."""
+        for pause in (0, 0.05, 0.15):
+            time.sleep(pause)
+            try:
+                task.attempt()
+            except (CallError, OSError) as error:
+                if str(error) != task.last_error:
+                    self.history.add(f"{task.name} {image.name}: {error}")
+                task.last_error = str(error)
+                if isinstance(error, CallError) and error.code == "NOT_FOUND":
+                    self.history.violate("existence", f"{task.name} {image.name}: {error}")
+            else:
+                if task.name != "write" and (image.exists or task.name == "delete"):
+                    self.history.add(f"{task.name} {image.name}: done")
+                return True
+        return False
+
+    def _task_name(self, image: Image) -> str | None:
+        return task.name if (task := self.tasks.get(image)) else None
+
+    def _note_needs(self, image: Image) -> None:
+        """Notes that a volume is about to be written."""
+        if image.volume.thin:
+            self.layout.overcommitted.add(image.storage.disk)
+        # A dead disk has no extents.
+        with suppress(OSError):
+            extents = linux.extents(image.file())
+            image.needs_blocks |= bool(extents.shared or (extents.holes and image.storage.is_copy))
+
+    def _may_fail(self, image: Image) -> bool:
+        """Whether the documented limits allow an I/O error in a volume."""
+        disk = image.storage.disk
+        return disk.is_dead or (disk in self.layout.overcommitted and (image.volume.thin or image.needs_blocks))
+
+    def _size(self, image: Image) -> int:
+        """The size of the device or the file system that the pod sees."""
+        target = self.client.target_path(image.volume)
+        if image.volume.fs:
+            status = os.statvfs(target)
+            return status.f_blocks * status.f_frsize
+        with target.open("rb") as device:
+            return device.seek(0, os.SEEK_END)
+
+    def _check_size(self, image: Image) -> None:
+        volume, size = image.volume, self._size(image)
+        # The journal and the inodes of ext4 take the rest.
+        least = volume.size * 0.9 - 5 * MIB if volume.fs else volume.size
+        if size < least and not self._may_fail(image):
+            self.history.violate("size", f"{image.name}: expected {volume.size // MIB} MiB, got {size // MIB} MiB")
+
+
+def _writable_mib(volume: Volume, size: int) -> int:
+    return int(size * 0.95) // MIB - 1 if volume.fs else size // MIB
