@@ -25,6 +25,7 @@ mod shell;
 mod sidecars;
 #[cfg(feature = "kubernetes")]
 mod status;
+mod switches;
 mod verify;
 mod wait_registered;
 
@@ -119,15 +120,7 @@ fn main() -> ExitCode {
 }
 
 fn parse() -> Cli {
-    // Charts write switches as `--leader-election=true`.
-    let command = Cli::command().mut_subcommands(|command| match command.get_name() {
-        "agent" => command.mut_args(|flag| match flag.get_action() {
-            ArgAction::SetTrue => sidecars::switch(flag).hide_default_value(true),
-            _ => flag,
-        }),
-        _ => command,
-    });
-    let matches = command.get_matches();
+    let matches = switches::parse(Cli::command(), std::env::args_os().collect());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let (Command::Agent(agent), Some((_, flags))) = (&mut cli.command, matches.subcommand()) {
         cli.verbose = cli.verbose.max(sidecars::verbosity(agent.v));

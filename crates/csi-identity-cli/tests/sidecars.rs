@@ -179,3 +179,23 @@ fn the_agent_takes_switches_as_charts_write_them() {
     let flags = "--v=5 --leader-election=true --extra-create-metadata=true --register=false";
     run(&format!("agent -e /csi.sock {flags}")).expect(2, &["nothing to do"]);
 }
+
+#[test]
+#[cfg(feature = "kubernetes")]
+fn a_switch_that_is_false_counts_as_left_out() {
+    let (accepted, missing) = ("nothing to do", "required arguments were not provided");
+    for (flags, expected) in [
+        ("--leader-election=false --strict-topology", missing),
+        ("--leader-election=false --enable-capacity=true", missing),
+        ("--leader-election=false --leader-election-namespace=storage", missing),
+        ("--leader-election=false --strict-topology=false", accepted),
+        ("--strict-topology=false", accepted),
+        ("--leader-election --strict-topology --enable-capacity=false", accepted),
+        ("--leader-election=false --extra-create-metadata", accepted),
+        ("--leader-election=false --state-dir=/state", accepted),
+        ("--leader-election=true --state-dir=/state --register=false", "cannot be used with"),
+        ("--leader-election --leader-election=false", "cannot be used multiple times"),
+    ] {
+        run(&format!("agent -e /csi.sock {flags}")).expect(2, &[expected]);
+    }
+}
