@@ -2,14 +2,21 @@
 
 use std::fs::File;
 use std::io::{Seek, Write};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, getpid, getppid, kill_process, pidfd_open,
+    set_parent_process_death_signal, waitpid,
+};
 use tonic::{Code, Status};
 
 use crate::daemons::{self, Capture};
@@ -28,8 +35,9 @@ const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 /// minute is killed with its children, and the error is DEADLINE_EXCEEDED. Retrying counts as
 /// activity, so give such a command a timeout.
 ///
-/// It may leave a daemon, such as a FUSE server. What that prints later is dropped, and if the driver
-/// is process 1, it is reaped when it ends.
+/// If the driver ends, the kernel kills the command, but not the command's own children. So the command
+/// may leave a daemon, such as a FUSE server. What the daemon prints later is dropped, and if the driver
+/// is process 1, the daemon is reaped when it ends.
 pub fn run(command: &mut Command) -> Result<String, Status> {
     Tool::new(command).run()
 }
@@ -70,14 +78,14 @@ impl<'a> Tool<'a> {
 
     /// Returns what it printed, trimmed. Fails unless its exit code is 0.
     pub fn run(self) -> Result<String, Status> {
-        let output = output_with(self.command, self.input, self.limit, Command::spawn)?;
+        let output = output_with(self.command, self.input, self.limit, None)?;
         printed(self.command, &output)
     }
 
     /// Returns its exit code and all that it printed. Fails only if it cannot start, or was killed for
     /// its time limit.
     pub fn output(self) -> Result<Output, Status> {
-        output_with(self.command, self.input, self.limit, Command::spawn)
+        output_with(self.command, self.input, self.limit, None)
     }
 }
 
@@ -103,18 +111,13 @@ pub(crate) fn run_with_table(
     table: &str,
     limit: Limit,
 ) -> Result<String, Status> {
-    let spawn = |command: &mut Command| {
-        let spawned = namespace::with_table(table, || command.spawn());
-        // In a chroot, the mounts cannot be made private.
-        spawned.unwrap_or_else(|_| command.spawn())
-    };
-    let output = output_with(command, None, limit, spawn)?;
+    let output = output_with(command, None, limit, Some(table))?;
     printed(command, &output)
 }
 
 /// Runs a command whose exit code has a meaning.
 pub(crate) fn output(command: &mut Command, limit: Limit) -> Result<Output, Status> {
-    output_with(command, None, limit, Command::spawn)
+    output_with(command, None, limit, None)
 }
 
 /// What a command says about its failure.
@@ -141,17 +144,21 @@ fn output_with(
     command: &mut Command,
     input: Option<&[u8]>,
     limit: Limit,
-    spawn: impl FnOnce(&mut Command) -> io::Result<Child>,
+    table: Option<&str>,
 ) -> Result<Output, Status> {
-    let capture = || {
+    let mut capture = || {
         let (stdout, stderr) = (Capture::new()?, Capture::new()?);
         command.stdin(input.map_or(Ok(Stdio::null()), in_memory)?);
         command.stdout(stdout.writer()?).stderr(stderr.writer()?);
         daemons::prepare(command);
-        let child = spawn(command);
+        end_with_driver(command);
+        let status = match table {
+            Some(table) => wait_with_table(command, table, limit),
+            None => command.spawn().and_then(|child| wait(child, limit)),
+        };
         // The command would keep its files open.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let status = wait(child?, limit)?;
+        let status = status?;
         let printed = (stdout.read(), stderr.read());
         daemons::look_after([stdout, stderr]);
         let (stdout, stderr) = (printed.0?, printed.1?);
@@ -161,6 +168,49 @@ fn output_with(
         let (Limit::Idle(time) | Limit::Total(time)) = limit;
         let program = command.get_program().display();
         Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
+    })
+}
+
+/// Keeps a tool from working on a volume at the same time as the next driver. The kernel kills the tool
+/// when the *thread* that started it ends, and does not pass this setting on to the tool's children.
+#[expect(unsafe_code, reason = "std has no stable, safe way to set the parent-death signal")]
+fn end_with_driver(command: &mut Command) {
+    let driver = getpid();
+    let in_child = move || {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        // The driver may have been killed since the fork.
+        match getppid() {
+            Some(parent) if parent != driver => Err(Errno::SRCH.into()),
+            _ => Ok(()),
+        }
+    };
+    // SAFETY: the closure makes two system calls. It allocates nothing and takes no lock.
+    unsafe { command.pre_exec(in_child) };
+}
+
+/// One thread starts the tool and has to outlive it. That thread has no real `/proc`, so it cannot be
+/// the thread that watches the tool.
+fn wait_with_table(
+    command: &mut Command,
+    table: &str,
+    limit: Limit,
+) -> io::Result<Option<ExitStatus>> {
+    let (sender, spawned) = mpsc::channel();
+    let watching = &Mutex::new(());
+    let parent = move || {
+        let mut start = || {
+            let _ = sender.send(command.spawn());
+            drop(watching.lock());
+        };
+        // In a chroot, the mounts cannot be made private.
+        if namespace::with_table(table, &mut start).is_err() {
+            start();
+        }
+    };
+    thread::scope(|scope| {
+        let _watching = watching.lock();
+        thread::Builder::new().name("tool-parent".into()).spawn_scoped(scope, parent)?;
+        wait(spawned.recv().map_err(io::Error::other)??, limit)
     })
 }
 
@@ -256,6 +306,13 @@ mod tests {
         let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
         assert_eq!(sh(script, Limit::Idle(SECOND)).unwrap(), "done");
         assert_eq!(sh(script, Limit::Total(SECOND)).unwrap_err().code(), Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn a_tool_with_its_own_mount_table_runs_to_its_end() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "for n in $(seq 15); do sleep 0.1; done; echo done"]);
+        assert_eq!(run_with_table(&mut command, "", Limit::Idle(SECOND)).unwrap(), "done");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tools that leave a server running, as FUSE helpers do.
 
 use std::env;
+use std::process::Stdio;
 
 use super::*;
 
@@ -32,4 +33,27 @@ fn process_1_reaps_daemons_but_not_its_own_children() {
         wait_for("the daemon is reaped", || !Path::new("/proc").join(&pid).exists());
     }
     assert!(own.wait().unwrap().success());
+}
+
+#[test]
+fn a_tool_ends_with_its_driver_but_its_daemon_does_not() {
+    const DIR: &str = "CSI_NODE_TEST_DRIVER_DIR";
+    if let Some(dir) = env::var_os(DIR) {
+        let script = "sleep 60 & echo $$ $! >new; mv new pids; exec sleep 60";
+        csi_node::run(Command::new("sh").args(["-c", script]).current_dir(dir)).unwrap();
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut driver = Command::new(env::current_exe().unwrap());
+    driver.args(["--exact", thread::current().name().unwrap()]).env(DIR, dir.path());
+    let mut driver = driver.stdout(Stdio::null()).spawn().unwrap();
+    wait_for("the tool runs", || dir.path().join("pids").exists());
+    driver.kill().and_then(|()| driver.wait()).unwrap();
+
+    let pids = fs::read_to_string(dir.path().join("pids")).unwrap();
+    let (tool, daemon) = pids.trim().split_once(' ').unwrap();
+    let is_running = |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok();
+    wait_for("the tool ends", || !is_running(tool));
+    assert!(is_running(daemon));
+    csi_node::run(Command::new("sh").args(["-c", &format!("kill {daemon}")])).unwrap();
 }
