@@ -1,14 +1,16 @@
 //! Volumes without staging: each pod gets a new tmpfs, which the driver fills.
 
 use std::collections::HashMap;
-use std::ffi::CString;
-use std::path::Path;
-use std::{fmt, fs};
+use std::ffi::{CString, OsString};
+use std::path::{Path, PathBuf};
+use std::{env, fmt, fs};
 
 use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use csi_identity::proto::csi::v1::*;
-use csi_identity::{Declared, NodeCapability, Plugin, StorageService};
+use csi_identity::{Declared, Mount, NodeCapability, Plugin, StorageService};
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, fstat, fstatvfs, open};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use tonic::{Request, Response, Status};
@@ -17,7 +19,7 @@ use crate::bind::{remove_link, remove_spare, spare};
 use crate::caller::Caller;
 use crate::error::{At, undone, unfinished};
 use crate::mount_options::Options;
-use crate::point::Point;
+use crate::point::{PLACE, Point, mounts};
 use crate::publish::unpublish;
 use crate::stats::usage_at;
 use crate::tool::TIME_LIMIT;
@@ -28,6 +30,12 @@ use crate::{health, wrong_options};
 const RESERVED: &str = "csi.storage.k8s.io/";
 
 const TMPFS_MAGIC: u32 = 0x0102_1994;
+
+/// How many full volumes fit into the default limit of a node.
+const FULL_VOLUMES: u64 = 64;
+
+/// The memory that the kernel reckons for an empty file in a tmpfs.
+const INODE_SIZE: u64 = 1024;
 
 /// A driver that makes the content of a volume for each pod, such as certificates or settings.
 #[tonic::async_trait]
@@ -73,12 +81,21 @@ impl fmt::Debug for InlineVolume {
 pub struct InlineService {
     driver: Box<dyn Inline>,
     size_limit: u64,
+    node_limit: Option<u64>,
+    /// The source of each tmpfs, by which the driver finds its volumes in the mount table.
+    label: OsString,
+    /// Held while a volume is counted and moves to its target.
+    counting: Mutex<()>,
 }
 
 impl InlineService {
     /// A service for the volumes of this driver.
     pub fn new(driver: impl Inline) -> Self {
-        Self { driver: Box::new(driver), size_limit: 16 << 20 }
+        let binary = PathBuf::from(env::args_os().next().unwrap_or_default());
+        let mut label = OsString::from("csi-node:");
+        label.push(binary.file_name().unwrap_or_default());
+        let (driver, counting) = (Box::new(driver), Mutex::default());
+        Self { driver, size_limit: 16 << 20, node_limit: None, label, counting }
     }
 
     /// Sets how many bytes driver and pod can write to a volume. 16 MiB by default.
@@ -86,6 +103,17 @@ impl InlineService {
     pub fn size_limit(mut self, bytes: u64) -> Self {
         // tmpfs takes 0 as unlimited.
         self.size_limit = bytes.max(1);
+        self
+    }
+
+    /// Sets how many bytes all volumes of this driver on a node may hold together. By default, that is
+    /// 64 times the [`size_limit`](Self::size_limit): 1 GiB. `u64::MAX` turns the limit off.
+    ///
+    /// A new volume that would exceed it is refused with RESOURCE_EXHAUSTED. Volumes from before a
+    /// restart count too, if the driver's binary has the same name.
+    #[must_use]
+    pub fn node_limit(mut self, bytes: u64) -> Self {
+        self.node_limit = Some(bytes);
         self
     }
 
@@ -118,6 +146,8 @@ impl InlineService {
         fs::create_dir_all(&spare).at(&spare)?;
         self.mount_tmpfs(&spare)?;
         let mounted = self.driver.fill(volume, &spare).await.and_then(|()| {
+            let _counting = self.counting.lock();
+            self.check_node_limit(&volume.id)?;
             // Other mount namespaces get the flags with the copy, but no later change.
             mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare)?;
             remove_link(target)?;
@@ -129,13 +159,35 @@ impl InlineService {
         mounted.and(detached).and_then(|()| remove_spare(target, TIME_LIMIT))
     }
 
+    /// The new volume is mounted and filled, so it counts too.
+    fn check_node_limit(&self, id: &str) -> Result<(), Status> {
+        let limit = self.node_limit.unwrap_or(self.size_limit.saturating_mul(FULL_VOLUMES));
+        if limit == u64::MAX {
+            return Ok(());
+        }
+        let mounts = mounts()?;
+        let own = mounts.iter().filter(|it| it.fs_type == "tmpfs" && it.source == self.label);
+        // A volume can have several mounts.
+        let volumes: HashMap<_, _> =
+            own.filter_map(|it| Some((it.device, memory_of(it)?))).collect();
+        let (count, used) = (volumes.len(), volumes.values().sum::<u64>());
+        if used <= limit {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(format!(
+            "cannot publish {id}: expected at most {limit} bytes in the driver's inline volumes on this \
+             node, got {used} in {count} volumes; delete pods that have such volumes, or raise the \
+             driver's node_limit"
+        )))
+    }
+
     fn mount_tmpfs(&self, path: &Path) -> Result<(), Status> {
         // Empty files take memory too.
         let (size, files) = (self.size_limit, (self.size_limit / 4096).max(1024));
         let mount_with = |more: &str| {
             let options = format!("size={size},nr_inodes={files},mode=0755{more}");
             let options = CString::new(options).map_err(|_| Errno::INVAL)?;
-            mount("tmpfs", path, "tmpfs", MountFlags::empty(), &*options)
+            mount(&*self.label, path, "tmpfs", MountFlags::empty(), &*options)
         };
         // Keys should reach no disk. Linux has this option from 6.4 on.
         mount_with(",noswap").or_else(|_| mount_with("")).at(path)
@@ -175,6 +227,14 @@ impl Node for InlineService {
         unpublish(request.get_ref().target_path.as_ref(), TIME_LIMIT)?;
         Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
+}
+
+/// The bytes that a tmpfs holds. None if it is hidden or was just unmounted.
+fn memory_of(mount: &Mount) -> Option<u64> {
+    let root = open(&mount.point, PLACE | OFlags::NOFOLLOW, Mode::empty()).ok()?;
+    let usage = (fstat(&root).ok()?.st_dev == mount.device).then(|| fstatvfs(&root).ok())??;
+    let (blocks, files) = (usage.f_blocks - usage.f_bfree, usage.f_files - usage.f_ffree);
+    Some(blocks * usage.f_frsize + files * INODE_SIZE)
 }
 
 fn parse(request: &NodePublishVolumeRequest) -> InlineVolume {

@@ -23,6 +23,16 @@ fn node() -> Node {
 }
 
 async fn publish(node: &Node, pod: &str, size: usize, readonly: bool) -> Result<(), Status> {
+    publish_with(InlineService::new(Names).size_limit(1 << 20), node, pod, size, readonly).await
+}
+
+async fn publish_with(
+    service: InlineService,
+    node: &Node,
+    pod: &str,
+    size: usize,
+    readonly: bool,
+) -> Result<(), Status> {
     let context = [("csi.storage.k8s.io/pod.name", pod.to_owned()), ("size", size.to_string())];
     let request = NodePublishVolumeRequest {
         volume_id: "volume".into(),
@@ -32,7 +42,6 @@ async fn publish(node: &Node, pod: &str, size: usize, readonly: bool) -> Result<
         readonly,
         ..Default::default()
     };
-    let service = InlineService::new(Names).size_limit(1 << 20);
     service.node_publish_volume(Request::new(request)).await.map(drop)
 }
 
@@ -96,6 +105,31 @@ async fn neither_an_open_file_nor_a_link_leaves_a_mount() {
     assert_eq!(node.mounts(), [Path::new("pod")]);
     unpublish(&node, "pod").await;
     assert_eq!((node.mounts().len(), &*node.sh("ls -A")), (0, "other"));
+}
+
+/// Each call gets a new service, as after a restart. The volumes of the other tests count too.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_volumes_of_a_node_have_a_limit() {
+    let node = node();
+    let publish = async |pod, size| {
+        publish_with(InlineService::new(Names).node_limit(20 << 20), &node, pod, size, false).await
+    };
+    publish("first", 8 << 20).await.unwrap();
+    node.sh("mkdir again; mount --bind first again");
+    publish("second", 8 << 20).await.unwrap();
+    let expected = "expected at most 20971520 bytes in the driver's inline volumes";
+    assert_fails(publish("third", 8 << 20).await, Code::ResourceExhausted, expected);
+    assert_eq!(node.sh("ls -A"), "again\nfirst\nsecond");
+
+    publish("small", 100).await.unwrap();
+    node.sh("head -c 8M /dev/zero >small/more");
+    publish("second", 8 << 20).await.expect("a running pod keeps its volume");
+    assert_fails(publish("third", 100).await, Code::ResourceExhausted, expected);
+    for pod in ["small", "second"] {
+        unpublish(&node, pod).await;
+    }
+    publish("third", 8 << 20).await.unwrap();
 }
 
 #[tokio::test]
