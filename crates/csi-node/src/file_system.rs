@@ -91,10 +91,13 @@ impl FileSystem {
         options: &Options,
         limit: Duration,
     ) -> Result<(), Status> {
-        // A clone has the UUID of its source.
-        let own =
-            if self == Self::Xfs { Options::default().with("nouuid") } else { Options::default() };
-        let options = own.followed_by(options);
+        let own = match self {
+            // Otherwise the superblock decides, and its author may have chosen a panic of the node.
+            Self::Ext4 => "errors=remount-ro",
+            // A clone has the UUID of its source.
+            Self::Xfs => "nouuid",
+        };
+        let options = Options::default().with(own).followed_by(options);
         match mount(self.name(), from.as_os_str(), target, &options, &[], Limit::Idle(limit)) {
             Err(error) if error.message().contains("Structure needs cleaning") => {
                 Err(damaged(error.message()))
@@ -163,7 +166,7 @@ fn escape(path: &Path) -> String {
     path.to_string_lossy().chars().map(escape).collect()
 }
 
-fn damaged(reason: &str) -> Status {
+pub(crate) fn damaged(reason: &str) -> Status {
     let advice = "repair the volume by hand, with e2fsck or xfs_repair";
     Status::data_loss(format!("the file system is damaged; {advice}: {reason}"))
 }

@@ -84,3 +84,21 @@ async fn a_context_is_not_ignored_in_silence() {
     let mount = Mounts::read().unwrap().at(&node.path("staging")).cloned().unwrap();
     assert_eq!(take_log().contains("no effect without SELinux"), !mount.has_fs_value("context"));
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_superblock_does_not_choose_what_an_error_does() {
+    let mut node = Node::filled("ext4").await;
+    for (stored, options, expected) in [
+        ("-e continue", "", "errors=remount-ro"),
+        ("-E mount_opts=errors=continue", "", "errors=remount-ro"),
+        ("-e remount-ro -E mount_opts=", "errors=continue", "errors=continue"),
+    ] {
+        node.sh(&format!("tune2fs {stored} disk"));
+        node.set_options(options);
+        node.stage().await.unwrap();
+        let found = node.sh("grep errors= /proc/fs/ext4/$(basename $(readlink disk))/options");
+        assert_eq!(found, expected, "{stored}");
+        node.unstage().await.unwrap();
+    }
+}
