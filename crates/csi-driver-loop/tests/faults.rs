@@ -74,6 +74,54 @@ async fn a_file_system_that_cannot_grow_is_mounted() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn a_larger_clone_grows_after_a_kill_at_any_write_of_resize2fs() {
+    let mut node = Node::start().await;
+    let source = node.create(request("source", 16 * MIB, mounted(""))).await.unwrap();
+    node.stage(&source, mounted("")).await.unwrap();
+    fs::write(format!("{}/file", node.staging_path(&source)), "text").unwrap();
+    node.unstage(&source).await.unwrap();
+    let real = run("which", &["resize2fs"]);
+    // Only the offline resize has -f.
+    let refuse = "test $1 = -f || { echo Permission denied to resize filesystem >&2; exit 1; }";
+    let resize = format!("{} \"$@\"", real.trim());
+
+    // It writes blocks with pwrite64, and the superblock in several parts with write.
+    for (call, step) in [("pwrite64", 3), ("write", 1)] {
+        for number in (1..).step_by(step) {
+            let wanted = CreateVolumeRequest {
+                volume_content_source: from_volume(&source.volume_id),
+                ..request("clone", 160 * MIB, mounted(""))
+            };
+            let clone = node.create(wanted).await.unwrap();
+            let strace = format!("strace -o /dev/null -e inject={call}:signal=KILL:when={number}");
+            node.replace_tool(
+                "resize2fs",
+                &format!("{refuse}\n{strace} {resize} || kill -9 $PPID"),
+            );
+            let was_killed = node.stage(&clone, mounted("")).await.is_err();
+            if was_killed {
+                node.kill();
+                node.replace_tool("resize2fs", &format!("{refuse}\n{resize}"));
+                node.restart();
+                node.until_ready().await;
+                node.stage(&clone, mounted("")).await.unwrap();
+            }
+            assert_eq!(read(&node, &clone), "text");
+            let size = rustix::fs::statvfs(node.staging_path(&clone)).unwrap();
+            assert!(size.f_blocks * size.f_frsize > 128 << 20, "{call} {number}: {}", node.log());
+            node.unstage(&clone).await.unwrap();
+            run("e2fsck", &["-f", "-n", path(&node.image(&clone))]);
+            node.delete(&clone).await.unwrap();
+            if !was_killed {
+                assert!(number > 1, "nothing was killed");
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn a_damaged_file_system_is_repaired_or_reported() {
     let mut node = Node::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;

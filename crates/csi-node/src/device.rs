@@ -77,6 +77,13 @@ impl Device {
         }
     }
 
+    /// Returns when the bytes are on the disk.
+    pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Status> {
+        let link = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let file = File::options().write(true).open(link).at(&self.path)?;
+        file.write_all_at(bytes, offset).and_then(|()| file.sync_all()).at(&self.path)
+    }
+
     pub(crate) fn sync(&self) -> Result<(), Status> {
         self.file.sync_all().at(&self.path)
     }

@@ -10,7 +10,7 @@ use crate::file_system::{FileSystem, has_clean_log};
 use crate::mount_options::Options;
 use crate::superblock::Superblock;
 use crate::volume::Volume;
-use crate::wrong_options;
+use crate::{offline_resize, wrong_options};
 
 pub(crate) fn mount_disk(
     device: &Device,
@@ -28,6 +28,9 @@ pub(crate) fn mount_disk(
                  its mountOptions",
                 volume.id
             )));
+        }
+        if fs == FileSystem::Ext4 {
+            offline_resize::recover(device, limit)?;
         }
         fs.repair(device, limit)?;
     }

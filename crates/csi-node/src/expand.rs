@@ -57,7 +57,7 @@ pub(crate) async fn expand(
 /// Grows the file system of a disk, which is mounted for writing at this path.
 pub(crate) fn grow(device: &Device, path: &Path, limit: Duration) -> Result<(), Status> {
     let found = Superblock::read(device)?;
-    if found.size >= device.size()? { Ok(()) } else { found.fs.grow(device, path, limit) }
+    if found.is_too_small_for(device.size()?) { found.fs.grow(device, path, limit) } else { Ok(()) }
 }
 
 fn shows_device(id: &str, path: &Path, limit: Duration) -> Result<bool, Status> {

@@ -48,6 +48,7 @@ mod lost_disk;
 mod mount_options;
 mod mounts;
 mod namespace;
+mod offline_resize;
 mod old_kernel;
 mod point;
 mod publish;

@@ -1,25 +1,28 @@
 //! NodeStageVolume: the one mount of a volume on the node, from which pods get theirs.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::Status;
 
 use crate::bind::bind;
+use crate::device::Device;
 use crate::disk_mount::mount_disk;
 use crate::error::{At, undone, unfinished};
 use crate::expand::grow;
+use crate::holders::wait_until_free;
 use crate::mount_options::{Options, secrets_in};
-use crate::mounts::{mount, unmount_all};
-use crate::point::{Point, View};
+use crate::mounts::{check_unused, mount, unmount_all};
+use crate::point::{Point, View, mounts};
 use crate::source::{Kind, Source};
 use crate::staged::Staged;
 use crate::storage::Storage;
 use crate::tool::Limit;
 use crate::unstage::{take_down, unstage};
 use crate::volume::Volume;
-use crate::{format, lost_disk, wrong_options};
+use crate::{format, lost_disk, offline_resize, wrong_options};
 
 /// A volume that pods can get.
 pub(crate) struct Ready {
@@ -95,7 +98,13 @@ async fn set_up(
         })?;
         tracing::warn!(volume = id, reason, "unusable mount removed from the staging path");
     }
-    let view = match staged {
+    let mount_and_check = || {
+        mount_source(&source, volume, &options, is_local, limit)?;
+        // A mount that is not as it should be must not count as staged in the next call.
+        check_mount(&source, volume, &options, limit)
+            .map_err(|error| undone(error, unmount_all(path, limit)))
+    };
+    let mut view = match staged {
         Staged::Working(_) if volume.is_block => {
             return Err(Status::already_exists(format!("{id} is staged as a file system")));
         }
@@ -112,20 +121,39 @@ async fn set_up(
             if volume.is_block {
                 return Ok(Ready { source, options, view: None });
             }
-            mount_source(&source, volume, &options, is_local, limit)?;
-            // A mount that is not as it should be must not count as staged in the next call.
-            check_mount(&source, volume, &options, limit)
-                .map_err(|error| undone(error, unmount_all(path, limit)))?
+            mount_and_check()?
         }
     };
     // The copy of a smaller volume, or one whose expansion was interrupted. A file system that cannot
-    // grow has data all the same.
+    // grow has data all the same, so it is mounted, and NodeGetVolumeHealth reports it.
     if let Some(device) = disk.filter(|_| !options.is_read_only())
         && let Err(error) = grow(device, path, limit)
     {
-        tracing::warn!(volume = id, error = error.message(), "cannot grow");
+        let error = error.message();
+        if offline_resize::is_needed_after(error) {
+            match grow_offline(device, path, limit) {
+                Ok(()) => tracing::info!(volume = id, "file system grown while unmounted"),
+                Err(offline) => {
+                    tracing::warn!(volume = id, error, offline = offline.message(), "cannot grow")
+                }
+            }
+            if Point::at(path)?.is_none() {
+                view = mount_and_check()?;
+            }
+        } else {
+            tracing::warn!(volume = id, error, "cannot grow");
+        }
     }
     Ok(Ready { source, options, view: Some(view) })
+}
+
+/// Unmounts the staging path for that, unless the file system has another mount.
+fn grow_offline(device: &Device, path: &Path, limit: Duration) -> Result<(), Status> {
+    offline_resize::check_possible(device)?;
+    check_unused(&mounts()?, &[path], |mount| mount.device == device.number)?;
+    unmount_all(path, limit)?;
+    wait_until_free(device, limit)?;
+    offline_resize::grow(device, limit)
 }
 
 /// Refuses what the kind of source cannot do.

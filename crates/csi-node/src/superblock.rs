@@ -31,6 +31,15 @@ pub(crate) struct Superblock {
     pub(crate) was_mounted: bool,
     /// In bytes. While it is mounted, this may be the size before its last growth.
     pub(crate) size: u64,
+    /// How many more bytes its disk can have that it cannot use, because they are too few for a group
+    /// of blocks.
+    tail: u64,
+    /// The size up to which an ext4 grows without moving any block that is in use. 0 if that is unknown.
+    pub(crate) max_size_in_place: u64,
+    /// The bytes of the log of an XFS, which `statfs` leaves out.
+    pub(crate) log_size: u64,
+    /// When an ext4 was last mounted for writing, in seconds.
+    pub(crate) mount_time: u64,
     pub(crate) root_inode: u64,
     /// Whether the journal of an ext4 has to be replayed. None without a journal, and for XFS.
     ///
@@ -49,6 +58,11 @@ impl Superblock {
             File::open(image).and_then(|mut file| file.read_exact(&mut head)).at(image)?;
             Ok(head)
         })
+    }
+
+    /// Whether it would grow on a disk of this size.
+    pub(crate) fn is_too_small_for(&self, disk_size: u64) -> bool {
+        disk_size.saturating_sub(self.size) > self.tail
     }
 
     fn find(
@@ -95,11 +109,32 @@ impl Superblock {
         let (has_journal, needs_recovery, has_64_bits) =
             (block[92] & 4 != 0, block[96] & 4 != 0, block[96] & 0x80 != 0);
         let blocks = number(4, 4) | if has_64_bits { number(336, 4) << 32 } else { 0 };
+        let block_size: u64 = 1024 << block_shift.min(6);
+        let (first_block, group_blocks) = (number(20, 4), number(32, 4).max(1));
+        let (has_sparse_super2, has_bigalloc) = (block[93] & 2 != 0, block[101] & 2 != 0);
+        let descriptor_size = if has_64_bits { number(254, 2).clamp(32, 1024) } else { 32 };
+        // How many blocks one block of group descriptors covers, and how many of these are set aside
+        let covered = block_size / descriptor_size * group_blocks;
+        let descriptor_blocks =
+            blocks.saturating_sub(first_block).div_ceil(covered).saturating_add(number(206, 2));
+        // resize2fs rounds down to pages and clusters. It adds a group only if that has space for two
+        // bitmaps, a superblock, the descriptors, its inode table and 50 more blocks.
+        let mut tail: u64 = 1024 << block[28].clamp(6, 30);
+        if blocks.saturating_sub(first_block) % group_blocks == 0 {
+            let inode_table = (number(40, 4) * number(88, 2).max(128)).div_ceil(block_size);
+            let overhead = descriptor_blocks.saturating_add(3 + inode_table + 50);
+            tail = tail.saturating_add(overhead.saturating_mul(block_size));
+        }
+        let in_place = descriptor_blocks.saturating_mul(covered).saturating_mul(block_size);
         is_ext4.then(|| Self {
             fs: FileSystem::Ext4,
             sector_size: 1024 << block_shift.min(2),
             was_mounted: !is_zero(mount_time),
-            size: blocks.saturating_mul(1024 << block_shift.min(6)),
+            size: blocks.saturating_mul(block_size),
+            tail,
+            max_size_in_place: if has_sparse_super2 || has_bigalloc { 0 } else { in_place },
+            log_size: 0,
+            mount_time: number(44, 4),
             root_inode: 2,
             needs_recovery: has_journal.then_some(needs_recovery),
         })
@@ -107,11 +142,17 @@ impl Superblock {
 
     fn xfs(block: &[u8]) -> Option<Self> {
         let (sector_shift, log_sequence) = (block[121], &block[240..248]);
+        let block_size = big_endian(&block[4..8]);
         block.starts_with(b"XFSB").then(|| Self {
             fs: FileSystem::Xfs,
             sector_size: 1 << sector_shift.clamp(9, 12),
             was_mounted: !is_zero(log_sequence),
-            size: big_endian(&block[8..16]).saturating_mul(big_endian(&block[4..8])),
+            size: big_endian(&block[8..16]).saturating_mul(block_size),
+            // The kernel adds no allocation group of fewer blocks.
+            tail: 64 * block_size,
+            max_size_in_place: 0,
+            log_size: big_endian(&block[96..100]) * block_size,
+            mount_time: 0,
             root_inode: big_endian(&block[56..64]),
             needs_recovery: None,
         })
@@ -158,6 +199,30 @@ mod tests {
             let found = Superblock::of_image(image.path()).unwrap();
             assert_eq!((found.fs, found.sector_size, found.size), (fs, sector_size, 300 << 20));
             assert!(!found.was_mounted && found.needs_recovery != Some(true));
+        }
+    }
+
+    #[test]
+    fn an_ext4_is_too_small_only_if_resize2fs_grows_it() {
+        for option in ["-b1024", "-b4096"] {
+            let image = tempfile::NamedTempFile::new().unwrap();
+            image.as_file().set_len(120 << 20).unwrap();
+            run(Command::new("mkfs.ext4").arg(option).arg(image.path())).unwrap();
+            let mut tails = 0;
+            for size in (254..280).map(|half_mebibytes| half_mebibytes << 19) {
+                let before = Superblock::of_image(image.path()).unwrap();
+                image.as_file().set_len(size).unwrap();
+                run(Command::new("resize2fs").arg(image.path())).unwrap();
+                let after = Superblock::of_image(image.path()).unwrap();
+                assert_eq!(
+                    before.is_too_small_for(size),
+                    after.size > before.size,
+                    "{option} {size}"
+                );
+                assert!(!after.is_too_small_for(size), "{option} {size}");
+                tails += u32::from(after.size + (1 << 18) < size);
+            }
+            assert!(tails > 0, "{option}: no size has left a tail");
         }
     }
 

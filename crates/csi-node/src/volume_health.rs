@@ -8,19 +8,24 @@ use std::time::Duration;
 use csi_identity::Fault;
 use csi_identity::proto::csi::v1::volume_health::VolumeHealthEntry;
 use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthErrorType};
+use rustix::fs::statvfs;
 use tonic::{Code, Status};
 
-use crate::device::BLOCK;
-use crate::health::{TURNED_READ_ONLY, ask_disk, look};
+use crate::device::{BLOCK, Device};
+use crate::error::At;
+use crate::health::{TURNED_READ_ONLY, ask, ask_disk, look};
 use crate::point::Point;
 use crate::source::Kind;
 use crate::staged::Staged;
 use crate::storage::Storage;
+use crate::superblock::Superblock;
 
 /// The kubelet asks about one volume after the other.
 const LONGEST_WAIT: Duration = Duration::from_secs(20);
 /// The API server refuses the status of a pod with a longer message.
 const MAX_MESSAGE: usize = 1024;
+
+const TOO_SMALL: &str = "the file system has not grown to the size of its disk";
 
 /// Each reason comes at most once: a duplicate can keep a pod from being deleted.
 pub(crate) async fn volume_health(
@@ -42,6 +47,9 @@ pub(crate) async fn volume_health(
         // No lock keeps a pod from ending meanwhile.
         _ if mounts() != before => None,
         Ok(Some(it)) if it == TURNED_READ_ONLY => Some(entry(Degraded, "TurnedReadOnly", &it)),
+        Ok(Some(it)) if it.starts_with(TOO_SMALL) => {
+            Some(entry(Degraded, "FileSystemTooSmall", &it))
+        }
         Ok(Some(reason)) => Some(entry(Inaccessible, "MountUnusable", &reason)),
         Err(error) => {
             let reason = match error.code() {
@@ -55,7 +63,7 @@ pub(crate) async fn volume_health(
     entries
 }
 
-/// Why the volume cannot be used. One that is not mounted yet is healthy.
+/// What is wrong with the volume. One that is not mounted yet is healthy.
 async fn examine(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
@@ -84,10 +92,13 @@ async fn examine(
         Some(other) => other.open(limit)?,
     };
     match (staged, &source) {
-        (Some(point), _) => Ok(match Staged::read(&source, &point.path, false, limit)? {
-            Staged::Unusable(reason) => Some(reason),
-            Staged::Nothing | Staged::Working(_) => None,
-        }),
+        (Some(point), _) => match (Staged::read(&source, &point.path, false, limit)?, &source) {
+            (Staged::Unusable(reason), _) => Ok(Some(reason)),
+            (Staged::Working(view), Kind::Disk(device)) if !view.is_read_only() => {
+                missing_growth(device, &point, limit)
+            }
+            _ => Ok(None),
+        },
         // The first read reports an earlier write that has failed.
         (None, Kind::Disk(device)) => {
             ask_disk(device, limit, |it| it.read(0, BLOCK).or_else(|_| it.read(0, BLOCK)))?
@@ -95,6 +106,24 @@ async fn examine(
         }
         (None, _) => Ok(None),
     }
+}
+
+/// Says by how much the file system is smaller than it could be.
+fn missing_growth(
+    device: &Device,
+    point: &Point,
+    limit: Duration,
+) -> Result<Option<String>, Status> {
+    let (mut found, expected) = (ask_disk(device, limit, Superblock::read)??, device.size()?);
+    if found.is_too_small_for(expected) {
+        // XFS writes its new size to the disk late.
+        let mounted = ask(point, limit, |path| statvfs(path))?.at(&point.path)?;
+        found.size = found.size.max(mounted.f_blocks * mounted.f_frsize + found.log_size);
+    }
+    Ok(found.is_too_small_for(expected).then(|| {
+        let advice = "if this lasts, the driver's log has the reason";
+        format!("{TOO_SMALL}: expected {expected} bytes, got {}; {advice}", found.size)
+    }))
 }
 
 /// The mounts at the publish path and at the staging path.

@@ -5,6 +5,7 @@
 mod daemons;
 mod disks;
 mod formatting;
+mod growing;
 mod health;
 mod holders;
 mod inline;

@@ -1,0 +1,120 @@
+//! Grows an unmounted ext4. The kernel refuses to grow a mounted ext4 without CAP_SYS_RESOURCE.
+//!
+//! An offline `resize2fs` has no journal, and its undo file does not survive a power cut. So it runs only
+//! on a file system without errors, and only if it moves no block that is in use. An interruption then
+//! damages nothing but what `e2fsck` computes from the files: bitmaps, counters and the resize inode.
+//!
+//! `e2fsck -p` does not repair those by itself. A marker on the disk tells the next mount, on any node,
+//! that `e2fsck -y` is safe. A copy of the superblock follows the marker, because `resize2fs` changes the
+//! superblock with several writes, and a small file system has no backup of it.
+
+use std::ops::Range;
+use std::process::Command;
+use std::time::Duration;
+
+use tonic::Status;
+
+use crate::device::{BLOCK, Device};
+use crate::file_system::{FileSystem, damaged};
+use crate::superblock::{Superblock, is_zero};
+use crate::tool::{Limit, failure, output, run_with_table};
+
+/// An ext4 does not use the bytes before its superblock. They take the marker, and then the copy.
+const SUPERBLOCK: Range<usize> = 1024..2048;
+const MARKER_LENGTH: usize = 64;
+/// The part of a superblock that the copy leaves out, to make space for the marker. It is padding.
+const PADDING: Range<usize> = CHECKSUM - MARKER_LENGTH..CHECKSUM;
+const CHECKSUM: usize = 1020;
+const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
+
+/// Whether an online resize was refused before it began. After an I/O error, an offline resize would
+/// fail too.
+pub(crate) fn is_needed_after(error: &str) -> bool {
+    ["Permission denied to resize", "does not support online resizing"]
+        .iter()
+        .any(|it| error.contains(it))
+}
+
+/// Fails if an interruption could lose data. The file system may still be mounted.
+pub(crate) fn check_possible(device: &Device) -> Result<(), Status> {
+    let found = Superblock::read(device)?;
+    let reason = if found.fs != FileSystem::Ext4 || found.max_size_in_place == 0 {
+        "the file system has a feature with which that is not safe".to_owned()
+    } else if device.size()? > found.max_size_in_place {
+        format!("beyond {} bytes, resize2fs would have to move data", found.max_size_in_place)
+    } else if !is_zero(&device.read(0, BLOCK)?[..SUPERBLOCK.start]) {
+        "the boot sectors of the disk are in use".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Status::failed_precondition(reason))
+}
+
+/// Call [`check_possible`] before, and [`recover`] before the next mount.
+pub(crate) fn grow(device: &Device, limit: Duration) -> Result<(), Status> {
+    let (path, limit) = (device.path()?, Limit::Idle(limit));
+    // A check that writes could mark the file system as damaged, and then it would not be mounted.
+    run_with_table(Command::new("e2fsck").args(["-f", "-n"]).arg(path), "", limit).map_err(
+        |error| {
+            Status::new(
+                error.code(),
+                format!("the file system fails its check: {}", error.message()),
+            )
+        },
+    )?;
+    let mut copy = device.read(0, BLOCK)?[SUPERBLOCK].to_vec();
+    copy.drain(PADDING);
+    // In this order, so that the copy is never there without the marker.
+    device.write(0, &marker(device)?)?;
+    device.write(MARKER_LENGTH as u64, &copy)?;
+    // Without -f, it asks for a check that writes. It still refuses a disk that is in use.
+    run_with_table(Command::new("resize2fs").arg("-f").arg(path), "", limit)?;
+    device.sync()?;
+    remove_marker(device)
+}
+
+/// Repairs the file system if [`grow`] has failed or was interrupted.
+pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
+    let head = device.read(0, BLOCK)?;
+    if !head.starts_with(MARKER_TEXT.as_bytes()) {
+        return Ok(());
+    }
+    // After a mount by other software, errors may have another cause.
+    if head.starts_with(&marker(device)?) {
+        let (current, mut copy) =
+            (&head[SUPERBLOCK], head[MARKER_LENGTH..SUPERBLOCK.start].to_vec());
+        copy.splice(PADDING.start..PADDING.start, current[PADDING].iter().copied());
+        if !has_valid_checksum(current) && has_valid_checksum(&copy) {
+            device.write(SUPERBLOCK.start as u64, &copy)?;
+        }
+        let mut e2fsck = Command::new("e2fsck");
+        // It may be interrupted too, so it must not rewrite the metadata of files.
+        e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).arg(device.path()?);
+        let output = output(&mut e2fsck, Limit::Idle(limit))?;
+        match output.status.code() {
+            Some(..4) => tracing::warn!(%device, "file system checked after an unfinished resize"),
+            Some(4..8) => return Err(damaged("e2fsck cannot repair an unfinished resize")),
+            _ => return Err(failure(&e2fsck, &output)),
+        }
+        device.sync()?;
+    }
+    remove_marker(device)
+}
+
+fn marker(device: &Device) -> Result<Vec<u8>, Status> {
+    let mut marker = format!("{MARKER_TEXT}{}", Superblock::read(device)?.mount_time).into_bytes();
+    marker.resize(MARKER_LENGTH, 0);
+    Ok(marker)
+}
+
+fn remove_marker(device: &Device) -> Result<(), Status> {
+    device.write(MARKER_LENGTH as u64, &[0; SUPERBLOCK.start - MARKER_LENGTH])?;
+    device.write(0, &[0; MARKER_LENGTH])
+}
+
+/// The checksum is a CRC-32C without the final inversion. False without the feature `metadata_csum`.
+fn has_valid_checksum(superblock: &[u8]) -> bool {
+    let shift = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
+    let add = |crc: u32, byte: &u8| (0..8).fold(crc ^ u32::from(*byte), shift);
+    superblock[..CHECKSUM].iter().fold(!0, add).to_le_bytes() == superblock[CHECKSUM..]
+}

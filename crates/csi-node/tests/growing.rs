@@ -1,0 +1,111 @@
+//! File systems that are smaller than their disks. The loop driver's tests interrupt `resize2fs`.
+
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+
+use super::*;
+
+/// An ext4 of 32 MiB with data, on a larger disk. The tools of this thread cannot grow it while mounted.
+async fn small_ext4(disk_size: &str) -> Node {
+    remove_capability_from_bounding_set(CapabilitySet::SYS_RESOURCE).unwrap();
+    let mut node = Node::blank("ext4");
+    node.storage.mkfs_options = "-b4096";
+    resize_disk(&node, "32M");
+    node.fill().await;
+    resize_disk(&node, disk_size);
+    take_log();
+    node
+}
+
+fn resize_disk(node: &Node, size: &str) {
+    node.sh(&format!("truncate --size={size} image; losetup --set-capacity $(readlink disk)"));
+}
+
+/// Starts a pod, which gets its data in a small file system. The health and the log say so.
+async fn assert_stays_small(node: &Node, reason: &str) {
+    node.start_pod("pod").await;
+    node.assert_data("pod");
+    assert!(node.size("pod").await.unwrap() < 32 << 20);
+    let (entries, log) = (node.health("pod").await, take_log());
+    assert!(entries.len() == 1 && entries[0].starts_with("FileSystemTooSmall: "), "{entries:?}");
+    assert!(log.contains(reason), "{log}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_ext4_grows_without_a_capability_and_only_once() {
+    // The last MiB is too small for a group of blocks.
+    let node = small_ext4("257M").await;
+    for is_first in [true, false] {
+        node.start_pod("pod").await;
+        node.assert_data("pod");
+        assert!(node.size("pod").await.unwrap() > 220 << 20);
+        assert_eq!(node.health("pod").await, [""; 0]);
+        let log = take_log();
+        assert_eq!(log.contains("grow"), is_first, "{log}");
+        node.end_pod("pod").await;
+    }
+    node.sh("e2fsck -f -n image; cmp --bytes=1024 image /dev/zero");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_ext4_in_use_is_not_unmounted_to_grow() {
+    let mut node = small_ext4("32M").await;
+    node.limit = Duration::from_secs(3);
+    node.start_pod("pod").await;
+    resize_disk(&node, "256M");
+    assert_stays_small(&node, "the volume is in use at").await;
+    node.end_pod("pod").await;
+
+    let script = "mkdir own; mount disk own; touch mounted; exec sleep 60";
+    let mut other = Command::new("unshare");
+    let mut other =
+        other.args(["--mount", "sh", "-ec", script]).current_dir(&node.folder).spawn().unwrap();
+    wait_for("another container has it", || node.path("mounted").exists());
+    assert_stays_small(&node, "is still in use by").await;
+    other.kill().and_then(|()| other.wait()).unwrap();
+    node.unpublish("pod").await.unwrap();
+    node.start_pod("pod").await;
+    assert!(node.size("pod").await.unwrap() > 220 << 20);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_ext4_does_not_grow_if_an_interruption_could_lose_data() {
+    for (size, change, reason) in [
+        ("100G", "true", "resize2fs would have to move data"),
+        ("256M", "debugfs -w -R 'set_inode_field file links_count 2' disk", "fails its check"),
+        ("256M", "echo boot | dd of=disk seek=1 conv=fsync", "boot sectors"),
+    ] {
+        let node = small_ext4(size).await;
+        node.sh(change);
+        for _ in 0..2 {
+            assert_stays_small(&node, reason).await;
+            node.end_pod("pod").await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_read_only_ext4_is_left_as_it_is() {
+    let mut node = small_ext4("256M").await;
+    let before = node.sh("cksum image");
+    node.set_options("ro");
+    node.start_pod("pod").await;
+    assert_eq!(node.health("pod").await, [""; 0]);
+    node.end_pod("pod").await;
+    assert_eq!(node.sh("cksum image"), before);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_xfs_is_healthy_as_soon_as_it_has_grown() {
+    let node = Node::filled("xfs").await;
+    node.start_pod("pod").await;
+    resize_disk(&node, "500M");
+    let entries = node.health("pod").await.concat();
+    assert!(entries.contains("expected 524288000 bytes, got 314572800"), "{entries}");
+    node.expand("pod", 500 << 20).await.unwrap();
+    assert_eq!(node.health("pod").await, [""; 0]);
+}
