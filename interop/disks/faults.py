@@ -30,6 +30,9 @@ class Faults:
         self.during_calls = some(self.kill, self.kill_only_the_driver, self.restart, self.reboot, self.cut_power)
         self.during_calls += some(self.unmount_disk, self.break_disk, self.fill_disk, self.mount_old_copy)
         self.between_calls = some(self.back_up, self.replace_disk, self.exchange_disks, self.mount_blank_disk)
+        # Pools on the root disk meet the other faults of disks only after they have moved.
+        if not self.layout.removable():
+            self.between_calls += some(self.replace_disk)
         self.late_share = random.choice([0, 0.5, 0.9])
 
     def end_all(self) -> None:
@@ -116,7 +119,7 @@ class Faults:
         """Moves pools to a new disk. A directory on the root disk keeps its old files under the new mount."""
         self.end_all()
         place = self.random.choice(self.layout.places)
-        storage, is_stopped = place.storage, self.random.random() < 0.3
+        storage, is_stopped = place.storage, self.random.random() < 0.5
         self.checks.end_pods(self._images(storage))
         if is_stopped:
             self.restart()

@@ -43,7 +43,7 @@ class Layout:
     def __init__(self, log: Path, random: Random, fs: str) -> None:
         self.fs, self.space = fs, random.choice([64, 96, 160]) * MIB
         names = ["default", "fast", "slow"][: random.choice([1, 1, 2, 2, 3])]
-        kinds = ["root", "disk", "disk", "directory", "bind", "shared"]
+        kinds = ["root", "root", "disk", "disk", "directory", "bind", "shared"]
         kinds = random.choice([kinds, kinds, [random.choice(kinds)]])
         self.kinds = {name: random.choice(kinds) for name in names}
         self.host = Host(log, {}, fs, DISK_SIZE)

@@ -27,6 +27,7 @@ def play(workload: Workload, random: Random) -> None:
     checks = Checks(workload)
     faults = Faults(checks, random)
     fault_share, recovery_share = random.choice([0.3, 0.5, 0.8]), random.choice([0.1, 0.25, 0.5])
+    change_share = random.choice([0.1, 0.2, 0.4])
     workload.host.start()
     checks.recovered()
     for number in range(ROUNDS):
@@ -43,7 +44,7 @@ def play(workload: Workload, random: Random) -> None:
             faults.end_all()
             if random.random() < 0.1:
                 checks.capacity()
-        if number > 1 and faults.between_calls and random.random() < 0.2:
+        if number > 1 and faults.between_calls and random.random() < change_share:
             random.choice(faults.between_calls)()
     faults.end_all()
     checks.capacity()
