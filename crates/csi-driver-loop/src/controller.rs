@@ -1,8 +1,7 @@
 //! What the Controller service has to know about images: how to find, create, copy and delete them.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::sync::Arc;
+use std::time::SystemTime;
 
 use csi_identity::proto::csi::v1::Topology;
 use csi_node::check_mount_options;
@@ -14,16 +13,14 @@ use serde::Deserialize;
 use tonic::Status;
 
 use crate::Driver;
-use crate::copy::copy;
 use crate::file_system::FileSystem;
 use crate::id::DEFAULT;
-use crate::images::{Facts, Image, Source};
-use crate::loop_device::Device;
 use crate::pools::Found;
-use crate::store::{Sort, Store};
-
-/// Files cannot be larger on ext4.
-const MAX_THIN_SIZE: u64 = (16 << 40) - 4096;
+use crate::space::MAX_FILE_SIZE;
+use crate::store::Sort;
+use crate::store::creation::NewImage;
+use crate::store::facts::{Facts, Source};
+use crate::store::images::{Image, SIZE_UNIT};
 
 /// The parameters of a StorageClass.
 #[derive(Deserialize)]
@@ -59,7 +56,7 @@ impl Volumes for Driver {
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
         let Some((store, name)) = self.pools.locate(Sort::Volume, id)? else { return Ok(()) };
         // Kubernetes may delete the volume of a killed pod before it is unmounted.
-        if Device::of(&store.volumes.path(name))?.is_some() {
+        if store.device(name)?.is_some() {
             return Err(Status::failed_precondition(format!("{id} is in use")));
         }
         store.delete(Sort::Volume, name)
@@ -117,13 +114,16 @@ impl Snapshots for Driver {
         for key in new.parameters.keys().filter(|key| !key.starts_with("csi.storage.k8s.io/")) {
             tracing::warn!(key, "the parameter of the VolumeSnapshotClass has no effect");
         }
-        let Found { store, image: from } = self.pools.existing(Sort::Volume, &of.id)?;
-        store.check_space(from.size, from.facts.thin)?;
+        self.pools.wait_for_ledgers();
+        let from = self.pools.existing(Sort::Volume, &of.id)?;
         // It is never written again, so it can be thin.
-        let facts = Facts::new(from.facts.fs, true, Some(Source::Volume(of.id.clone())));
-        let copy = |from: &Image, to: &File| copy(from, to, &store.freezes);
-        let create = |facts| store.snapshots.create(&new.name, from.size, facts, Some(&from), copy);
-        Ok(store.create(facts, create)?.into())
+        let mut facts = Facts::new(from.image.facts.fs, true, Some(Source::Volume(of.id.clone())));
+        let metadata =
+            |key| new.parameters.get(&format!("csi.storage.k8s.io/volumesnapshot/{key}"));
+        facts.claim = full_name(metadata("namespace"), metadata("name"));
+        let (name, size) = (&*new.name, from.image.size);
+        let image = NewImage { sort: Sort::Snapshot, name, size, facts, from: Some(&from) };
+        Ok(from.store.create(image, |_| Ok(()))?.into())
     }
 
     async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<(), Status> {
@@ -154,14 +154,18 @@ impl Capacity for Driver {
             Some(class) => vec![self.pools.for_new(class.pool()).map_err(Status::not_found)?],
             None => self.pools.all().filter_map(|pool| pool.writable().ok()).collect(),
         };
-        let room = |store: &Arc<Store>| match store.disk.room()?.is_full() {
-            true => Ok(0),
-            false => store.free_space(),
-        };
-        let rooms: Result<Vec<_>, _> = stores.iter().map(room).collect();
-        let free = rooms?.into_iter().max().unwrap_or_default();
+        let (mut free, mut largest) = (0, 0);
+        for store in stores {
+            let available = store.space.room()?.available() / SIZE_UNIT * SIZE_UNIT;
+            free = free.max(available);
+            largest = largest.max(available.min(store.space.largest_file()));
+        }
         let is_thin = class.is_some_and(|it| it.thin);
-        Ok(Space::new(free).largest_volume(if is_thin && free > 0 { MAX_THIN_SIZE } else { free }))
+        Ok(Space::new(free).largest_volume(if is_thin && free > 0 {
+            MAX_FILE_SIZE
+        } else {
+            largest
+        }))
     }
 }
 
@@ -183,22 +187,26 @@ impl Driver {
     fn create(&self, new: &New, from: Option<(Found, Source)>) -> Result<Volume, Status> {
         let (Class { thin, namespace, claim, .. }, (from, source)) =
             (&new.parameters, from.unzip());
-        // With this code, the claim gets another node.
+        let pool = new.parameters.pool();
         let store =
-            self.pools.for_new(new.parameters.pool()).map_err(Status::resource_exhausted)?;
-        let (freezes, from) = from.as_ref().map(|it| (&it.store.freezes, &it.image)).unzip();
+            self.pools.for_new(pool).map_err(|reason| match self.pools.hides_images(pool) {
+                true => Status::unavailable(reason),
+                // With this code, the PVC gets another node.
+                false => Status::resource_exhausted(reason),
+            })?;
         let wanted = new.fs_type.as_deref().and_then(FileSystem::named);
-        let fs = wanted.map(|fs| from.and_then(|from| from.facts.fs).unwrap_or(fs));
-        store.check_there()?;
-        store.check_space(new.size, *thin)?;
-        if let Some(fs) = fs {
-            self.tried_options.check(&store.volumes, &new.name, fs, *thin, &new.access)?;
-        }
+        let fs = wanted.map(|fs| from.as_ref().and_then(|from| from.image.facts.fs).unwrap_or(fs));
         let mut facts = Facts::new(fs, *thin, source);
-        facts.claim = namespace.as_ref().zip(claim.as_ref()).map(|it| format!("{}/{}", it.0, it.1));
-        let copy = |from: &Image, to: &File| copy(from, to, freezes.unwrap_or(&store.freezes));
-        let create = |facts| store.volumes.create(&new.name, new.size, facts, from, copy);
-        Ok(store.create(facts, create)?.into())
+        facts.claim = full_name(namespace.as_ref(), claim.as_ref());
+        let (name, size) = (&*new.name, new.size);
+        let image = NewImage { sort: Sort::Volume, name, size, facts, from: from.as_ref() };
+        let created = store.create(image, |reservation| {
+            let volumes = store.images(Sort::Volume);
+            let check =
+                |fs| self.tried_options.check(volumes, reservation, name, fs, *thin, &new.access);
+            fs.map_or(Ok(()), check)
+        });
+        Ok(created?.into())
     }
 }
 
@@ -222,6 +230,15 @@ impl From<Image> for Volume {
 impl From<Image> for Snapshot {
     fn from(image: Image) -> Self {
         let volume = image.facts.source.as_ref().map_or("", Source::id);
-        Self::finished(&image.id, volume, image.size, image.facts.created)
+        Self::finished(
+            &image.id,
+            volume,
+            image.size,
+            image.facts.created.unwrap_or_else(SystemTime::now),
+        )
     }
+}
+
+fn full_name(namespace: Option<&String>, name: Option<&String>) -> Option<String> {
+    Some(format!("{}/{}", namespace?, name?))
 }

@@ -2,13 +2,14 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
 use std::process::Command;
 
 use clap::ValueEnum;
 use csi_node::{At, run, sector_size};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
+
+use crate::host::Pinned;
 
 /// A type of file system that volumes can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
@@ -20,10 +21,10 @@ pub(crate) enum FileSystem {
 
 impl FileSystem {
     /// What the user of a raw block volume has put on it. Other content is a FAILED_PRECONDITION.
-    pub(crate) fn of_image(image: &Path) -> Result<Self, Status> {
-        sector_size(image)?;
+    pub(crate) fn of_image(image: &Pinned) -> Result<Self, Status> {
+        sector_size(image).map_err(|error| image.reword(&error))?;
         let mut magic = [0; 4];
-        File::open(image).and_then(|mut file| file.read_exact(&mut magic)).at(image)?;
+        File::open(image).and_then(|mut file| file.read_exact(&mut magic)).at(image.shown())?;
         Ok(if &magic == b"XFSB" { Self::Xfs } else { Self::Ext4 })
     }
 
@@ -46,8 +47,19 @@ impl FileSystem {
         }
     }
 
+    /// The most bytes that [`make`](Self::make) writes to a thin image: the journal, and the headers of
+    /// the block groups.
+    pub(crate) fn overhead(self, size: u64) -> u64 {
+        let journal = match self {
+            Self::Ext4 if size < 512 << 20 => (size / 8).clamp(4 << 20, 16 << 20),
+            Self::Ext4 => (size >> 6).min(128 << 20),
+            Self::Xfs => (size >> 11).clamp(64 << 20, 2 << 30),
+        };
+        journal + (1 << 20) + (size >> 14)
+    }
+
     /// Creates the file system in an image, without giving its free space back to the disk.
-    pub(crate) fn make(self, image: &Path, size: u64, thin: bool) -> Result<(), Status> {
+    pub(crate) fn make(self, image: &Pinned, size: u64, thin: bool) -> Result<(), Status> {
         let mut mkfs;
         match self {
             Self::Ext4 => {
@@ -68,9 +80,9 @@ impl FileSystem {
                 mkfs.args(["-q", "-f", "-ssize=4096", "-K"]);
             }
         }
-        run(mkfs.arg(image)).map(drop).map_err(|error| {
+        run(mkfs.arg(&**image)).map(drop).map_err(|error| {
             let noise = " is mounted; mke2fs forced anyway. Hope /etc/mtab is incorrect.";
-            Status::new(error.code(), error.message().replace(noise, ":"))
+            image.reword(&Status::new(error.code(), error.message().replace(noise, ":")))
         })
     }
 }

@@ -4,25 +4,29 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use csi_controllers::{Known, find_cluster, inventory, log_in};
-use csi_identity::Endpoint;
 use serde::Serialize;
 use tonic::Status;
 
+use crate::disk::evidence::Inspection;
+use crate::disk::notes::Noted;
+use crate::disk::probe::read_from_disk;
+use crate::disk::survey::{DriverArgs, Survey, TIME_LIMIT};
+use crate::disk::verdict::decide;
 use crate::file_system::FileSystem;
-use crate::id::{DEFAULT, Id};
-use crate::images::Images;
+use crate::host::Host;
+use crate::id::{DEFAULT, Id, is_disk};
 use crate::loop_device::Devices;
-use crate::notes::Notes;
-use crate::pool::Named;
-use crate::store::{SNAPSHOTS, VOLUMES};
-use crate::system::within;
-
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+use crate::pool::{Health, Named, State};
+use crate::pools::why_lost;
+use crate::prompt::printable;
+use crate::store::Sort;
+use crate::store::images::Images;
 
 /// List the volumes and snapshots of this node, and which of them the cluster no longer knows
 ///
@@ -30,9 +34,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Parser)]
 #[command(name = "list", after_help = "Exits with 1 if a pool or the cluster cannot be read.")]
 pub(crate) struct List {
-    /// Socket of the driver whose pools are listed
-    #[arg(long, env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")]
-    endpoint: Endpoint,
+    #[command(flatten)]
+    driver: DriverArgs,
     /// List this directory as the default pool, instead of the driver's pools
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -85,67 +88,150 @@ struct Row {
     known_as: Option<String>,
 }
 
+/// A disk with images that the node remembers, and that no pool can use.
+#[derive(Serialize)]
+struct MissingDisk {
+    id: String,
+    pool: String,
+    dir: PathBuf,
+    reason: String,
+    /// None if an earlier version has written the note.
+    images: Option<Vec<String>>,
+}
+
+#[derive(Default, Serialize)]
+struct Listing {
+    images: Vec<Row>,
+    problems: Vec<String>,
+    node: String,
+    missing_disks: Vec<MissingDisk>,
+    /// The pools that may have images which are not listed.
+    unreadable_pools: Vec<String>,
+}
+
+/// What a pool's directory has.
+enum Contents {
+    /// With the ID of the disk.
+    Images(Option<String>, Vec<Row>),
+    /// With the reason, and whether the directory or an unknown disk may have images.
+    Refused(String, bool),
+}
+
 impl List {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let notes = Notes::at(self.endpoint.path().parent().unwrap_or(Path::new("/"))).all();
-        let node = self.node_id.or_else(|| Some(notes.first()?.1.node.clone()));
+        let (survey, endpoint) = (self.driver.survey()?, &self.driver.endpoint);
+        let (node, noted) = survey.pools();
         let default = self.data_dir.map(|dir| Named { name: DEFAULT.to_owned(), dir });
-        let mut pools = Vec::from_iter(default.into_iter().chain(self.pool));
-        if pools.is_empty() {
-            pools.extend(notes.into_iter().map(|(_, it)| Named { name: it.pool, dir: it.dir }));
-            pools.sort_by(|a, b| a.dir.cmp(&b.dir));
-            pools.dedup_by(|a, b| a.dir == b.dir);
-        }
-        let no_driver =
-            || format!("no driver runs at {}; set --data-dir and --node-id", self.endpoint);
+        let chosen = Vec::from_iter(default.into_iter().chain(self.pool));
+        let (is_complete, pools) = if chosen.is_empty() { (true, noted) } else { (false, chosen) };
+        let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
         // A driver without images may have no notes.
-        let is_empty = pools.is_empty() && self.endpoint.path().exists();
-        let node = node.filter(|_| !pools.is_empty()).or(is_empty.then(String::new));
-        let node = node.with_context(no_driver)?;
+        let is_empty = pools.is_empty() && endpoint.path().exists();
+        let node = self.node_id.or(node).filter(|_| !pools.is_empty());
+        let node = node.or(is_empty.then(String::new)).with_context(no_driver)?;
 
-        let (mut rows, mut problems) = (Vec::new(), Vec::new());
-        for pool in pools {
-            let (name, node) = (pool.name.clone(), node.clone());
-            match within(TIME_LIMIT, move || read(&pool, &node)) {
-                Some(Ok(more)) => rows.extend(more),
-                Some(Err(error)) => problems.push(format!("pool {name}: {}", error.message())),
-                None => problems.push(format!("pool {name}: its disk does not answer")),
-            }
-        }
+        let mut listing = Listing::read(&survey, node, &pools, is_complete);
         // After the disks, so that a volume that is new in between is not unknown.
-        if let Err(error) = ask_cluster(self.kubeconfig.as_deref(), &mut rows).await {
-            problems.push(format!("cannot ask the cluster: {error}"));
+        if let Err(error) = ask_cluster(self.kubeconfig.as_deref(), &mut listing.images).await {
+            listing.problems.push(format!("cannot ask the cluster: {error}"));
         }
         let text = match self.output {
-            Format::Text => table(&rows),
-            Format::Json => {
-                let json = serde_json::json!({"node": node, "images": rows, "problems": problems});
-                format!("{json:#}\n")
-            }
+            Format::Text => table(&listing.images),
+            Format::Json => serde_json::to_string_pretty(&listing)? + "\n",
         };
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             result => result?,
         }
-        problems.iter().for_each(|problem| eprintln!("error: {problem}"));
-        Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        listing.problems.iter().for_each(|problem| eprintln!("error: {}", printable(problem)));
+        Ok(if listing.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
-fn read(pool: &Named, node: &str) -> Result<Vec<Row>, Status> {
-    let (devices, mut rows) = (Devices::read(), Vec::new());
-    for (kind, dir) in [("volume", VOLUMES), ("snapshot", SNAPSHOTS)] {
-        let images = Images::at(&pool.dir, dir, node);
-        for entry in images.scan()?.0 {
+impl Listing {
+    /// `is_complete` says whether these are all pools of the node.
+    fn read(survey: &Survey, node: String, pools: &[Named], is_complete: bool) -> Self {
+        let mut listing = Self { node, ..Self::default() };
+        let (mut absent, mut reasons) = (survey.notes.all(), HashMap::new());
+        absent.retain(|(_, note)| note.has_images && is_complete);
+        for pool in pools {
+            let (host, node) = (Arc::clone(&survey.host), listing.node.clone());
+            let contents = survey.with_pool(pool, move |found| Contents::read(&host, found, &node));
+            match contents.unwrap_or_else(|error| Contents::Refused(error.message().into(), true)) {
+                Contents::Images(disk, rows) => {
+                    absent.retain(|(id, note)| match is_disk(id) {
+                        true => disk.as_ref() != Some(id),
+                        false => note.dir != pool.dir,
+                    });
+                    listing.images.extend(rows);
+                }
+                Contents::Refused(reason, may_have_images) => {
+                    listing.problems.push(format!("pool {}: {reason}", pool.name));
+                    listing.unreadable_pools.extend(may_have_images.then(|| pool.name.clone()));
+                    reasons.insert(&pool.dir, reason);
+                }
+            }
+        }
+        for noted in &absent {
+            let reason = reasons.get(&noted.1.dir).cloned().unwrap_or_else(|| {
+                listing.problems.push(why_lost(noted));
+                why_lost(noted)
+            });
+            listing.missing_disks.push(MissingDisk::new(noted, reason, &listing.node));
+        }
+        listing
+    }
+}
+
+impl MissingDisk {
+    /// A note does not say which form of ID each image has, so both forms are listed if it has both.
+    fn new((id, note): &Noted, reason: String, node: &str) -> Self {
+        let disks = [is_disk(id).then_some(Some(&**id)), note.has_plain_ids.then_some(None)];
+        let ids =
+            |(_, name)| disks.into_iter().flatten().map(move |disk| Id { disk, name }.on(node));
+        let images = note.images.as_ref().map(|stamps| {
+            stamps.keys().filter_map(|key| Sort::of_key(key)).flat_map(ids).collect()
+        });
+        Self { id: id.clone(), pool: note.pool.clone(), dir: note.dir.clone(), reason, images }
+    }
+}
+
+impl Contents {
+    fn read(host: &Arc<Host>, found: Inspection, node: &str) -> Result<Self, Status> {
+        let Inspection { evidence, dir, .. } = found;
+        if let Some(Health { state, reason }) = Health::of(decide(&evidence)) {
+            let is_new = state == State::Missing && evidence.notes_of_dir().next().is_none();
+            return Ok(Self::Refused(reason, is_new || !evidence.is_empty));
+        }
+        let Some(dir) = dir else {
+            return Ok(Self::Refused(format!("{} does not exist", evidence.dir.display()), false));
+        };
+        read_from_disk(&dir)?;
+        let mut all = Vec::new();
+        for sort in Sort::ALL {
+            if let Some(images) = Images::open(host, &dir, sort, node)? {
+                all.extend(rows(&images, sort, &evidence.pool, node)?);
+            }
+        }
+        Ok(Self::Images(evidence.disk, all))
+    }
+}
+
+fn rows(images: &Images, sort: Sort, pool: &str, node: &str) -> Result<Vec<Row>, Status> {
+    let (devices, mut rows, mut names) = (Devices::read(), Vec::new(), images.names()?);
+    let kind = if sort == Sort::Volume { "volume" } else { "snapshot" };
+    names.sort();
+    for name in names {
+        if let Some(entry) = images.entry(&name)? {
             let (path, damaged) = (images.path(&entry.name), entry.facts.is_none());
             let facts = entry.facts.as_ref();
             let disk = facts.and_then(|facts| facts.disk.as_deref());
-            let age = facts.and_then(|facts| facts.created.duration_since(UNIX_EPOCH).ok());
+            let age = facts.and_then(|facts| facts.created?.duration_since(UNIX_EPOCH).ok());
             rows.push(Row {
                 id: Id { disk, name: &entry.name }.on(node),
-                pool: pool.name.clone(),
+                pool: pool.to_owned(),
                 kind,
-                file: path.display().to_string(),
+                file: path.to_string(),
                 size: entry.size,
                 allocated: entry.allocated,
                 in_use: devices.of(&path).ok().map(|device| device.is_some()),
@@ -208,7 +294,7 @@ fn table(rows: &[Row]) -> String {
             row.claim.clone().unwrap_or("-".into()),
             cluster,
         ]
-        .map(|cell| cell.replace(char::is_control, "?"))
+        .map(|cell| printable(&cell))
     };
     let lines = Vec::from_iter([head.map(str::to_owned)].into_iter().chain(rows.iter().map(cells)));
     let widths: [_; 8] =

@@ -1,8 +1,12 @@
 //! Loop devices, which show image files as disks.
 
+mod control;
+pub(crate) mod discard;
+
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,19 +20,31 @@ use parking_lot::Mutex;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use tonic::Status;
 
-use crate::system::mounts;
+pub(crate) use self::control::Settings;
+use crate::host::Pinned;
+use crate::system::{mounts, read_direct};
 
 /// Device number of loop devices in the kernel.
 const LOOP_MAJOR: u32 = 7;
 
 /// Where each image was last seen, so that a call does not have to look at all devices.
-static SEEN: Mutex<BTreeMap<FileId, Attachment>> = Mutex::new(BTreeMap::new());
+static SEEN: Mutex<BTreeMap<FileId, Seen>> = Mutex::new(BTreeMap::new());
 
 /// Device and inode number. In a new container, an image has another path than when it was attached.
 type FileId = (u64, u64);
 
+struct Seen {
+    attachment: Attachment,
+    /// The counters of the device when this process attached the image.
+    first_writes: Option<String>,
+}
+
 /// One use of a device. The kernel makes a new directory in sysfs for each, with a new inode number.
-type Attachment = (Device, u64);
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct Attachment {
+    pub(crate) device: Device,
+    inode: u64,
+}
 
 /// A loop device, by the number in its name.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,29 +59,75 @@ impl Devices {
         let read = |device: Device| {
             let attachment = device.attachment()?;
             let path = fs::read(device.sysfs("loop/backing_file")).ok()?;
-            let name = path.strip_suffix(b"\n")?.rsplit(|byte| *byte == b'/').next()?;
-            Some((attachment, name.to_vec()))
+            let path = path.strip_suffix(b"\n")?;
+            // A backup may have been unpacked over the image.
+            let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
+            Some((attachment, path.rsplit(|byte| *byte == b'/').next()?.to_vec()))
         };
         Self(Device::all().filter_map(read).collect())
     }
 
     /// The device of an image, if it is attached.
-    pub(crate) fn of(&self, image: &Path) -> Result<Option<Device>, Status> {
+    pub(crate) fn of(&self, image: &Pinned) -> Result<Option<Attachment>, Status> {
         let Some(file) = file_id(image)? else { return Ok(None) };
-        let path = image.canonicalize().at(image)?;
-        let name = path.file_name().unwrap_or_default().as_bytes();
-        for &(attachment @ (device, _), _) in self.0.iter().filter(|(_, other)| other == name) {
+        let name = real_name(image)?;
+        for &(attachment, _) in self.0.iter().filter(|(_, other)| other == name.as_bytes()) {
             let mut losetup = Command::new("losetup");
             losetup.args(["--list", "--raw", "--noheadings", "--output=BACK-INO,BACK-MAJ:MIN"]);
-            let listed = run(losetup.arg(device.path()));
+            let listed = run(losetup.arg(attachment.device.path()));
             // It may have been detached meanwhile.
-            if device.attachment() == Some(attachment) && parse(&listed?) == Some(file) {
-                SEEN.lock().insert(file, attachment);
-                return Ok(Some(device));
+            if attachment.is_current() && parse(&listed?) == Some(file) {
+                let mut seen = SEEN.lock();
+                if seen.get(&file).is_none_or(|seen| seen.attachment != attachment) {
+                    seen.insert(file, Seen { attachment, first_writes: None });
+                }
+                return Ok(Some(attachment));
             }
         }
         SEEN.lock().remove(&file);
         Ok(None)
+    }
+
+    /// The devices of a volume with this name. Does not touch the image, whose disk may be gone. So
+    /// this process has to have seen the device, or the name has to contain the UID of a PVC.
+    pub(crate) fn named(&self, volume: &str) -> impl Iterator<Item = Attachment> {
+        let is_unique = volume.starts_with("pvc-") && volume.len() == "pvc-".len() + 36;
+        let file = format!("{volume}.img");
+        let named = self.0.iter().filter(move |(_, name)| name == file.as_bytes()).map(|it| it.0);
+        named.filter(move |it| is_unique || SEEN.lock().values().any(|seen| seen.attachment == *it))
+    }
+}
+
+impl Attachment {
+    /// The device of an image, if it is attached.
+    pub(crate) fn of(image: &Pinned) -> Result<Option<Self>, Status> {
+        match last_seen(image)? {
+            Some(attachment) if attachment.is_current() => Ok(Some(attachment)),
+            _ => Devices::read().of(image),
+        }
+    }
+
+    pub(crate) fn is_current(self) -> bool {
+        self.device.attachment() == Some(self)
+    }
+
+    /// Detaches a device whose image cannot be reached.
+    pub(crate) fn release(self) -> Result<(), Status> {
+        if self.is_current() && !self.device.is_temporary() {
+            self.device.detach()?;
+        }
+        discard::restore(self.device);
+        Ok(())
+    }
+
+    /// Whether the image is surely as it was when it was attached.
+    pub(crate) fn is_unwritten(self) -> bool {
+        let own = |seen: &Seen| seen.first_writes.clone().filter(|_| seen.attachment == self);
+        let first = SEEN.lock().values().find_map(own);
+        first.is_some()
+            && File::open(self.device.path()).and_then(|cache| cache.sync_all()).is_ok()
+            && self.device.writes() == first
+            && self.is_current()
     }
 }
 
@@ -77,49 +139,51 @@ impl Device {
     }
 
     /// The device of an image, if it is attached.
-    pub(crate) fn of(image: &Path) -> Result<Option<Self>, Status> {
-        match Self::last_seen(image)? {
-            Some(attachment @ (device, _)) if device.attachment() == Some(attachment) => {
-                Ok(Some(device))
+    pub(crate) fn of(image: &Pinned) -> Result<Option<Self>, Status> {
+        Ok(Attachment::of(image)?.map(|attachment| attachment.device))
+    }
+
+    /// Attaches an image, unless it is attached: two devices for one image would have two caches.
+    /// The file keeps a temporary device from being detached.
+    pub(crate) fn attach(image: &Pinned, mut settings: Settings) -> Result<(Self, File), Status> {
+        let open = |is_read_only: bool| File::options().read(true).write(!is_read_only).open(image);
+        let file = match open(settings.is_read_only) {
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
+                settings.is_read_only = true;
+                open(true)
             }
-            _ => Devices::read().of(image),
-        }
-    }
-
-    /// The device of an image with this name. Does not touch the image, whose disk may be gone. So it has
-    /// to be a device that this process has seen, or a name with the UID of a claim.
-    pub(crate) fn last_with(file: &str) -> Option<Self> {
-        let is_unique = file.starts_with("pvc-") && file.len() == "pvc-.img".len() + 36;
-        let mut named = Devices::read().0.into_iter().filter(|(_, name)| name == file.as_bytes());
-        let found = named.find(|it| is_unique || SEEN.lock().values().any(|seen| *seen == it.0));
-        found.map(|((device, _), _)| device)
-    }
-
-    /// Attaches an image, if that has not been done.
-    pub(crate) fn attach(
-        image: &Path,
-        sector_size: u32,
-        is_read_only: bool,
-    ) -> Result<Self, Status> {
-        let mut losetup = Command::new("losetup");
-        // Without the option for direct I/O, it depends on the disk, and on whether the image shares
-        // blocks.
-        losetup.args(["--find", "--show", "--direct-io=on"]);
-        losetup.arg(format!("--sector-size={sector_size}"));
-        // Two devices for one image would have two caches. The option looks at all devices.
-        losetup.args(Self::of(image)?.map(|_| "--nooverlap"));
-        losetup.args(is_read_only.then_some("--read-only")).arg(image);
-        let path = match run(&mut losetup) {
-            // The free device that it had chosen was just being replaced.
-            Err(error) if error.message().contains("No such") => run(&mut losetup)?,
-            path => path?,
+            file => file,
         };
-        let device = Self::parse(path.trim_start_matches("/dev/"));
-        let device = device.ok_or_else(|| Status::internal(format!("losetup printed {path:?}")))?;
-        if let Some((file, attachment)) = file_id(image)?.zip(device.attachment()) {
-            SEEN.lock().insert(file, attachment);
+        let file = file.at(image.shown())?;
+        if let Some(attachment @ Attachment { device, .. }) = Attachment::of(image)? {
+            match File::open(device.path()) {
+                // The kernel has just detached it.
+                _ if !attachment.is_current() => {}
+                _ if !settings.is_read_only && device.read("ro").as_deref() == Some("1") => {
+                    let reason = format!("{image} is still attached read-only");
+                    return Err(Status::failed_precondition(reason));
+                }
+                opened => {
+                    let opened = opened.at(device.path())?;
+                    if settings.is_temporary && !device.is_temporary() {
+                        device.detach()?;
+                    }
+                    return Ok((device, opened));
+                }
+            }
         }
-        Ok(device)
+        let failed = |error: io::Error| Status::internal(format!("cannot attach {image}: {error}"));
+        let (device, opened) = control::attach(&file, image.shown(), settings).map_err(failed)?;
+        if let Some((file, attachment)) = file.metadata().ok().zip(device.attachment()) {
+            let seen = Seen { attachment, first_writes: device.writes() };
+            SEEN.lock().insert((file.dev(), file.ino()), seen);
+        }
+        Ok((device, opened))
+    }
+
+    /// False if its image is on a disk that returns errors.
+    pub(crate) fn is_readable(self) -> bool {
+        read_direct(&self.path()).is_ok()
     }
 
     /// Detaches the device now, or when its last user has closed it.
@@ -128,8 +192,8 @@ impl Device {
     }
 
     /// Detaches an image after its last use. Returns the device that it had, if that is known.
-    pub(crate) fn release(image: &Path) -> Result<Option<Self>, Status> {
-        let last = Self::last_seen(image)?.map(|(device, _)| device);
+    pub(crate) fn release(image: &Pinned) -> Result<Option<Self>, Status> {
+        let last = last_seen(image)?.map(|attachment| attachment.device);
         let Some(device) = Self::of(image)? else { return Ok(last) };
         // The kernel detaches a temporary device itself, and gives its number to the next image at once.
         if !device.is_temporary() {
@@ -177,12 +241,22 @@ impl Device {
     }
 
     fn attachment(self) -> Option<Attachment> {
-        Some((self, fs::metadata(self.sysfs("loop")).ok()?.ino()))
+        Some(Attachment { device: self, inode: fs::metadata(self.sysfs("loop")).ok()?.ino() })
     }
 
-    fn last_seen(image: &Path) -> Result<Option<Attachment>, Status> {
-        Ok(file_id(image)?.and_then(|file| SEEN.lock().get(&file).copied()))
+    /// The sectors that were written and discarded. None if the kernel does not count them.
+    fn writes(self) -> Option<String> {
+        let counts =
+            self.read("stat").filter(|_| self.read("queue/iostats").as_deref() != Some("0"))?;
+        let counts = Vec::from_iter(counts.split_whitespace());
+        Some(format!("{} {}", counts.get(6)?, counts.get(13)?))
     }
+}
+
+/// The name by which a loop device knows an image, which may be a symbolic link.
+pub(crate) fn real_name(image: &Pinned) -> Result<OsString, Status> {
+    let file = Pinned::new(File::open(image).at(image.shown())?, image.shown());
+    Ok(fs::read_link(&file).at(image.shown())?.file_name().unwrap_or_default().to_owned())
 }
 
 /// Creates the files of loop devices where the node is a container, as with kind. There /dev does
@@ -201,10 +275,14 @@ pub(crate) fn create_device_files() {
     }
 }
 
-fn file_id(image: &Path) -> Result<Option<FileId>, Status> {
+fn last_seen(image: &Pinned) -> Result<Option<Attachment>, Status> {
+    Ok(file_id(image)?.and_then(|file| SEEN.lock().get(&file).map(|seen| seen.attachment)))
+}
+
+fn file_id(image: &Pinned) -> Result<Option<FileId>, Status> {
     match fs::metadata(image) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        file => file.map(|file| Some((file.dev(), file.ino()))).at(image),
+        file => file.map(|file| Some((file.dev(), file.ino()))).at(image.shown()),
     }
 }
 
@@ -220,10 +298,16 @@ fn parse(line: &str) -> Option<FileId> {
 mod tests {
     use super::*;
 
-    fn image() -> tempfile::NamedTempFile {
-        let image = tempfile::NamedTempFile::new().unwrap();
-        image.as_file().set_len(1 << 20).unwrap();
-        image
+    fn image() -> (tempfile::TempDir, Pinned) {
+        let folder = tempfile::tempdir().unwrap();
+        let image = Pinned::new(File::open(&folder).unwrap(), folder.path()).join("test.img");
+        File::create(&image).unwrap().set_len(1 << 20).unwrap();
+        (folder, image)
+    }
+
+    fn attach(image: &Pinned) -> Device {
+        let settings = Settings { sector_size: 512, is_read_only: false, is_temporary: false };
+        Device::attach(image, settings).unwrap().0
     }
 
     #[test]
@@ -237,31 +321,29 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn others_may_look_at_a_device_that_is_released() {
-        let image = image();
-        let device = Device::attach(image.path(), 512, false).unwrap();
+        let (_folder, image) = image();
+        let device = attach(&image);
         let user = fs::File::open(device.path()).unwrap();
         let looking = std::thread::spawn(move || {
             sleep(Duration::from_millis(50));
             drop(user);
         });
-        Device::release(image.path()).unwrap();
-        assert!(Device::of(image.path()).unwrap().is_none());
+        Device::release(&image).unwrap();
+        assert!(Device::of(&image).unwrap().is_none());
         looking.join().unwrap();
     }
 
     #[test]
     #[ignore = "needs root"]
     fn a_device_that_went_to_an_image_of_the_same_name_is_not_ours() {
-        let (image, folder) = (image(), tempfile::tempdir().unwrap());
-        let other = folder.path().join(image.path().file_name().unwrap());
-        fs::copy(&image, &other).unwrap();
-        let device = Device::attach(image.path(), 512, false).unwrap();
+        let [(_first, image), (_second, other)] = [image(), image()];
+        let device = attach(&image);
         device.detach().unwrap();
-        while !device.is_free() && Device::of(image.path()).unwrap().is_some() {
+        while !device.is_free() && Device::of(&image).unwrap().is_some() {
             std::thread::yield_now();
         }
-        let next = Device::attach(&other, 512, false).unwrap();
-        let found = Device::of(image.path()).unwrap();
+        let next = attach(&other);
+        let found = Device::of(&image).unwrap();
         next.detach().unwrap();
         assert!(found.is_none());
     }

@@ -6,25 +6,24 @@
 //! | `controller.rs` | how `csi-volumes` finds, creates, copies and deletes volumes and snapshots |
 //! | `node.rs` | where `csi-node` finds the volumes that it mounts |
 //! | `pools.rs`, `id.rs` | which pool has a volume, and when it is surely gone |
-//! | `pool.rs`, `notes.rs` | how a pool is doing, and whether its disk is the right one |
-//! | `store.rs`, `images.rs` | the directory of a pool, its image files, and what is known about them |
-//! | `copy.rs`, `freeze.rs` | copies of volumes that are in use |
-//! | `mount_options.rs` | whether the mount options of a claim work |
-//! | `space.rs` | how much of a disk new volumes may take |
-//! | `thick.rs`, `discard.rs` | volumes keep the space that they have taken |
+//! | `pool.rs` | how a pool is doing |
+//! | `host.rs` | the directories and mounts of the node, as they are now |
+//! | `disk.rs` | whether a pool has the right disk |
+//! | `space.rs` | how much of a file system new volumes may take |
+//! | `store.rs` | the images of a pool |
+//! | `mount_options.rs` | whether the mount options of a PVC work |
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
-//! | `report.rs`, `usage.rs`, `metrics.rs`, `list.rs` | what operators see |
+//! | `report.rs`, `metrics.rs`, `list.rs` | what operators see |
 //! | `recovery.rs` | commands for a lost disk, a moved disk and a rebuilt cluster |
+//! | `prompt.rs` | how commands ask for consent |
 //! | `start.rs` | the driver waits for its disks, and for an earlier driver |
 //! | `memory.rs` | free memory goes back to the node |
 
 mod controller;
-mod copy;
-mod discard;
+mod disk;
 mod file_system;
-mod freeze;
+mod host;
 mod id;
-mod images;
 mod list;
 mod loop_device;
 #[cfg(target_env = "gnu")]
@@ -32,21 +31,20 @@ mod memory;
 mod metrics;
 mod mount_options;
 mod node;
-mod notes;
 mod pool;
 mod pools;
+mod prompt;
 mod recovery;
 mod report;
 mod space;
 mod start;
 mod store;
 mod system;
-mod thick;
-mod usage;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::thread;
 
 use anyhow::Context;
@@ -57,16 +55,19 @@ use csi_node::NodeService;
 use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
 
+use crate::disk::commands::DiskCommand;
+use crate::disk::notes::Notes;
 use crate::file_system::FileSystem;
-use crate::images::SIZE_UNIT;
+use crate::host::HostArgs;
 use crate::list::List;
-use crate::loop_device::{Device, create_device_files};
+use crate::loop_device::{Device, create_device_files, discard};
 use crate::mount_options::TriedOptions;
-use crate::notes::Notes;
 use crate::pool::Named;
 use crate::pools::Pools;
 use crate::recovery::Recovery;
+use crate::space::Ledgers;
 use crate::store::Setup;
+use crate::store::images::SIZE_UNIT;
 use crate::system::check_kernel;
 
 /// Serve local volumes as image files on the node's disk
@@ -83,6 +84,8 @@ struct Args {
     /// This node has the pool if a disk is mounted at DIR, or if DIR has a directory `volumes`.
     #[arg(long, value_name = "NAME=DIR")]
     pool: Vec<Named>,
+    #[command(flatten)]
+    host: HostArgs,
     /// Percentage of the disk that volumes leave free, if the kubelet uses the same disk
     #[arg(long, value_name = "PERCENT", default_value = "20", value_parser = clap::value_parser!(u8).range(..=100))]
     keep_free: u8,
@@ -99,12 +102,15 @@ async fn main() -> anyhow::Result<ExitCode> {
     let log = tracing_subscriber::fmt().with_writer(io::stderr);
     log.with_ansi(io::stderr().is_terminal()).init();
     let command = Args::command().subcommand(List::command()).disable_help_subcommand(true);
-    let command = Recovery::augment_subcommands(command);
+    let command = Recovery::augment_subcommands(DiskCommand::augment_subcommands(command));
     let matches =
         command.subcommand_negates_reqs(true).args_conflicts_with_subcommands(true).get_matches();
     match matches.subcommand() {
         Some((name, _)) if Recovery::has_subcommand(name) => {
             Ok(Recovery::from_arg_matches(&matches)?.run())
+        }
+        Some((name, _)) if DiskCommand::has_subcommand(name) => {
+            DiskCommand::from_arg_matches(&matches)?.run()
         }
         Some((_, matches)) => Box::pin(List::from_arg_matches(matches)?.run()).await,
         None => serve(Args::from_arg_matches(&matches)?).await.map(|()| ExitCode::SUCCESS),
@@ -120,7 +126,8 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     let socket_dir = options.endpoint.path().parent().unwrap_or(Path::new("/")).to_owned();
     create_device_files();
     let (notes, keep_free) = (Notes::at(&socket_dir), args.keep_free);
-    let setup = Setup { node, socket_dir: socket_dir.clone(), notes, keep_free };
+    let (host, ledgers) = (Arc::new(args.host.find()?), Ledgers::default());
+    let setup = Setup { node, socket_dir: socket_dir.clone(), host, notes, ledgers, keep_free };
     let pools = Pools::start(args.data_dir, args.pool, setup)?;
     if !start::wait(&pools, &args.name, options).await? {
         return Ok(());
@@ -146,7 +153,10 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
 
     let controllers = &mut args.csi.controllers;
     if controllers.controllers.contains(&Controller::Provisioner) {
-        controllers.state_dir.get_or_insert_with(|| start::state_dir(&pools, &socket_dir));
+        controllers.state_dir.get_or_insert_with(|| {
+            start::move_state(&pools, &socket_dir);
+            socket_dir
+        });
         // For the metrics of each volume.
         args.csi.settings.extra_create_metadata = true;
     }

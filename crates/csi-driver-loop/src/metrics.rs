@@ -5,17 +5,16 @@
 use std::fmt::Write;
 
 use crate::pool::{Seen, State};
-use crate::usage::Volume;
+use crate::store::usage::Volume;
 
 type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
 
-const OF_POOLS: [Gauge<Seen>; 8] = [
+const OF_POOLS: [Gauge<Seen>; 9] = [
     ("up", "Whether pods can write to its volumes", |it| Some(it.health.state.is_up().into())),
     ("size_bytes", "Size of its disk", |it| Some(it.room?.size)),
     ("free_bytes", "Free space of its disk", |it| Some(it.room?.free)),
-    ("available_bytes", "Room for new volumes", |it| {
-        Some(it.room?.available.saturating_sub(it.usage.as_ref()?.reserved))
-    }),
+    ("available_bytes", "Free space for new volumes", |it| Some(it.room?.available())),
+    ("keep_free_bytes", "Space that stays free for the kubelet", |it| Some(it.room?.kept)),
     ("allocated_bytes", "What its volumes and snapshots take", |it| {
         Some(it.usage.as_ref()?.allocated)
     }),

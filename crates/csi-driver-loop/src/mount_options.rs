@@ -9,7 +9,10 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::file_system::FileSystem;
-use crate::images::Images;
+use crate::host::Pinned;
+use crate::loop_device::{Device, Settings};
+use crate::space::Reservation;
+use crate::store::images::Images;
 
 /// The options that have worked, so that only the first claim of a StorageClass waits for a mount.
 #[derive(Clone, Default)]
@@ -22,6 +25,7 @@ impl TriedOptions {
     pub(crate) fn check(
         &self,
         volumes: &Images,
+        reservation: &mut Reservation,
         name: &str,
         fs: FileSystem,
         thin: bool,
@@ -44,7 +48,8 @@ impl TriedOptions {
             }
             let key = (fs, options);
             if !self.0.lock().contains(&key) {
-                match volumes.with_sample(name, fs, |image| try_mount_options(image, &key.1)) {
+                let sample = || volumes.with_sample(name, fs, |image| try_on(image, &key.1));
+                match reservation.raise_to(fs.overhead(fs.min_size())).and_then(|()| sample()) {
                     Ok(Ok(())) => _ = self.0.lock().insert(key),
                     Ok(Err(error)) => return Err(error),
                     // A copy may need less space than the sample. Staging names a wrong option too.
@@ -56,4 +61,14 @@ impl TriedOptions {
         }
         Ok(())
     }
+}
+
+/// The inner result is that of the options. `mount` would resolve the path of the image again, so it
+/// gets a device.
+fn try_on(image: &Pinned, options: &[String]) -> Result<Result<(), Status>, Status> {
+    let settings = Settings { sector_size: 4096, is_read_only: false, is_temporary: true };
+    let (device, file) = Device::attach(image, settings)?;
+    let result = try_mount_options(&device.path(), options);
+    drop(file);
+    Device::release(image).map(|_| result)
 }

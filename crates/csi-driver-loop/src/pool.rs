@@ -3,38 +3,31 @@
 //! Each pool has a thread that looks at its disk. Everything else reads what that thread has found, so
 //! Probe, health and metrics agree, and none of them waits for a disk that hangs.
 
-use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
+pub(crate) mod peers;
+mod watcher;
+
+use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use csi_identity::Fault;
-use csi_node::At;
 use parking_lot::Mutex;
-use rustix::fs::fstatvfs;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use self::peers::Peers;
+use self::watcher::Watcher;
+use crate::disk::verdict::Verdict;
 use crate::id::{DEFAULT, is_label};
-use crate::notes::{Note, Notes, place};
 use crate::space::Room;
-use crate::store::{Setup, Store, VOLUMES, is_empty, read_from_disk};
-use crate::system::is_mount_point;
-use crate::usage::Usage;
-
-const INTERVAL: Duration = Duration::from_secs(2);
-/// The next driver takes over as soon as the last one ends.
-const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
-/// A disk hangs if it takes longer for what the kernel has cached.
-const SHORT_LIMIT: Duration = Duration::from_secs(10);
-/// The same for reading from it, and for work that grows with the volumes.
-const LONG_LIMIT: Duration = Duration::from_secs(60);
+use crate::store::usage::Usage;
+use crate::store::{Setup, Store};
 
 /// The value of `--pool`.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Named {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
@@ -44,8 +37,6 @@ pub(crate) struct Pool {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     seen: Mutex<Seen>,
-    /// Another pool with the same disk ID. One is a copy, and nothing says which.
-    pub(crate) twin: Mutex<Option<String>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -55,7 +46,9 @@ pub(crate) enum State {
     ReadOnly,
     /// Its disk was here, and is not mounted.
     Missing,
-    /// Its disk answers with errors.
+    /// Its directory has a copy of the disk that is outdated, or may be.
+    Stale,
+    /// Its disk returns errors.
     Failed,
     Hanging,
     /// Another driver has it.
@@ -101,11 +94,12 @@ impl FromStr for Named {
 
 impl State {
     /// All but `Absent`, with their names in metrics.
-    pub(crate) const NAMES: [(Self, &str); 8] = [
+    pub(crate) const NAMES: [(Self, &str); 9] = [
         (Self::Ready, "ready"),
         (Self::Full, "full"),
         (Self::ReadOnly, "read_only"),
         (Self::Missing, "missing"),
+        (Self::Stale, "stale"),
         (Self::Failed, "failed"),
         (Self::Hanging, "hanging"),
         (Self::Busy, "busy"),
@@ -123,6 +117,16 @@ impl State {
 }
 
 impl Health {
+    /// None if the pool may use its directory.
+    pub(crate) fn of(verdict: Verdict) -> Option<Self> {
+        Some(match verdict {
+            Verdict::Here => return None,
+            Verdict::Absent(reason) => State::Absent.because(reason),
+            Verdict::Missing(reason) => State::Missing.because(reason),
+            Verdict::Stale(reason) | Verdict::Unknown(reason) => State::Stale.because(reason),
+        })
+    }
+
     pub(crate) fn fault(&self) -> Option<Fault> {
         match self.state {
             State::Ready | State::Absent => None,
@@ -142,19 +146,23 @@ impl Seen {
     pub(crate) fn closed(health: Health) -> Self {
         Self { health, store: None, room: None, usage: None, deadline: None }
     }
+
+    fn starting(dir: &Path) -> Self {
+        Self::closed(State::Starting.because(format!("{} is being opened", dir.display())))
+    }
 }
 
 impl Pool {
-    pub(crate) fn start(Named { name, dir }: Named, setup: Arc<Setup>) -> io::Result<Arc<Self>> {
-        let health = State::Starting.because(format!("{} is being opened", dir.display()));
-        let pool = Arc::new(Self {
-            name,
-            dir,
-            seen: Mutex::new(Seen::closed(health)),
-            twin: Mutex::default(),
-        });
-        let watched = Arc::clone(&pool);
-        thread::Builder::new().name("pool".into()).spawn(move || watched.watch(&setup))?;
+    pub(crate) fn start(
+        named: Named,
+        setup: &Arc<Setup>,
+        peers: &Arc<Peers>,
+    ) -> io::Result<Arc<Self>> {
+        let Named { name, dir } = named;
+        let pool = Arc::new(Self { seen: Mutex::new(Seen::starting(&dir)), name, dir });
+        let (setup, peers) = (Arc::clone(setup), Arc::clone(peers));
+        let watcher = Watcher { pool: Arc::clone(&pool), setup, peers };
+        thread::Builder::new().name("pool".into()).spawn(move || watcher.run())?;
         Ok(pool)
     }
 
@@ -165,20 +173,11 @@ impl Pool {
             let reason = format!("{} does not answer", self.dir.display());
             return Seen::closed(State::Hanging.because(reason));
         }
-        if let Some(twin) = &*self.twin.lock() {
-            let reason = format!("pool {twin} has the same disk-id; keep only one of them");
-            return Seen::closed(State::Failed.because(reason));
-        }
         seen.clone()
     }
 
     pub(crate) fn health(&self) -> Health {
         self.seen().health
-    }
-
-    /// The ID of its disk, also while that hangs.
-    pub(crate) fn disk_id(&self) -> Option<String> {
-        self.seen.lock().store.as_ref()?.disk_id().map(str::to_owned)
     }
 
     /// Its directory, or why that cannot be read.
@@ -195,117 +194,6 @@ impl Pool {
 
     pub(crate) fn describe(&self, health: &Health) -> String {
         format!("pool {}: {}", self.name, health.reason)
-    }
-
-    fn watch(&self, setup: &Setup) -> ! {
-        let mut next_survey = Instant::now();
-        loop {
-            let seen = self.look(setup, &mut next_survey).unwrap_or_else(Seen::closed);
-            let is_busy = seen.health.state == State::Busy;
-            // Dropping the last store closes a file on its disk, so not under the lock.
-            let old = std::mem::replace(&mut *self.seen.lock(), seen);
-            drop(old);
-            thread::sleep(if is_busy { BUSY_INTERVAL } else { INTERVAL });
-        }
-    }
-
-    fn look(&self, setup: &Setup, next_survey: &mut Instant) -> Result<Seen, Health> {
-        let Seen { store, usage, .. } = self.seen.lock().clone();
-        self.allow(SHORT_LIMIT);
-        let store = match store {
-            Some(store) if store.is_there()? => store,
-            Some(_) => return Err(State::Missing.because(self.gone(&setup.notes))),
-            None => Arc::new(self.open(setup)?),
-        };
-        let (room, dir) = (store.disk.room()?, self.dir.display());
-        let health = if !store.is_writable()? {
-            State::ReadOnly.because(format!("{dir} is read-only"))
-        } else if room.is_full() {
-            State::Full.because(format!("{dir} is full"))
-        } else {
-            State::Ready.because("")
-        };
-
-        self.allow(LONG_LIMIT);
-        if health.state.is_up() {
-            store.thick.refill(&store.disk);
-        }
-        let usage = match usage {
-            Some(usage) if Instant::now() < *next_survey => usage,
-            _ => {
-                *next_survey = Instant::now() + SURVEY_INTERVAL - INTERVAL;
-                Arc::new(store.survey()?)
-            }
-        };
-        Ok(Seen {
-            health,
-            store: Some(store),
-            room: Some(room),
-            usage: Some(usage),
-            deadline: None,
-        })
-    }
-
-    /// Sets the time for the next steps. A disk that was too late does not count as well before the end.
-    fn allow(&self, limit: Duration) {
-        let (mut seen, now) = (self.seen.lock(), Instant::now());
-        seen.deadline = seen.deadline.filter(|it| *it < now).or(Some(now + limit));
-    }
-
-    /// Writes nothing unless the directory is meant to have the pool.
-    fn open(&self, setup: &Setup) -> Result<Store, Health> {
-        let (dir, shown) = (&self.dir, self.dir.display());
-        let notes = setup.notes.of(dir);
-        let missing = || State::Missing.because(self.gone(&setup.notes));
-        if self.name != DEFAULT && !is_prepared(dir).at(dir)? {
-            let reason = format!(
-                "not on this node: no disk is mounted at {shown}, and it has no directory volumes"
-            );
-            return Err(if notes.is_empty() { State::Absent.because(reason) } else { missing() });
-        }
-        self.allow(LONG_LIMIT);
-        read_from_disk(dir)?;
-        let place = place(dir)?;
-        let is_empty = is_empty(dir).at(dir)?;
-        // A directory that was never used does not outweigh a disk that was.
-        let has_used = notes.iter().any(|(_, note)| note.has_images);
-        let mut relevant = notes.iter().filter(|(_, note)| note.has_images == has_used).peekable();
-        if relevant.peek().is_some() && relevant.all(|it| it.1.is_missed_at(&place, is_empty)) {
-            return Err(missing());
-        }
-        if self.name == DEFAULT {
-            fs::create_dir_all(dir).at(dir)?;
-        }
-        let lock = File::open(dir).at(dir)?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::Error(error)) => Err(error).at(dir)?,
-            Err(TryLockError::WouldBlock) => {
-                return Err(State::Busy.because(format!("another driver uses {shown}")));
-            }
-        }
-        let (node, pool, dir) = (setup.node.clone(), self.name.clone(), dir.clone());
-        let file_system = Some(fstatvfs(&lock).at(&dir)?.f_fsid);
-        let (has_images, has_plain_ids) = (false, false);
-        let note = Note { node, pool, dir, place, file_system, has_images, has_plain_ids };
-        Ok(Store::open(note, lock, setup)?)
-    }
-
-    fn gone(&self, notes: &Notes) -> String {
-        let files = notes.files(&self.name, &self.dir);
-        let files = Vec::from_iter(files.iter().map(|file| file.to_string_lossy()));
-        let (dir, files) = (self.dir.display(), files.join(" and "));
-        format!(
-            "the volumes in {dir} are gone; mount their disk, or delete {files} to go on without them"
-        )
-    }
-}
-
-/// Any other directory may be a mount point whose disk is late.
-fn is_prepared(dir: &Path) -> io::Result<bool> {
-    match is_mount_point(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        is_mount_point => Ok(dir.join(VOLUMES).try_exists()? || is_mount_point?),
     }
 }
 

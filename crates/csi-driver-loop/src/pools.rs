@@ -1,4 +1,6 @@
-//! All pools of the node: which one has an image, and whether an image is surely gone.
+//! All pools of the node: which pool has an image, and which pool gets a new image.
+
+mod lookup;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,10 +11,12 @@ use anyhow::ensure;
 use csi_identity::Fault;
 use tonic::{Code, Status};
 
+use self::lookup::{Home, Outcome, Search};
+use crate::disk::notes::{Note, Noted, Troubled};
 use crate::id::{DEFAULT, Id};
-use crate::images::{Image, check_name};
-use crate::notes::Note;
+use crate::pool::peers::Peers;
 use crate::pool::{Health, Named, Pool, Seen, State};
+use crate::store::images::{Image, check_name};
 use crate::store::{Setup, Sort, Store};
 use crate::system::within;
 
@@ -24,22 +28,42 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(crate) struct Pools {
     pools: Arc<[Arc<Pool>]>,
     setup: Arc<Setup>,
+    peers: Arc<Peers>,
 }
 
 pub(crate) struct Found {
     pub(crate) store: Arc<Store>,
+    pub(crate) sort: Sort,
     pub(crate) image: Image,
 }
 
 /// Where an image is, whole or damaged, and its name.
 type Located<'a> = Option<(Arc<Store>, &'a str)>;
 
+/// What a pool says about a name.
+enum Answer {
+    Whole(Image),
+    /// With the error for calls that need the whole image.
+    Damaged(Status),
+    Nothing,
+    /// The pool has failed, hangs, or has just lost its disk.
+    Silent(Status),
+}
+
+impl Found {
+    pub(crate) fn is_raw_and_attached(&self) -> Result<bool, Status> {
+        let is_raw_volume = self.sort == Sort::Volume && self.image.facts.fs.is_none();
+        Ok(is_raw_volume && self.store.device(&self.image.name)?.is_some())
+    }
+}
+
 impl Pools {
     pub(crate) fn start(dir: PathBuf, mut all: Vec<Named>, setup: Setup) -> anyhow::Result<Self> {
         all.insert(0, Named { name: DEFAULT.to_owned(), dir });
         let real = |Named { dir, .. }: &Named| {
-            let link = dir.clone();
-            within(PATIENCE, move || link.canonicalize().ok()).flatten().unwrap_or(dir.clone())
+            let (host, link) = (Arc::clone(&setup.host), dir.clone());
+            let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
+            within(PATIENCE, resolve).flatten().unwrap_or(dir.clone())
         };
         let dirs = Vec::from_iter(all.iter().map(real));
         for (index, Named { name, .. }) in all.iter().enumerate() {
@@ -48,10 +72,11 @@ impl Pools {
                 ensure!(*dir != dirs[index], "--pool: {name} has the directory of {}", other.name);
             }
         }
-        setup.notes.update(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
-        let setup = Arc::new(setup);
-        let pools = all.into_iter().map(|named| Pool::start(named, Arc::clone(&setup)));
-        Ok(Self { pools: pools.collect::<Result<_, _>>()?, setup })
+        setup.notes.tidy(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
+        let (setup, peers) =
+            (Arc::new(setup), Arc::new(Peers::new(all.iter().map(|it| &*it.name))));
+        let pools = all.into_iter().map(|named| Pool::start(named, &setup, &peers));
+        Ok(Self { pools: pools.collect::<Result<_, _>>()?, setup, peers })
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Pool> {
@@ -66,42 +91,71 @@ impl Pools {
         self.pools.len() == 1
     }
 
-    /// The pool for new volumes of a class, or why this node cannot have them.
+    pub(crate) fn stores(&self) -> impl Iterator<Item = Arc<Store>> {
+        self.all().filter_map(|pool| pool.store().ok())
+    }
+
+    /// The pool for new volumes of a StorageClass as it is now, or why this node cannot have them.
     pub(crate) fn for_new(&self, name: &str) -> Result<Arc<Store>, String> {
         let Some(pool) = self.all().find(|pool| pool.name == name) else {
             let names = Vec::from_iter(self.all().map(|pool| &*pool.name)).join(", ");
             return Err(format!("unknown pool {name:?}; expected one of {names}"));
         };
+        self.wait_for_ledgers();
+        if !pool.writable().is_ok_and(|store| store.is_there().unwrap_or(false)) {
+            self.look_again();
+        }
         pool.writable()
     }
 
-    /// The ID of the image with this name, if a pool that can be read has one.
+    /// Waits until all pools on a disk that has just come are in its ledger.
+    pub(crate) fn wait_for_ledgers(&self) {
+        self.peers.wait();
+    }
+
+    /// Whether a pool is down and may have an image under any name, since an earlier version has noted
+    /// no names.
+    pub(crate) fn hides_images(&self, pool: &str) -> bool {
+        let hides =
+            |(_, note): &Noted| note.pool == pool && note.has_images && note.images.is_none();
+        self.absent_disks(&Vec::from_iter(self.stores())).iter().any(hides)
+    }
+
+    /// The ID of the image with this name. Fails if a disk that is not there has such an image.
     pub(crate) fn id(&self, sort: Sort, name: &str) -> Result<Option<String>, Status> {
         check_name(name)?;
-        for store in self.stores() {
-            let image = match self.is_single() {
-                true => store.images(sort).get(name)?,
-                // A disk that has just failed must not stop the other pools.
-                false => match look_in(&store, sort, name) {
-                    Some(Err(damage)) if damage.code() == Code::FailedPrecondition => Err(damage)?,
-                    image => image.and_then(Result::ok).flatten(),
-                },
-            };
-            if let Some(image) = image {
-                return Ok(Some(image.id));
+        self.with_retry(|| {
+            let mut stores = Vec::from_iter(self.stores());
+            let mut silent = Vec::new();
+            for store in &stores {
+                match ask(store, sort, name, self.is_single()) {
+                    Answer::Whole(image) => return Ok(Some(image.id)),
+                    Answer::Damaged(error) => return Err(error),
+                    Answer::Nothing => {}
+                    Answer::Silent(_) => silent.push(store.pool.clone()),
+                }
             }
-        }
-        Ok(None)
+            // A disk that has just failed must not stop the other pools. Its note speaks for it.
+            stores.retain(|store| !silent.contains(&store.pool));
+            let key = sort.key(name);
+            let has_it =
+                |(_, note): &Noted| note.images.as_ref().is_some_and(|it| it.contains_key(&key));
+            match self.absent_disks(&stores).into_iter().find(has_it) {
+                Some(absent) => Err(Status::unavailable(self.why_absent(&absent))),
+                None => Ok(None),
+            }
+        })
     }
 
     /// None only if the image surely does not exist.
     pub(crate) fn find(&self, sort: Sort, id: &str) -> Result<Option<Found>, Status> {
         let Some((store, name)) = self.locate(sort, id)? else { return Ok(None) };
-        let Some(image) = store.images(sort).get(name)? else {
-            return store.check_there().map(|()| None);
-        };
+        if sort == Sort::Volume {
+            store.check_current(name)?;
+        }
         // A description that was written by hand does not name the disk.
-        Ok(Some(Found { image: Image { id: id.to_owned(), ..image }, store }))
+        let image = store.images(sort).get(name)?.map(|image| Image { id: id.to_owned(), ..image });
+        Ok(image.map(|image| Found { store, sort, image }))
     }
 
     pub(crate) fn existing(&self, sort: Sort, id: &str) -> Result<Found, Status> {
@@ -110,7 +164,8 @@ impl Pools {
 
     /// The same, also for an image that is damaged.
     pub(crate) fn locate<'a>(&self, sort: Sort, id: &'a str) -> Result<Located<'a>, Status> {
-        Id::parse(id, &self.setup.node)?.map_or(Ok(None), |id| self.search(sort, id))
+        let Some(id) = Id::parse(id, &self.setup.node)? else { return Ok(None) };
+        self.with_retry(|| self.search(sort, id))
     }
 
     pub(crate) fn locate_for_unstage<'a>(&self, id: &'a str) -> Result<Located<'a>, Status> {
@@ -119,29 +174,32 @@ impl Pools {
 
     /// All images that are whole. Fails rather than leave out those of a disk that is not there.
     pub(crate) fn list(&self, sort: Sort) -> Result<Vec<Image>, Status> {
-        if let Some(absent) = self.absent_disks().iter().find(|(_, note)| note.has_images) {
-            return Err(Status::unavailable(self.why_absent(absent)));
-        }
-        let present = self.all().filter(|pool| pool.health().state != State::Absent);
-        let list = |pool: &Pool| pool.store().map_err(Status::unavailable)?.images(sort).list();
-        let lists: Result<Vec<_>, _> = present.map(list).collect();
-        Ok(lists?.into_iter().flatten().collect())
+        self.with_retry(|| {
+            let present = self.all().filter(|pool| pool.health().state != State::Absent);
+            let stores: Result<Vec<_>, _> = present.map(Pool::store).collect();
+            let stores = stores.map_err(Status::unavailable)?;
+            if let Some(absent) = self.absent_disks(&stores).iter().find(|it| it.1.has_images) {
+                return Err(Status::unavailable(self.why_absent(absent)));
+            }
+            let list =
+                |store: &Arc<Store>| store.check_there().and_then(|()| store.images(sort).list());
+            let lists: Result<Vec<_>, _> = stores.iter().map(list).collect();
+            Ok(lists?.into_iter().flatten().collect())
+        })
     }
 
     /// What is wrong with the pool of a volume.
     pub(crate) fn fault_of(&self, id: &str) -> Option<Fault> {
-        let (store, name) = match self.locate_for_unstage(id) {
+        let current = |(store, name): &(Arc<Store>, &str)| store.check_current(name);
+        let found = self.locate_for_unstage(id);
+        let (store, name) = match found.and_then(|it| it.iter().try_for_each(current).map(|()| it))
+        {
             Ok(found) => found?,
             Err(error) => return Some(Fault::Unreachable(error.message().to_owned())),
         };
         let pool = self.all().find(|pool| pool.name == store.pool)?;
-        let Seen { health, usage, .. } = pool.seen();
-        // Blocks that are shared with a copy need new space when they are written.
-        let has_its_space = || {
-            let image = store.volumes.get(name).ok().flatten();
-            usage.is_some_and(|it| it.reserved == 0) && image.is_some_and(|it| !it.facts.thin)
-        };
-        if health.state == State::Full && has_its_space() {
+        let health = pool.health();
+        if health.state == State::Full && store.has_its_space(name) {
             return None;
         }
         Health { reason: pool.describe(&health), ..health }.fault()
@@ -150,102 +208,158 @@ impl Pools {
     /// The ID and the reason for each disk with images that was replaced, or whose pool was removed.
     /// A pool that is down reports its disk itself.
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
+        self.setup.notes.reload();
         let is_explained = |note: &Note| {
             self.all().any(|pool| match pool.health().state {
                 State::Starting => true,
                 _ => pool.dir == note.dir && pool.store().is_err(),
             })
         };
-        let lost =
-            self.absent_disks().into_iter().filter(|it| it.1.has_images && !is_explained(&it.1));
-        lost.map(|it| (it.0.clone(), self.why_absent(&it))).collect()
+        let mut lost = self.absent_disks(&Vec::from_iter(self.stores()));
+        lost.retain(|(_, note)| note.has_images && !is_explained(note));
+        lost.iter().map(|it| (it.0.clone(), self.why_absent(it))).collect()
+    }
+
+    /// Lets commands find the pools that have no note. `before` is the result of the last call.
+    pub(crate) fn note_troubled(&self, before: Option<Troubled>) -> Troubled {
+        let is_troubled = |pool: &&Pool| match pool.seen() {
+            Seen { store: Some(store), .. } => store.record.is_tentative(),
+            Seen { health, .. } => health.state != State::Absent,
+        };
+        let named = |pool: &Pool| Named { name: pool.name.clone(), dir: pool.dir.clone() };
+        let pools = self.all().filter(is_troubled).map(named).collect();
+        let troubled = Troubled { node: self.setup.node.clone(), pools };
+        if before.as_ref() != Some(&troubled) {
+            self.setup.notes.set_troubled(&troubled);
+        }
+        troubled
     }
 
     /// Ends the freezes of copies that still run.
     pub(crate) fn end_freezes(&self) {
         thread::scope(|scope| {
             for store in self.stores() {
-                let stop = move || store.freezes.stop(&store.volumes.dir);
-                // A disk that hangs must not keep the volumes of another frozen.
-                _ = thread::Builder::new().spawn_scoped(scope, stop);
+                // A disk that hangs must not keep the volumes of another disk frozen.
+                _ = thread::Builder::new().spawn_scoped(scope, move || store.end_freezes());
             }
         });
     }
 
-    pub(crate) fn stores(&self) -> impl Iterator<Item = Arc<Store>> {
-        self.all().filter_map(|pool| pool.store().ok())
+    /// A disk may have come or gone since the pools last looked.
+    fn with_retry<T>(&self, attempt: impl Fn() -> Result<T, Status>) -> Result<T, Status> {
+        match attempt() {
+            Err(error) if error.code() == Code::Unavailable => {
+                self.look_again();
+                attempt()
+            }
+            result => result,
+        }
+    }
+
+    fn look_again(&self) {
+        self.setup.notes.reload();
+        self.peers.wake();
+        self.peers.wait();
     }
 
     fn search<'a>(&self, sort: Sort, id: Id<'a>) -> Result<Located<'a>, Status> {
-        let home = match id.disk {
-            Some(disk) => self.all().find(|pool| pool.disk_id().as_deref() == Some(disk)),
-            None => Some(self.default_pool()),
+        let mut stores = Vec::from_iter(self.stores());
+        let is_home = |store: &Store| match id.disk {
+            Some(disk) => store.record.disk_id() == Some(disk),
+            None => store.pool == DEFAULT,
         };
-        let home = home.map(Pool::store);
-        if let Some(Ok(store)) = &home {
-            match store.images(sort).get(id.name) {
-                Ok(Some(it)) if it.facts.disk.is_none() || it.facts.disk.as_deref() == id.disk => {
-                    return Ok(Some((Arc::clone(store), id.name)));
-                }
-                Ok(_) => store.check_there()?,
-                Err(damage) if damage.code() == Code::FailedPrecondition => {
-                    return Ok(Some((Arc::clone(store), id.name)));
-                }
-                Err(error) => return Err(error),
-            }
-        }
+        stores.sort_by_key(|store| !is_home(store));
+        let home = stores.first().filter(|store| is_home(store));
+        let (mut search, mut holder) =
+            (Search { home: self.home(id, home), ..Search::default() }, None);
         // The default pool may have got a name, or somebody has moved the files.
-        let is_home = |store| matches!(&home, Some(Ok(home)) if Arc::ptr_eq(home, &store));
-        for store in self.stores().filter(|store| !is_home(Arc::clone(store))) {
-            // Only a pool that may well have the image can keep this call from succeeding.
-            let is_likely = id.disk.is_none() && store.has_plain_ids();
-            match look_in(&store, sort, id.name) {
-                Some(Ok(Some(image))) if image.facts.disk.as_deref() == id.disk => {
-                    return Ok(Some((store, id.name)));
+        for store in &stores {
+            let is_indexed = store.index.has(sort, id.name);
+            let is_likely = is_home(store) || is_indexed;
+            if holder.is_some() && !is_likely {
+                continue;
+            }
+            let modified = match ask(store, sort, id.name, is_home(store)) {
+                Answer::Whole(it) if it.facts.disk.as_deref() == id.disk => Some(it.modified),
+                Answer::Whole(it) if it.facts.disk.is_none() && is_home(store) => Some(it.modified),
+                Answer::Damaged(_) if is_home(store) => None,
+                Answer::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
+                    search.doubts.push(error.message().to_owned());
+                    continue;
                 }
-                _ if !is_likely => {}
-                Some(Ok(_)) => store.check_there()?,
-                Some(Err(error)) => return Err(error),
-                None => Err(Status::unavailable(format!("pool {} does not answer", store.pool)))?,
+                Answer::Silent(error) if is_likely => return Err(error),
+                _ => continue,
+            };
+            if !is_indexed {
+                store.index.refresh(sort, id.name)?;
             }
+            search.holders.push((&store.pool, modified));
+            holder = Some(Arc::clone(store));
         }
-        let could_have = |(disk, note): &&(String, Note)| match id.disk {
-            Some(wanted) => disk == wanted,
-            None => note.has_plain_ids,
-        };
-        let reason = match (home, self.absent_disks().iter().find(could_have)) {
-            (Some(Err(reason)), _) => reason,
-            (_, Some(absent)) => self.why_absent(absent),
-            (Some(Ok(_)), None) => return Ok(None),
-            (None, None) => {
-                format!("no pool of this node has the disk {}", id.disk.unwrap_or_default())
-            }
-        };
-        Err(Status::unavailable(reason))
+        let starting = self.all().filter(|pool| pool.health().state == State::Starting);
+        search.doubts.extend(starting.map(|pool| pool.describe(&pool.health())));
+        let absent = self.absent_disks(&stores);
+        search.absent = absent.iter().map(|it| (&*it.0, &*it.1, self.why_absent(it))).collect();
+        match lookup::decide(id, &sort.key(id.name), &search) {
+            Outcome::Found => Ok(holder.map(|store| (store, id.name))),
+            Outcome::Gone => Ok(None),
+            Outcome::Unknown(reason) => Err(Status::unavailable(reason)),
+        }
     }
 
-    /// The disks that the node remembers, and that no pool has open.
-    fn absent_disks(&self) -> Vec<(String, Note)> {
+    fn home(&self, id: Id, store: Option<&Arc<Store>>) -> Home {
+        Home::Unavailable(match (store, id.disk) {
+            (Some(store), None) if store.record.is_tentative() => format!(
+                "pool {DEFAULT} has never had a volume, so the disk for {} may not be mounted; mount \
+                 it, or run `csi-driver-loop confirm-disk {DEFAULT}`",
+                store.dir
+            ),
+            (Some(_), _) => return Home::Open,
+            (None, None) => self.default_pool().describe(&self.default_pool().health()),
+            (None, Some(disk)) if self.setup.notes.is_forgotten(disk) => return Home::Forgotten,
+            (None, Some(disk)) => format!(
+                "no pool of this node has the disk {disk}; mount it as a pool, or run \
+                 `csi-driver-loop forget-disk {disk}` if its volumes are lost"
+            ),
+        })
+    }
+
+    /// The disks that the node remembers, and that none of these pools has open.
+    fn absent_disks(&self, stores: &[Arc<Store>]) -> Vec<Noted> {
         let mut notes = self.setup.notes.all();
-        notes.retain(|note| !self.stores().any(|store| store.is_noted(note)));
+        notes.retain(|note| !stores.iter().any(|store| store.is_noted(note)));
         notes
     }
 
-    fn why_absent(&self, (disk, note): &(String, Note)) -> String {
-        if let Some(Err(reason)) = self.all().find(|pool| pool.dir == note.dir).map(Pool::store) {
-            return reason;
+    fn why_absent(&self, noted: &Noted) -> String {
+        match self.all().find(|pool| pool.dir == noted.1.dir).map(Pool::store) {
+            Some(Err(reason)) => reason,
+            _ => why_lost(noted),
         }
-        let (pool, dir, file) = (&note.pool, note.dir.display(), self.setup.notes.file(disk));
-        format!(
-            "no pool has the disk that pool {pool} had in {dir}; add it as a pool, or delete {} if its \
-             volumes are lost or elsewhere",
-            file.display()
-        )
     }
 }
 
-/// None if the disk does not answer.
-fn look_in(store: &Arc<Store>, sort: Sort, name: &str) -> Option<Result<Option<Image>, Status>> {
-    let (store, name) = (Arc::clone(store), name.to_owned());
-    within(PATIENCE, move || store.images(sort).get(&name))
+/// The reason for a disk that was replaced, or whose pool was removed.
+pub(crate) fn why_lost((disk, note): &Noted) -> String {
+    let (pool, dir) = (&note.pool, note.dir.display());
+    format!(
+        "no pool has the disk that pool {pool} had in {dir}; add it as a pool, or run \
+         `csi-driver-loop forget-disk {disk}` if its volumes are lost or elsewhere"
+    )
+}
+
+/// A call waits without a limit only for the pool that it is about.
+fn ask(store: &Arc<Store>, sort: Sort, name: &str, is_patient: bool) -> Answer {
+    let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
+    let read = move || match (store.images(sort).get(&name), store.check_there()) {
+        (_, Err(error)) => Answer::Silent(Status::unavailable(error.message())),
+        (Ok(image), _) => image.map_or(Answer::Nothing, Answer::Whole),
+        (Err(error), _) if error.code() == Code::FailedPrecondition => Answer::Damaged(error),
+        (Err(error), _) => Answer::Silent(error),
+    };
+    if is_patient {
+        return read();
+    }
+    let silent = || Answer::Silent(Status::unavailable(format!("pool {pool} does not respond")));
+    within(PATIENCE, read).unwrap_or_else(silent)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use csi_identity::{Plugin, Readiness, ReadinessHandle};
 use parking_lot::Mutex;
 
+use crate::disk::notes::Troubled;
 use crate::metrics;
 use crate::pool::{Health, Seen, State};
 use crate::pools::Pools;
@@ -19,18 +20,22 @@ struct Report {
     readiness: ReadinessHandle,
     /// By the name of each pool, or the ID of a lost disk.
     last: Mutex<BTreeMap<String, Health>>,
+    troubled: Mutex<Option<Troubled>>,
 }
 
 /// Reports now. The future keeps it up to date.
 pub(crate) fn start(pools: Pools, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
-    let report = Arc::new(Report { pools, readiness: plugin.readiness(), last: Mutex::default() });
+    let (last, troubled) = Default::default();
+    let report = Arc::new(Report { pools, readiness: plugin.readiness(), last, troubled });
     report.update();
     let shown = Arc::clone(&report);
     plugin.metrics().add_text(move |text| metrics::write(text, shown.all()));
     async move {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            report.update();
+            // It reads the notes, and has to wait while a call writes one.
+            let report = Arc::clone(&report);
+            _ = tokio::task::spawn_blocking(move || report.update()).await;
         }
     }
 }
@@ -46,7 +51,8 @@ impl Report {
     }
 
     fn update(&self) {
-        self.find_twins();
+        let mut troubled = self.troubled.lock();
+        *troubled = Some(self.pools.note_troubled(troubled.take()));
         let lost = self.pools.lost_disks().into_iter();
         let lost = lost.map(|(disk, reason)| (disk, State::Missing.because(reason)));
         let pools = self.pools.all().map(|pool| (pool.name.clone(), pool.health()));
@@ -70,14 +76,5 @@ impl Report {
             None => Readiness::Starting("no pool can be read".into()),
         };
         self.readiness.set("pools", readiness);
-    }
-
-    fn find_twins(&self) {
-        for pool in self.pools.all() {
-            let disk = pool.disk_id();
-            let mut others = self.pools.all().filter(|it| it.name != pool.name && disk.is_some());
-            let twin = others.find(|it| it.disk_id() == disk).map(|it| it.name.clone());
-            *pool.twin.lock() = twin;
-        }
     }
 }

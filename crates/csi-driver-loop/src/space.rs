@@ -1,164 +1,317 @@
-//! How much of the disk new volumes may take.
+//! The ledger of a file system: how much space is left for new volumes, and who has reserved it.
+//!
+//! All pools on a file system share one ledger. Each operation reserves space before it allocates,
+//! and keeps the reservation until the kernel or the pool's index accounts for that space.
+
+pub(crate) mod btrfs;
+pub(crate) mod needs;
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
+use csi_identity::Mount;
 use csi_node::At;
-use rustix::fs::{
-    IFlags, Mode, OFlags, StatVfsMountFlags, ioctl_getflags, ioctl_setflags, open, statfs, statvfs,
-};
+use parking_lot::{Condvar, Mutex};
+use rustix::fs::{StatVfsMountFlags, fstatvfs, syncfs};
 use tonic::Status;
 
-use crate::images::{Entry, Images, Source};
+use self::needs::{Footprint, needed};
+use crate::host::Pinned;
+use crate::store::index::Index;
 use crate::system::mounts;
 
-/// As the kernel identifies Btrfs.
-const BTRFS: i64 = 0x9123_683e;
+/// Files cannot be larger on ext4. It is also the limit for thin volumes, for which `mkfs` would
+/// otherwise take any amount of time and memory.
+pub(crate) const MAX_FILE_SIZE: u64 = (16 << 40) - 4096;
 
-/// The disk that has the images.
-#[derive(Clone)]
-pub(crate) struct Disk {
-    dir: PathBuf,
+/// How long an operation waits for running operations, which may need less than they have reserved.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The ledgers of all file systems that have a pool.
+#[derive(Default)]
+pub(crate) struct Ledgers(Mutex<HashMap<Owner, Weak<Ledger>>>);
+
+/// The space of one pool's file system.
+pub(crate) struct Space {
+    dir: Pinned,
+    ledger: Arc<Ledger>,
     /// Percentage that volumes leave free.
     keep_free: u8,
-    /// Whether the kubelet uses it too.
-    pub(crate) is_shared: bool,
+    /// Whether the kubelet uses the file system too.
+    pub(crate) is_kubelets: bool,
+    fs_type: String,
 }
 
-impl Disk {
-    /// A share stays free if the kubelet uses the disk too: below 15 % it evicts pods, and that frees
-    /// nothing of ours.
-    pub(crate) fn new(dir: &Path, kubelet_dir: &Path, keep_free: u8) -> Result<Self, Status> {
-        let mounts = mounts()?;
-        let device = |dir: &Path| Some(mounts.above(&dir.canonicalize().ok()?)?.device);
-        let is_shared = device(dir) == device(kubelet_dir);
-        let keep_free = if is_shared { keep_free } else { 0 };
-        tracing::info!(dir = %dir.display(), keep_free, "storing volumes");
-        Ok(Self { dir: dir.to_owned(), keep_free, is_shared })
-    }
+/// The bytes of a file system.
+#[derive(Clone, Copy)]
+pub(crate) struct Room {
+    /// As `df` shows it.
+    pub(crate) size: u64,
+    /// As `df` shows it.
+    pub(crate) free: u64,
+    /// The share that stays free for the kubelet.
+    pub(crate) kept: u64,
+    /// What existing volumes may still need.
+    pub(crate) needed: u64,
+    /// What running operations have reserved.
+    reserved: u64,
+}
 
-    /// Bytes for new volumes. What existing ones may still need is not among them.
-    pub(crate) fn free_space(&self, volumes: &Images, snapshots: &Images) -> Result<u64, Status> {
-        let reserved = reserved(&volumes.scan()?.0, &snapshots.scan()?.0);
-        Ok(self.available()?.saturating_sub(reserved))
-    }
+/// Space that no other operation gets until this is dropped.
+pub(crate) struct Reservation<'a> {
+    space: &'a Space,
+    bytes: u64,
+}
 
-    /// Bytes that volumes may take, new and existing ones together.
-    pub(crate) fn available(&self) -> Result<u64, Status> {
-        Ok(self.room()?.available)
-    }
+/// What has the free space: a file system, or the zpool of a ZFS dataset.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Owner {
+    Device(u64),
+    Zpool(String),
+}
 
+#[derive(Default)]
+struct Ledger {
+    books: Mutex<Books>,
+    released: Condvar,
+    /// When an image was last deleted or written, which can end the sharing of blocks.
+    last_change: Mutex<Option<Instant>>,
+}
+
+#[derive(Default)]
+struct Books {
+    pools: Vec<Weak<Index>>,
+    reserved: u64,
+}
+
+impl Ledgers {
+    /// Adds a pool to the ledger of its file system, for as long as its index exists.
+    ///
+    /// A share stays free if the kubelet uses the file system too: below 15 % it evicts pods, and that
+    /// frees nothing of the volumes.
+    pub(crate) fn join(
+        &self,
+        dir: &Pinned,
+        mount: &Mount,
+        index: &Arc<Index>,
+        kubelet_dir: &Path,
+        keep_free: u8,
+    ) -> Result<Space, Status> {
+        let (owner, mounts) = (Owner::of(mount), mounts()?);
+        let kubelet_dir = kubelet_dir.ancestors().find_map(|dir| dir.canonicalize().ok());
+        let kubelets = kubelet_dir.and_then(|dir| mounts.above(&dir).map(Owner::of));
+        let is_kubelets = kubelets.as_ref() == Some(&owner);
+        let ledger = {
+            let mut ledgers = self.0.lock();
+            ledgers.retain(|_, ledger| ledger.strong_count() > 0);
+            let ledger = ledgers.get(&owner).and_then(Weak::upgrade).unwrap_or_default();
+            ledgers.insert(owner, Arc::downgrade(&ledger));
+            ledger
+        };
+        let mut books = ledger.books.lock();
+        books.pools.retain(|pool| pool.strong_count() > 0);
+        books.pools.push(Arc::downgrade(index));
+        drop(books);
+        let (keep_free, fs_type) = (if is_kubelets { keep_free } else { 0 }, mount.fs_type.clone());
+        tracing::info!(%dir, keep_free, "storing volumes");
+        Ok(Space { dir: dir.clone(), ledger, keep_free, is_kubelets, fs_type })
+    }
+}
+
+impl Space {
+    /// Reads no image.
     pub(crate) fn room(&self) -> Result<Room, Status> {
-        let disk = statvfs(&self.dir).at(&self.dir)?;
-        let kept = disk.f_blocks / 100 * u64::from(self.keep_free);
-        let [size, free, available] =
-            [disk.f_blocks, disk.f_bavail, disk.f_bavail.saturating_sub(kept)]
-                .map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        Ok(Room { size, free, available })
+        self.room_with(&self.ledger.books.lock())
+    }
+
+    /// Bytes that an existing volume may take to fill its holes. The ledger counts those already.
+    pub(crate) fn spare(&self) -> Result<u64, Status> {
+        self.measure().map(|room| room.free.saturating_sub(room.kept))
+    }
+
+    /// Fails with RESOURCE_EXHAUSTED if there is no space for so many more bytes.
+    pub(crate) fn reserve(&self, bytes: u64) -> Result<Reservation<'_>, Status> {
+        let bytes = bytes.max(1);
+        let (deadline, mut books) = (Instant::now() + PATIENCE, self.ledger.books.lock());
+        loop {
+            let room = self.room_with(&books)?;
+            if bytes <= room.available() {
+                books.reserved += bytes;
+                return Ok(Reservation { space: self, bytes });
+            }
+            // What a running operation has just allocated counts twice until it ends.
+            let may_fit = bytes <= Room { reserved: 0, ..room }.available();
+            if !may_fit || self.ledger.released.wait_until(&mut books, deadline).timed_out() {
+                return Err(self.too_little(bytes, room));
+            }
+        }
+    }
+
+    /// The bytes to reserve for a new image that shares the blocks of an existing image.
+    pub(crate) fn cost_of_sharing(&self, source: Footprint, copy: Footprint) -> u64 {
+        let images = self.ledger.books.lock().footprints();
+        needs::cost_of_sharing(images, source, copy, self.frees_single_blocks())
+    }
+
+    /// Whether an image here may be able to share the blocks of an image there.
+    pub(crate) fn may_share_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.ledger, &other.ledger) && !matches!(&*self.fs_type, "ext4" | "tmpfs")
+    }
+
+    /// XFS frees a block when its last owner has overwritten it. Btrfs frees only whole extents.
+    pub(crate) fn frees_single_blocks(&self) -> bool {
+        self.fs_type == "xfs"
+    }
+
+    pub(crate) fn largest_file(&self) -> u64 {
+        if self.fs_type == "ext4" { MAX_FILE_SIZE } else { u64::MAX }
+    }
+
+    /// Makes the free space that the kernel reports exact. Btrfs updates it only with a commit.
+    pub(crate) fn settle(&self) {
+        if self.reports_late() {
+            _ = syncfs(self.dir.dir());
+        }
+    }
+
+    pub(crate) fn mark_change(&self) {
+        *self.ledger.last_change.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn last_change(&self) -> Option<Instant> {
+        *self.ledger.last_change.lock()
     }
 
     pub(crate) fn is_read_only(&self) -> Result<bool, Status> {
-        Ok(statvfs(&self.dir).at(&self.dir)?.f_flag.contains(StatVfsMountFlags::RDONLY))
+        let disk = fstatvfs(self.dir.dir()).at(self.dir.shown())?;
+        Ok(disk.f_flag.contains(StatVfsMountFlags::RDONLY))
     }
-}
 
-/// The bytes of a disk, as `df` shows them.
-#[derive(Clone, Copy)]
-pub(crate) struct Room {
-    pub(crate) size: u64,
-    pub(crate) free: u64,
-    /// Without the share that stays free.
-    pub(crate) available: u64,
+    fn reports_late(&self) -> bool {
+        matches!(&*self.fs_type, "btrfs")
+    }
+
+    /// The needs come first. A pod's write lowers the free space before the index lowers the need,
+    /// so the result errs on the safe side.
+    fn room_with(&self, books: &Books) -> Result<Room, Status> {
+        let needed = needed(&books.footprints(), self.frees_single_blocks());
+        Ok(Room { needed, reserved: books.reserved, ..self.measure()? })
+    }
+
+    fn measure(&self) -> Result<Room, Status> {
+        let disk = fstatvfs(self.dir.dir()).at(self.dir.shown())?;
+        let kept = disk.f_blocks.saturating_mul(self.keep_free.into()).div_ceil(100);
+        let [size, free, kept] =
+            [disk.f_blocks, disk.f_bavail, kept].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+        Ok(Room { size, free, kept, needed: 0, reserved: 0 })
+    }
+
+    fn too_little(&self, bytes: u64, room: Room) -> Status {
+        let (free, dir) = (room.available(), &self.dir);
+        Status::resource_exhausted(format!(
+            "{bytes} bytes are needed, but only {free} are free for new volumes in {dir}"
+        ))
+    }
 }
 
 impl Room {
-    /// File systems refuse writes before the last block is gone.
+    /// Bytes for new volumes.
+    pub(crate) fn available(&self) -> u64 {
+        self.free.saturating_sub(self.taken())
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        self.free < (self.size / 100).min(16 << 20)
+        self.free < self.last_blocks()
+    }
+
+    /// File systems refuse writes before the last block is gone.
+    fn last_blocks(&self) -> u64 {
+        (self.size / 100).min(16 << 20)
+    }
+
+    /// The part of the free space that new volumes do not get. Extent trees and descriptions need a
+    /// margin.
+    fn taken(&self) -> u64 {
+        let margin = self.last_blocks() + (1 << 20) + self.size / 4096;
+        [self.kept, self.needed, self.reserved].into_iter().fold(margin, u64::saturating_add)
     }
 }
 
-/// Bytes that volumes may still need.
-pub(crate) fn reserved(volumes: &[Entry], snapshots: &[Entry]) -> u64 {
-    // Snapshots are never written. Their volume needs new blocks for those that it shares with them, but only
-    // once, however many snapshots there are.
-    let mut shared = HashMap::new();
-    for facts in snapshots.iter().filter_map(|snapshot| snapshot.facts.as_ref()) {
-        let volume = facts.source.as_ref().map(Source::name);
-        let most = shared.entry(volume).or_insert(0);
-        *most = facts.reserved.max(*most);
+impl Reservation<'_> {
+    /// Raises the reservation to at least so many bytes. It does not wait, since a pod may be frozen.
+    pub(crate) fn raise_to(&mut self, bytes: u64) -> Result<(), Status> {
+        let more = bytes.saturating_sub(self.bytes);
+        if more > 0 {
+            let mut books = self.space.ledger.books.lock();
+            let room = self.space.room_with(&books)?;
+            if more > room.available() {
+                return Err(self.space.too_little(more, room));
+            }
+            books.reserved += more;
+            self.bytes += more;
+        }
+        Ok(())
     }
-    let needed = |volume: &Entry| {
-        let facts = volume.facts.as_ref()?;
-        // A thick volume may need its holes again.
-        let holes = if facts.thin { 0 } else { volume.size.saturating_sub(volume.allocated) };
-        let shared = shared.get(&Some(&*volume.name)).copied().unwrap_or_default();
-        Some(facts.reserved + holes + shared)
-    };
-    volumes.iter().filter_map(needed).sum()
+
+    /// Whether the free space still covers this reservation and the needs of all volumes.
+    pub(crate) fn is_covered(&self) -> Result<bool, Status> {
+        self.space.room().map(|room| room.taken() <= room.free)
+    }
+
+    /// Ends the reservation for bytes that the file system has allocated.
+    pub(crate) fn spend(&mut self, bytes: u64) {
+        if !self.space.reports_late() {
+            self.release(bytes.min(self.bytes));
+        }
+    }
+
+    fn release(&mut self, bytes: u64) {
+        self.bytes -= bytes;
+        self.space.ledger.books.lock().reserved -= bytes;
+        self.space.ledger.released.notify_all();
+    }
 }
 
-/// On Btrfs, lets images keep the blocks that were taken for them. Otherwise each write takes new
-/// ones, and a full disk stops volumes that have their space.
-///
-/// Images with and without this attribute cannot share blocks, so it needs two empty directories.
-pub(crate) fn keep_blocks(images: [&Images; 2]) -> Result<(), Status> {
-    let dirs = images.map(|images| &*images.dir);
-    if !dirs.iter().all(|dir| statfs(*dir).is_ok_and(|disk| disk.f_type == BTRFS)) {
-        return Ok(());
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.space.settle();
+        self.release(self.bytes);
     }
-    let is_empty = |dir: &&Path| dir.read_dir().is_ok_and(|mut files| files.next().is_none());
-    let are_new = dirs.iter().all(is_empty);
-    for dir in dirs {
-        let file = open(dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).at(dir)?;
-        let flags = ioctl_getflags(&file).at(dir)?;
-        if flags.contains(IFlags::NOCOW) {
-            continue;
-        }
-        if !are_new || ioctl_setflags(file, flags | IFlags::NOCOW).is_err() {
-            let dir = dir.display();
-            tracing::warn!(%dir, "without the attribute C, a full disk stops volumes");
+}
+
+impl Books {
+    fn footprints(&self) -> Vec<Footprint> {
+        self.pools.iter().filter_map(Weak::upgrade).flat_map(|pool| pool.footprints()).collect()
+    }
+}
+
+impl Owner {
+    fn of(mount: &Mount) -> Self {
+        let source = mount.source.to_string_lossy();
+        match (&*mount.fs_type, source.split('/').next()) {
+            ("zfs", Some(zpool)) => Self::Zpool(zpool.to_owned()),
+            _ => Self::Device(mount.device),
         }
     }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use csi_identity::Mounts;
 
     use super::*;
 
-    fn image(name: &str, source: Option<&str>, reserved: u64) -> Entry {
-        let facts = json!({"fs": "ext4", "source": source.map(|id| json!({"volume": id})), "reserved": reserved});
-        let facts = serde_json::from_value(facts).unwrap();
-        Entry { name: name.to_owned(), size: 10, allocated: 10, facts }
-    }
-
     #[test]
-    fn snapshots_of_a_volume_reserve_its_size_once() {
-        let volumes = [image("a", None, 0), image("b", None, 0), image("clone", Some("n/a"), 10)];
-        let snapshots = [
-            image("monday", Some("n/a"), 10),
-            image("tuesday", Some("n/a"), 12),
-            image("of a deleted volume", Some("n/c"), 10),
-        ];
-        assert_eq!(reserved(&volumes, &snapshots), 22);
-    }
-
-    #[test]
-    fn a_share_of_the_kubelets_disk_stays_free() {
-        let folder = tempfile::tempdir().unwrap();
-        let images = Images::at(folder.path(), "", "node-1");
-        let free = |kubelet_dir: &str, keep_free| {
-            let disk = Disk::new(folder.path(), Path::new(kubelet_dir), keep_free).unwrap();
-            disk.free_space(&images, &images).unwrap()
-        };
-        let kubelet_dir = folder.path().to_str().unwrap();
-        assert_eq!(free(kubelet_dir, 100), 0);
-        let (all, most) = (free(kubelet_dir, 0), free(kubelet_dir, 1));
-        assert!(most < all, "{most} of {all}");
-        // Another disk
-        assert!(free("/proc", 100) > 0);
+    fn datasets_of_a_zpool_and_subvolumes_share_their_space() {
+        let mounts = Mounts::parse(
+            b"1 0 0:30 / / rw - zfs rpool/ROOT rw\n2 1 0:31 / /a rw - zfs rpool/data rw\n\
+              3 1 0:32 / /b rw - zfs tank rw\n\
+              4 1 0:40 /@a /c rw - btrfs /dev/sda rw\n5 1 0:40 /@b /d rw - btrfs /dev/sda rw",
+        );
+        let owners = Vec::from_iter(mounts.iter().map(Owner::of));
+        let same = Vec::from_iter(owners.windows(2).map(|pair| pair[0] == pair[1]));
+        assert_eq!(same, [true, false, false, true]);
     }
 }

@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
 use csi_identity::{Agent, Error, Options, Plugin, Readiness};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -50,31 +50,24 @@ pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow
             return Ok(false);
         }
     }
-    // Only a new container is sure to see a disk that is mounted later.
-    if pools.is_single() && default.store().is_err() {
-        bail!("{}", default.health().reason);
-    }
     Ok(true)
 }
 
-/// The directory of the provisioner. With several pools it is on the kubelet's disk, so that no pool
-/// depends on another. What an earlier start has left in the other place is moved.
-pub(crate) fn state_dir(pools: &Pools, socket_dir: &Path) -> PathBuf {
-    let mut dirs = [socket_dir, &pools.default_pool().dir];
-    if !pools.is_single() {
-        dirs.reverse();
-    }
-    let [from, to] = dirs.map(|dir| dir.join(UNFINISHED));
-    if from != to
-        && pools.default_pool().writable().is_ok()
-        && let Some(Err(error)) = within(PATIENCE, move || move_files(&from, &to))
-    {
+/// The provisioner keeps its files on the kubelet's disk, so that no pool depends on another pool.
+/// Earlier versions have kept them in the default pool, unless there were more pools.
+pub(crate) fn move_state(pools: &Pools, socket_dir: &Path) {
+    let Ok(store) = pools.default_pool().writable() else { return };
+    let (from, to) = (store.dir.join(UNFINISHED), socket_dir.join(UNFINISHED));
+    if let Some(Err(error)) = within(PATIENCE, move || move_files(&from, &to)) {
         tracing::warn!(%error, "cannot move the files of unfinished volumes");
     }
-    dirs[1].to_owned()
 }
 
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
+    let identity = |dir: &Path| fs::metadata(dir).ok().map(|dir| (dir.dev(), dir.ino()));
+    if identity(from) == identity(to) {
+        return Ok(());
+    }
     for file in from.read_dir().into_iter().flatten() {
         let file = file?;
         fs::create_dir_all(to)?;
@@ -87,7 +80,7 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
 async fn wait_for_first_look(pools: &Pools) {
     let start = Instant::now();
     while pools.all().any(|pool| pool.health().state == State::Starting)
-        && (pools.is_single() || start.elapsed() < PATIENCE)
+        && start.elapsed() < PATIENCE
     {
         sleep(Duration::from_millis(2)).await;
     }

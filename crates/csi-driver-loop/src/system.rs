@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::bail;
 use csi_identity::Mounts;
 use csi_node::At;
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{Mode, OFlags, open};
 use tonic::Status;
 
 /// XFS volumes need it: today's `mkfs.xfs` makes file systems that older kernels do not mount.
@@ -21,10 +21,13 @@ pub(crate) fn mounts() -> Result<Mounts, Status> {
     Mounts::read().at("/proc/self/mountinfo")
 }
 
-/// Whether something is mounted at a directory. It does not read the mount table, which can be long.
-pub(crate) fn is_mount_point(dir: &Path) -> io::Result<bool> {
-    let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty())?;
-    Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+/// Reads the first block of a file or device past the kernel's cache.
+pub(crate) fn read_direct(path: &Path) -> rustix::io::Result<usize> {
+    const BLOCK: usize = 4096;
+    let mut buffer = vec![0; 2 * BLOCK];
+    let start = buffer.as_ptr().align_offset(BLOCK);
+    let file = open(path, OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?;
+    rustix::io::read(file, &mut buffer[start..start + BLOCK])
 }
 
 /// Writes a small file in one step, also across a power cut.

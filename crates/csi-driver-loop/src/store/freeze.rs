@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
+use super::images::Images;
+use crate::host::Pinned;
 use crate::loop_device::Device;
 use crate::system::mounts;
 
@@ -33,57 +35,57 @@ const FROZEN: &str = "\nfrozen\n";
 
 /// The directory of the notes.
 #[derive(Clone)]
-pub(crate) struct Freezes {
-    dir: PathBuf,
+pub(super) struct Freezes {
+    dir: Pinned,
     is_stopping: Arc<AtomicBool>,
 }
 
 /// An image that no other copy, and no `fsfreeze` of a driver that was killed, works on.
-pub(crate) struct Locked {
-    pub(crate) file: File,
-    image: PathBuf,
-    note: PathBuf,
+pub(super) struct Locked {
+    pub(super) file: File,
+    image: Pinned,
+    note: Pinned,
     is_stopping: Arc<AtomicBool>,
 }
 
 impl Freezes {
-    pub(crate) fn new(dir: PathBuf) -> Self {
+    pub(super) fn new(dir: Pinned) -> Self {
         Self { dir, is_stopping: Arc::default() }
     }
 
     /// Returns whether no version with notes has run here before.
-    pub(crate) fn create_dir(&self) -> bool {
+    pub(super) fn create_dir(&self) -> bool {
         let is_new = !self.dir.exists();
         // If the disk is full, the first copy tries again.
         let _ = fs::create_dir(&self.dir);
         is_new
     }
 
-    /// The images in this directory that we may have frozen.
-    pub(crate) fn images(&self, dir: &Path) -> Vec<PathBuf> {
+    /// The volumes that we may have frozen.
+    pub(super) fn images(&self, volumes: &Images) -> Vec<Pinned> {
         let notes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        notes.map(|note| dir.join(note.file_name())).collect()
+        notes.map(|note| volumes.follow(note.file_name())).collect()
     }
 
     /// Waits for the lock of an image.
-    pub(crate) fn lock(&self, image: &Path) -> Result<Locked, Status> {
+    pub(super) fn lock(&self, image: &Pinned) -> Result<Locked, Status> {
         let locked = self.open(image)?;
-        locked.file.lock().at(image)?;
+        locked.file.lock().at(image.shown())?;
         Ok(locked)
     }
 
     /// Ends a freeze that a killed driver has left. The kernel may still be busy with it.
-    pub(crate) fn recover(&self, image: &Path) -> Result<(), Status> {
+    pub(super) fn recover(&self, image: &Pinned) -> Result<(), Status> {
         if !image.exists() {
-            return fs::remove_file(self.note(image)).at(&self.dir);
+            return fs::remove_file(self.note(image)).at(self.dir.shown());
         }
         self.lock(image)?.thaw()
     }
 
     /// Ends the freezes of copies that still run. These fail if a pod writes before they end.
-    pub(crate) fn stop(&self, dir: &Path) {
+    pub(super) fn stop(&self, volumes: &Images) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        for locked in self.images(dir).iter().filter_map(|image| self.open(image).ok()) {
+        for locked in self.images(volumes).iter().filter_map(|image| self.open(image).ok()) {
             // A freeze that is not complete cannot be thawed yet, or lets the thaw hang.
             let _ = thread::Builder::new().spawn(move || {
                 while locked.note.exists() {
@@ -95,26 +97,27 @@ impl Freezes {
             });
         }
         let start = Instant::now();
-        while !self.images(dir).is_empty() && start.elapsed() < STOP_LIMIT {
+        while !self.images(volumes).is_empty() && start.elapsed() < STOP_LIMIT {
             thread::sleep(INTERVAL);
         }
-        for image in self.images(dir) {
-            tracing::warn!(image = %image.display(), "may stay frozen until the driver runs again");
+        for image in self.images(volumes) {
+            tracing::warn!(%image, "may stay frozen until the driver runs again");
         }
     }
 
     /// Thaws an image that an earlier version may have frozen, which made no notes.
-    pub(crate) fn thaw_without_note(&self, image: &Path) -> Result<(), Status> {
+    pub(super) fn thaw_without_note(&self, image: &Pinned) -> Result<(), Status> {
         self.open(image)?.thaw_any().map(drop)
     }
 
-    fn open(&self, image: &Path) -> Result<Locked, Status> {
-        let (file, is_stopping) = (File::open(image).at(image)?, Arc::clone(&self.is_stopping));
-        Ok(Locked { file, image: image.to_owned(), note: self.note(image), is_stopping })
+    fn open(&self, image: &Pinned) -> Result<Locked, Status> {
+        let (file, is_stopping) =
+            (File::open(image).at(image.shown())?, Arc::clone(&self.is_stopping));
+        Ok(Locked { file, image: image.clone(), note: self.note(image), is_stopping })
     }
 
-    fn note(&self, image: &Path) -> PathBuf {
-        self.dir.join(image.file_name().unwrap_or_default())
+    fn note(&self, image: &Pinned) -> Pinned {
+        self.dir.join(image.shown().file_name().unwrap_or_default())
     }
 }
 
@@ -124,37 +127,37 @@ impl Locked {
     ///
     /// It also succeeds if somebody else has frozen it, or only another container has it mounted.
     /// Then writes may go on at any time: see [`writes`](Self::writes).
-    pub(crate) fn freeze(&self, device: Device) -> Result<(), Status> {
+    pub(super) fn freeze(&self, device: Device) -> Result<(), Status> {
         self.thaw()?;
         let Some(point) = mount_point(device)? else { return Ok(()) };
-        fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(&self.note)?;
-        let mut note = File::create(&self.note).at(&self.note)?;
-        note.write_all(self.counters(device).as_bytes()).at(&self.note)?;
+        fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(self.note.shown())?;
+        let mut note = File::create(&self.note).at(self.note.shown())?;
+        note.write_all(self.counters(device).as_bytes()).at(self.note.shown())?;
         if self.is_stopping.load(Ordering::SeqCst) {
             return Err(Status::unavailable("the driver is stopping"));
         }
         if self.fsfreeze("--freeze", &point, "Device or resource busy")? {
-            note.write_all(FROZEN.as_bytes()).at(&self.note)
+            note.write_all(FROZEN.as_bytes()).at(self.note.shown())
         } else {
-            tracing::info!(image = %self.image.display(), "already frozen; copying it as it is");
-            fs::remove_file(&self.note).at(&self.note)
+            tracing::info!(image = %self.image, "already frozen; copying it as it is");
+            fs::remove_file(&self.note).at(self.note.shown())
         }
     }
 
     /// Ends our freeze, if there is one.
-    pub(crate) fn thaw(&self) -> Result<(), Status> {
+    pub(super) fn thaw(&self) -> Result<(), Status> {
         if !self.note.exists() {
             return Ok(());
         }
         self.unfreeze()?;
         match fs::remove_file(&self.note) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(&self.note),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(self.note.shown()),
             _ => Ok(()),
         }
     }
 
     /// Changes with each write to the image. A frozen ext4 goes on discarding what it has freed.
-    pub(crate) fn writes(&self, device: Device) -> String {
+    pub(super) fn writes(&self, device: Device) -> String {
         let counts =
             device.read("stat").filter(|_| device.read("queue/iostats").as_deref() != Some("0"));
         match counts.as_ref().and_then(|counts| counts.split_whitespace().nth(6)) {
@@ -194,7 +197,10 @@ impl Locked {
         let mut tool = Command::new("fsfreeze");
         // The kernel finishes a freeze although the tool is killed. So it has no time limit, and keeps
         // our lock until then.
-        tool.arg(flag).arg(point).env("LC_ALL", "C").stdin(self.file.try_clone().at(&self.image)?);
+        tool.arg(flag)
+            .arg(point)
+            .env("LC_ALL", "C")
+            .stdin(self.file.try_clone().at(self.image.shown())?);
         let output = tool.output().at("fsfreeze")?;
         let message = String::from_utf8_lossy(&output.stderr);
         if output.status.success() || message.contains(refusal) {

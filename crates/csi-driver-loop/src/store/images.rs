@@ -1,23 +1,29 @@
 //! Image files, and what is known about them.
 
-use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
-use std::ops::Not;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use csi_node::At;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use super::Sort;
+use super::facts::Facts;
+use crate::disk::notes::Stamp;
 use crate::file_system::FileSystem;
+use crate::host::{Host, Pinned};
 use crate::id::{Id, is_file_name};
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;
+
+/// A longer description is damaged.
+const MAX_DESCRIPTION: u64 = 64 << 10;
 
 /// How much is allocated at once on a disk that is nearly full.
 const PIECE: u64 = 8 << 20;
@@ -34,7 +40,9 @@ const PIECE: u64 = 8 << 20;
 /// one of the two files is missing.
 #[derive(Clone)]
 pub(crate) struct Images {
-    pub(crate) dir: PathBuf,
+    pub(crate) dir: Pinned,
+    sort: Sort,
+    host: Arc<Host>,
     node: String,
 }
 
@@ -43,95 +51,76 @@ pub(crate) struct Image {
     /// Unique in the cluster: see [`Id`].
     pub(crate) id: String,
     pub(crate) name: String,
-    pub(crate) path: PathBuf,
+    pub(crate) path: Pinned,
     pub(crate) size: u64,
     /// Bytes that take no space on the disk.
     pub(crate) holes: u64,
+    /// Seconds since 1970.
+    pub(crate) modified: i64,
     pub(crate) facts: Facts,
 }
 
-/// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
-/// again.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Facts {
-    /// None for raw block volumes.
-    pub(crate) fs: Option<FileSystem>,
-    /// Takes space only when it is written.
-    #[serde(default)]
-    pub(crate) thin: bool,
-    #[serde(default)]
-    pub(crate) source: Option<Source>,
-    #[serde(default = "SystemTime::now")]
-    pub(crate) created: SystemTime,
-    /// Bytes of the disk that are needed when blocks shared with another image are written.
-    #[serde(default)]
-    pub(crate) reserved: u64,
-    /// Whether it was created as a raw block volume, and has got its file system from its user.
-    #[serde(default, skip_serializing_if = "Not::not")]
-    pub(crate) was_raw: bool,
-    /// Whether it was created with the blocks of its source, and not with a copy of them.
-    #[serde(default, skip_serializing_if = "Not::not")]
-    pub(crate) shares_blocks: bool,
-    /// The disk that its ID names. None if it was created in the default pool.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) disk: Option<String>,
-    /// The claim that it was created for, as `namespace/name`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) claim: Option<String>,
-}
-
 /// An image as far as it can be read.
+#[derive(PartialEq)]
 pub(crate) struct Entry {
     pub(crate) name: String,
     pub(crate) size: u64,
     /// Bytes that it takes on the disk, with those that it shares.
     pub(crate) allocated: u64,
+    /// Bytes that its description takes on the disk.
+    pub(crate) description_bytes: u64,
+    /// Seconds and nanoseconds since 1970.
+    pub(crate) modified: (i64, i64),
     /// None if it is damaged.
     pub(crate) facts: Option<Facts>,
 }
 
-/// The ID of what an image was copied from.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Source {
-    Volume(String),
-    Snapshot(String),
-}
-
-impl Facts {
-    pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
-        let (created, disk, claim) = (SystemTime::now(), None, None);
-        Self {
-            fs,
-            thin,
-            source,
-            created,
-            reserved: 0,
-            was_raw: false,
-            shares_blocks: false,
-            disk,
-            claim,
-        }
-    }
-}
-
-impl Source {
-    /// The rest of the ID changes when the disk moves to another node.
-    pub(crate) fn name(&self) -> &str {
-        self.id().rsplit('/').next().unwrap_or_default()
-    }
-
-    pub(crate) fn id(&self) -> &str {
-        match self {
-            Self::Volume(id) | Self::Snapshot(id) => id,
-        }
-    }
-}
-
 impl Images {
-    /// The directory with this name in that of a pool.
-    pub(crate) fn at(pool: &Path, name: &str, node: &str) -> Self {
-        Self { dir: pool.join(name), node: node.to_owned() }
+    /// Opens the directory in a pool, if it exists.
+    pub(crate) fn open(
+        host: &Arc<Host>,
+        pool: &Pinned,
+        sort: Sort,
+        node: &str,
+    ) -> Result<Option<Self>, Status> {
+        let path = host.follow(pool.join(sort.dir()));
+        let dir = match File::open(path.join(".")) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            dir => Pinned::new(dir.at(path.shown())?, path.shown()),
+        };
+        Ok(Some(Self { dir, sort, host: Arc::clone(host), node: node.to_owned() }))
+    }
+
+    /// Creates the directory in a pool if necessary, and opens it.
+    pub(super) fn prepare(
+        host: &Arc<Host>,
+        pool: &Pinned,
+        sort: Sort,
+        node: &str,
+    ) -> Result<Self, Status> {
+        if let Some(images) = Self::open(host, pool, sort, node)? {
+            return Ok(images);
+        }
+        let dir = pool.join(sort.dir());
+        DirBuilder::new().mode(0o700).create(&dir).at(dir.shown())?;
+        let deleted = || Status::unavailable(format!("{dir} has just been deleted"));
+        Self::open(host, pool, sort, node)?.ok_or_else(deleted)
+    }
+
+    /// Whether this is still the directory that a pool has.
+    pub(super) fn is_in(&self, pool: &Pinned) -> Result<bool, Status> {
+        let now = Self::open(&self.host, pool, self.sort, "")?;
+        now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.shown()))
+    }
+
+    /// Whether it has no file, not even an unfinished image.
+    pub(crate) fn is_empty(&self) -> Result<bool, Status> {
+        Ok(self.dir.read_dir().at(self.dir.shown())?.next().is_none())
+    }
+
+    /// When a file was last added or removed.
+    pub(super) fn modified(&self) -> Result<SystemTime, Status> {
+        self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.shown())
     }
 
     /// Whether the crash of an earlier version may have interrupted a copy. These made the description
@@ -145,26 +134,28 @@ impl Images {
         }))
     }
 
-    /// Finishes or removes what a crash has interrupted, and reports everything that is odd.
+    /// Finishes or removes what a crash has interrupted, and reports everything that is odd. Also makes
+    /// the images private, which earlier versions have left readable for all users of the node.
     pub(crate) fn recover(&self) -> Result<(), Status> {
+        make_private(&self.dir);
         let mut files = self.files()?;
         // An unfinished image goes before its description, as `was_copying` expects.
         files.sort();
         for file in files {
             let Some((name, extension)) = hidden(&file) else { continue };
-            tracing::info!(path = %self.dir.join(&file).display(), "ending an interrupted call");
+            tracing::info!(path = %self.dir.join(&file), "ending an interrupted call");
             if let Err(error) = self.end_interrupted(name, extension) {
                 tracing::warn!(error = error.message(), "cannot end an interrupted call");
             }
         }
         for file in self.files()? {
             let odd = match file.rsplit_once('.') {
-                Some((name, "img")) if self.file(name, "json").exists() => None,
+                Some((name, "img")) if self.file(name, "json").exists() => {
+                    make_private(&self.path(name));
+                    None
+                }
                 Some((name, "img" | "json")) => self.get(name).err(),
-                _ => Some(Status::internal(format!(
-                    "{}: unknown file",
-                    self.dir.join(&file).display()
-                ))),
+                _ => Some(Status::internal(format!("{}: unknown file", self.dir.join(&file)))),
             };
             if let Some(odd) = odd {
                 tracing::warn!(reason = odd.message(), "left alone");
@@ -178,7 +169,9 @@ impl Images {
         let path = self.hidden(name, extension);
         match extension {
             // It was complete when the image got its name.
-            "json.new" if image.exists() && !json.exists() => fs::rename(&path, json).at(&path),
+            "json.new" if image.exists() && !json.exists() => {
+                fs::rename(&path, json).at(path.shown())
+            }
             "img.deleted" if !image.exists() => remove(&json).and_then(|()| remove(&path)),
             _ => remove(&path),
         }
@@ -189,24 +182,22 @@ impl Images {
         if !is_file_name(name) {
             return Ok(None);
         }
-        let (json, path) = (self.file(name, "json"), self.file(name, "img"));
-        let missing = |missing: &Path, other: &Path| {
-            let (missing, other) = (missing.display(), other.display());
+        let (json, path) = (self.file(name, "json"), self.path(name));
+        let missing = |missing: &Pinned, other: &Pinned| {
             Status::failed_precondition(format!("{missing} is missing, but {other} exists"))
         };
-        let facts: Facts = match fs::read(&json) {
-            Ok(text) => serde_json::from_slice(&text).map_err(|error| {
-                Status::failed_precondition(format!("{} is damaged: {error}", json.display()))
+        let facts = match self.description(name)? {
+            Some((facts, _)) => facts.map_err(|error| {
+                Status::failed_precondition(format!("{json} is damaged: {error}"))
             })?,
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).at(&json),
-            Err(_) if path.exists() => return Err(missing(&json, &path)),
-            Err(_) => return Ok(None),
+            None if path.exists() => return Err(missing(&json, &path)),
+            None => return Ok(None),
         };
         let file = match fs::metadata(&path) {
             // It may have been deleted since.
             Err(error) if error.kind() == ErrorKind::NotFound && !json.exists() => return Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(missing(&path, &json)),
-            file => file.at(&path)?,
+            file => file.at(path.shown())?,
         };
         Ok(Some(Image {
             id: Id { disk: facts.disk.as_deref(), name }.on(&self.node),
@@ -215,32 +206,28 @@ impl Images {
             // Images of version 0.1 may end in the middle of a sector.
             size: file.len().next_multiple_of(SIZE_UNIT),
             holes: holes(&file),
+            modified: file.mtime(),
             facts,
         }))
     }
 
-    /// All images, also damaged ones, and the bytes that all files take on the disk. Logs nothing.
-    pub(crate) fn scan(&self) -> Result<(Vec<Entry>, u64), Status> {
-        let (mut entries, mut total) = (Vec::new(), 0);
-        for file in fs::read_dir(&self.dir).at(&self.dir)? {
-            let file = file.at(&self.dir)?;
-            // It may have been deleted since.
-            let Ok(metadata) = file.metadata() else { continue };
-            let file = file.file_name().to_string_lossy().into_owned();
-            total += metadata.blocks() * 512;
-            let Some(name) = file.strip_suffix(".img").filter(|it| is_file_name(it)) else {
-                continue;
-            };
-            let text = fs::read(self.file(name, "json")).ok();
-            entries.push(Entry {
-                name: name.to_owned(),
-                size: metadata.len().next_multiple_of(SIZE_UNIT),
-                allocated: metadata.blocks() * 512,
-                facts: text.and_then(|text| serde_json::from_slice(&text).ok()),
-            });
-        }
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok((entries, total))
+    /// The image with this name, also if its description is damaged or missing.
+    pub(crate) fn entry(&self, name: &str) -> Result<Option<Entry>, Status> {
+        let path = self.path(name);
+        let file = match fs::metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file.at(path.shown())?,
+        };
+        // One description that cannot be read must not stop the pool.
+        let (facts, description_bytes) = self.description(name).ok().flatten().unzip();
+        Ok(Some(Entry {
+            name: name.to_owned(),
+            size: file.len().next_multiple_of(SIZE_UNIT),
+            allocated: file.blocks() * 512,
+            description_bytes: description_bytes.unwrap_or(0),
+            modified: (file.mtime(), file.mtime_nsec()),
+            facts: facts.and_then(Result::ok),
+        }))
     }
 
     /// All images that are whole, sorted by name.
@@ -257,36 +244,23 @@ impl Images {
         Ok(images)
     }
 
-    /// Creates an image: a copy of another one, or an empty one with a file system. `copy` returns
-    /// whether the two share their blocks.
-    pub(crate) fn create(
+    /// Creates an image. `fill` gives an empty file its content and size.
+    pub(super) fn create(
         &self,
         name: &str,
-        size: u64,
         mut facts: Facts,
-        from: Option<&Image>,
-        copy: impl Fn(&Image, &File) -> Result<bool, Status>,
+        fill: impl FnOnce(&File, &Pinned, &mut Facts) -> Result<(), Status>,
     ) -> Result<Image, Status> {
-        check_name(name)?;
         let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
-        let mut write = || {
+        let write = || {
             let file = self.begin(name)?;
-            if let Some(from) = from
-                && copy(from, &file)?
-            {
-                facts.shares_blocks = true;
-                facts.reserved = if from.facts.thin && facts.thin { 0 } else { from.size };
-            }
-            resize(&file, size, facts.thin).at(&new_image)?;
-            if let (None, Some(fs)) = (from, facts.fs) {
-                fs.make(&new_image, size, facts.thin)?;
-            }
-            file.sync_all().at(&new_image)?;
+            fill(&file, &new_image, &mut facts)?;
+            file.sync_all().at(new_image.shown())?;
             self.write_facts(name, &facts)?;
             // A crash between the two is made good at the next start.
             let image = self.file(name, "img");
             rename_new(&new_image, &image)?;
-            fs::rename(&new_json, self.file(name, "json")).at(&new_json)?;
+            fs::rename(&new_json, self.file(name, "json")).at(new_json.shown())?;
             self.sync()
         };
         if let Err(error) = write() {
@@ -301,12 +275,11 @@ impl Images {
         &self,
         name: &str,
         fs: FileSystem,
-        function: impl FnOnce(&Path) -> T,
+        function: impl FnOnce(&Pinned) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        check_name(name)?;
         let (path, size) = (self.hidden(name, "img.new"), fs.min_size());
-        let made = self.begin(name).and_then(|file| file.set_len(size).at(&path));
-        let result = made.and_then(|()| fs.make(&path, size, true)).map(|()| function(&path));
+        let made = self.begin(name).and_then(|file| file.set_len(size).at(path.shown()));
+        let result = made.and_then(|()| fs.make(&path, size, true)).and_then(|()| function(&path));
         self.abandon(name);
         result
     }
@@ -315,7 +288,7 @@ impl Images {
     pub(crate) fn update(&self, image: &Image) -> Result<(), Status> {
         let new_json = self.hidden(&image.name, "json.new");
         self.write_facts(&image.name, &image.facts)?;
-        fs::rename(&new_json, self.file(&image.name, "json")).at(&new_json)?;
+        fs::rename(&new_json, self.file(&image.name, "json")).at(new_json.shown())?;
         self.sync()
     }
 
@@ -323,7 +296,9 @@ impl Images {
     pub(crate) fn delete(&self, name: &str) -> Result<(), Status> {
         let (path, deleted) = (self.file(name, "img"), self.hidden(name, "img.deleted"));
         match fs::rename(&path, &deleted) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).at(&path),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(error).at(path.shown());
+            }
             _ => remove(&self.file(name, "json"))?,
         }
         self.sync()?;
@@ -338,15 +313,31 @@ impl Images {
     }
 
     /// The file of an image. It may be missing.
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.file(name, "img")
+    pub(crate) fn path(&self, name: &str) -> Pinned {
+        self.follow(format!("{name}.img"))
+    }
+
+    /// A file in the directory, which may be a symbolic link.
+    pub(super) fn follow(&self, file: impl AsRef<Path>) -> Pinned {
+        self.host.follow(self.dir.join(file))
+    }
+
+    /// The description of an image and its bytes on the disk, if it has that file.
+    fn description(&self, name: &str) -> Result<Option<(serde_json::Result<Facts>, u64)>, Status> {
+        let (path, mut text) = (self.follow(format!("{name}.json")), Vec::with_capacity(1024));
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file.at(path.shown())?,
+        };
+        (&file).take(MAX_DESCRIPTION).read_to_end(&mut text).at(path.shown())?;
+        Ok(Some((serde_json::from_slice(&text), file.metadata().at(path.shown())?.blocks() * 512)))
     }
 
     /// Makes the two files of an unfinished image.
     fn begin(&self, name: &str) -> Result<File, Status> {
         let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
-        File::create(&new_json).at(&new_json)?;
-        File::create(&new_image).at(&new_image)
+        create_private(&new_json)?;
+        create_private(&new_image)
     }
 
     /// What cannot be removed now is removed at the next start.
@@ -359,42 +350,53 @@ impl Images {
 
     fn write_facts(&self, name: &str, facts: &Facts) -> Result<(), Status> {
         let path = self.hidden(name, "json.new");
-        let file = File::create(&path).at(&path)?;
-        serde_json::to_writer(&file, facts).at(&path)?;
-        file.sync_all().at(&path)
+        let file = create_private(&path)?;
+        (&file).write_all(&serde_json::to_vec(facts).at(path.shown())?).at(path.shown())?;
+        file.sync_all().at(path.shown())
     }
 
-    fn file(&self, name: &str, extension: &str) -> PathBuf {
+    fn file(&self, name: &str, extension: &str) -> Pinned {
         self.dir.join(format!("{name}.{extension}"))
     }
 
     /// No image has a name that starts with a dot.
-    fn hidden(&self, name: &str, extension: &str) -> PathBuf {
+    fn hidden(&self, name: &str, extension: &str) -> Pinned {
         self.dir.join(format!(".{name}.{extension}"))
     }
 
     fn files(&self) -> Result<Vec<String>, Status> {
-        let files = fs::read_dir(&self.dir).at(&self.dir)?;
+        let files = fs::read_dir(&self.dir).at(self.dir.shown())?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
-        names.collect::<io::Result<_>>().at(&self.dir)
+        names.collect::<io::Result<_>>().at(self.dir.shown())
     }
 
     /// Makes sure that a crash of the machine does not undo renamed and removed files.
     fn sync(&self) -> Result<(), Status> {
-        File::open(&self.dir).and_then(|dir| dir.sync_all()).at(&self.dir)
+        self.dir.dir().sync_all().at(self.dir.shown())
+    }
+}
+
+impl Entry {
+    /// Its stamp while it is not attached.
+    pub(crate) fn stamp(&self) -> Stamp {
+        if self.facts.is_some() {
+            Stamp::Idle(self.size, self.modified.0)
+        } else {
+            Stamp::Incomplete
+        }
     }
 }
 
 impl Image {
     /// Makes the image larger. A loop device does not see it yet.
     pub(crate) fn grow(&mut self, size: u64) -> Result<(), Status> {
-        let file = File::options().write(true).open(&self.path).at(&self.path)?;
+        let file = File::options().write(true).open(&self.path).at(self.path.shown())?;
         if let Err(error) = resize(&file, size, self.facts.thin) {
             // The disk is full, and a part of the space may be taken.
-            file.set_len(self.size).at(&self.path)?;
-            return Err(error).at(&self.path);
+            file.set_len(self.size).at(self.path.shown())?;
+            return Err(error).at(self.path.shown());
         }
-        file.sync_all().at(&self.path)?;
+        file.sync_all().at(self.path.shown())?;
         self.size = size;
         Ok(())
     }
@@ -402,7 +404,7 @@ impl Image {
     /// Gives an image that ends in the middle of a sector the size that is reported for it.
     pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
         let file = File::options().write(true).open(&self.path);
-        file.and_then(|file| file.set_len(self.size)).at(&self.path)
+        file.and_then(|file| file.set_len(self.size)).at(self.path.shown())
     }
 
     /// Takes the space again that a hole has freed or a restored backup has left out, and fills the
@@ -410,8 +412,8 @@ impl Image {
     pub(crate) fn take_space(&self, available: u64) -> Result<(), Status> {
         let is_needed = !self.facts.thin && self.holes > 0;
         let fits = self.holes <= available;
-        let file = File::options().write(true).open(&self.path).at(&self.path)?;
-        resize(&file, self.size, !is_needed || !fits).at(&self.path)?;
+        let file = File::options().write(true).open(&self.path).at(self.path.shown())?;
+        resize(&file, self.size, !is_needed || !fits).at(self.path.shown())?;
         if is_needed && !fits {
             let Self { holes, id, .. } = self;
             let reason = format!("{id} lacks {holes} bytes, but only {available} are free");
@@ -453,24 +455,39 @@ pub(crate) fn check_name(name: &str) -> Result<(), Status> {
     Err(Status::invalid_argument(format!("invalid name {name:?}: expected {expected}")))
 }
 
-fn remove(path: &Path) -> Result<(), Status> {
+fn create_private(path: &Pinned) -> Result<File, Status> {
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path).at(path.shown())
+}
+
+/// A read-only disk keeps its modes.
+fn make_private(path: &Pinned) {
+    let mode = fs::metadata(path).map_or(0, |file| file.mode());
+    if mode & 0o077 != 0
+        && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & 0o7700))
+        && error.kind() != ErrorKind::ReadOnlyFilesystem
+    {
+        tracing::warn!(%path, %error, "other users of the node can read volumes");
+    }
+}
+
+fn remove(path: &Pinned) -> Result<(), Status> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path.shown()),
         _ => Ok(()),
     }
 }
 
 /// Renames a file, unless the new name is taken.
-fn rename_new(from: &Path, to: &Path) -> Result<(), Status> {
-    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+fn rename_new(from: &Pinned, to: &Pinned) -> Result<(), Status> {
+    match renameat_with(CWD, &**from, CWD, &**to, RenameFlags::NOREPLACE) {
         // Not every file system can do that, such as ZFS before 2.2.
-        Err(Errno::INVAL) if !to.exists() => fs::rename(from, to).at(to),
-        result => result.at(to),
+        Err(Errno::INVAL) if !to.exists() => fs::rename(from, to).at(to.shown()),
+        result => result.at(to.shown()),
     }
 }
 
 /// Sets the size. Without `thin`, all space is taken now, so that no other volume gets it.
-fn resize(file: &File, size: u64, thin: bool) -> io::Result<()> {
+pub(super) fn resize(file: &File, size: u64, thin: bool) -> io::Result<()> {
     if !thin {
         allocate(file, FallocateFlags::empty(), size)?;
     }

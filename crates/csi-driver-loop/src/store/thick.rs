@@ -7,21 +7,20 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 
 use csi_node::At;
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 use tonic::Status;
 
-use crate::discard;
-use crate::images::{allocate, holes};
-use crate::loop_device::Device;
-use crate::space::Disk;
+use super::images::{allocate, holes};
+use crate::host::Pinned;
+use crate::loop_device::{Device, discard};
+use crate::space::Space;
 
 /// The images that keep their space, with what is known about their holes.
 #[derive(Default)]
-pub(crate) struct Thick(Mutex<HashMap<PathBuf, Holes>>);
+pub(super) struct Thick(Mutex<HashMap<String, (Pinned, Holes)>>);
 
 #[derive(Clone, Copy, Default)]
 struct Holes {
@@ -32,38 +31,38 @@ struct Holes {
 
 impl Thick {
     /// Fills the holes that have come since the last time.
-    pub(crate) fn refill(&self, disk: &Disk) {
+    pub(super) fn refill(&self, space: &Space) {
         let images = self.0.lock().clone();
-        for (image, before) in images {
-            let after = before.refill(&image, disk);
-            self.0.lock().entry(image).and_modify(|holes| *holes = after);
+        for (name, (image, before)) in images {
+            let after = before.refill(&image, space);
+            self.0.lock().entry(name).and_modify(|(_, holes)| *holes = after);
         }
     }
 
-    pub(crate) fn keep(&self, image: &Path, device: Device) {
+    pub(super) fn keep(&self, name: &str, image: &Pinned, device: Device) {
         if let Err(error) = discard::turn_off(device) {
-            let (image, error) = (image.display(), error.message());
+            let error = error.message();
             tracing::warn!(%image, error, "cannot turn discards off; fstrim frees space for a moment");
         }
-        self.0.lock().insert(image.to_owned(), Holes::default());
+        self.0.lock().insert(name.to_owned(), (image.clone(), Holes::default()));
     }
 
-    pub(crate) fn forget(&self, image: &Path) {
-        self.0.lock().remove(image);
+    pub(super) fn forget(&self, name: &str) {
+        self.0.lock().remove(name);
     }
 }
 
 impl Holes {
-    fn refill(self, image: &Path, disk: &Disk) -> Self {
+    fn refill(self, image: &Pinned, space: &Space) -> Self {
         if !fs::metadata(image).is_ok_and(|file| holes(&file) > 0 && file.blocks() != self.filled) {
             return self;
         }
-        match fill(image, disk) {
+        match fill(image, space) {
             Ok(filled) => Self { filled, is_reported: false },
             Err(error) => {
                 if !self.is_reported {
-                    let (image, error) = (image.display(), error.message());
-                    tracing::warn!(%image, error, "cannot take all space");
+                    let error = error.message();
+                    tracing::warn!(%image, error, "preallocation failed");
                 }
                 Self { filled: 0, is_reported: true }
             }
@@ -72,20 +71,20 @@ impl Holes {
 }
 
 /// Returns the blocks that the image has afterwards, or 0 if this has to wait.
-fn fill(image: &Path, disk: &Disk) -> Result<u64, Status> {
-    let file = File::options().write(true).open(image).at(image)?;
+fn fill(image: &Pinned, space: &Space) -> Result<u64, Status> {
+    let file = File::options().write(true).open(image).at(image.shown())?;
     // A copy would take this for a write.
     if file.try_lock().is_err() {
         return Ok(0);
     }
-    let (before, available) = (file.metadata().at(image)?, disk.available()?);
+    let (before, available) = (file.metadata().at(image.shown())?, space.spare()?);
     if holes(&before) > available {
         let reason = format!("{} bytes are needed, but only {available} are free", holes(&before));
         return Err(Status::resource_exhausted(reason));
     }
     // An expansion may change the size meanwhile.
-    allocate(&file, FallocateFlags::KEEP_SIZE, before.len()).at(image)?;
-    let after = file.metadata().at(image)?.blocks();
+    allocate(&file, FallocateFlags::KEEP_SIZE, before.len()).at(image.shown())?;
+    let after = file.metadata().at(image.shown())?.blocks();
     // If this has helped, what is left may be a new hole.
     Ok(if after == before.blocks() { after } else { 0 })
 }

@@ -1,20 +1,16 @@
 //! Whether a loop device takes discards. Each one makes a hole in its image.
 
-use std::fs::{self, File};
-use std::io;
+use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
 use csi_node::At;
 use rustix::io::Errno;
-use rustix::ioctl::{IntegerSetter, Opcode, ioctl};
 use tonic::Status;
 
-use crate::loop_device::Device;
+use super::{Device, control};
 
 const LIMIT: &str = "queue/discard_max_bytes";
-const LOOP_CTL_ADD: Opcode = 0x4c80;
-const LOOP_CTL_REMOVE: Opcode = 0x4c81;
 
 pub(crate) fn turn_off(device: Device) -> Result<(), Status> {
     // The kernel stops the device for a moment to change it.
@@ -38,10 +34,10 @@ pub(crate) fn restore(device: Device) {
             return;
         }
         // The kernel refuses while the device is attached or open.
-        match control::<LOOP_CTL_REMOVE>(device) {
+        match control::remove(device) {
             Ok(()) => {
                 // Fails if another program has needed a new device meanwhile.
-                let _ = control::<LOOP_CTL_ADD>(device);
+                let _ = control::add(device);
                 return;
             }
             Err(error) if Errno::from_io_error(&error) == Some(Errno::BUSY) => {
@@ -52,11 +48,4 @@ pub(crate) fn restore(device: Device) {
             }
         }
     }
-}
-
-#[expect(unsafe_code, reason = "no crate removes a loop device, and neither does losetup 2.38")]
-fn control<const REQUEST: Opcode>(device: Device) -> io::Result<()> {
-    let control = File::open("/dev/loop-control")?;
-    // SAFETY: both requests take the number of a device by value, and touch no memory of ours.
-    Ok(unsafe { ioctl(control, IntegerSetter::<REQUEST>::new_usize(device.0 as usize)) }?)
 }

@@ -1,0 +1,150 @@
+//! `confirm-disk` and `forget-disk`: the operator decides what the driver cannot know.
+//!
+//! Both only write a file next to the notes. The driver acts on it within seconds, or when it starts.
+
+use std::fs::File;
+use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::Subcommand;
+
+use super::evidence::{Evidence, Inspection};
+use super::notes::Stamp;
+use super::survey::{DriverArgs, Survey};
+use super::verdict::{Verdict, decide};
+use crate::id::{is_disk, is_label};
+use crate::pool::Health;
+use crate::prompt::{Consent, printable};
+
+/// How long `confirm-disk` waits for the driver.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Subcommand)]
+pub(crate) enum DiskCommand {
+    /// Make a pool use the copy of a disk that is in its directory now
+    ///
+    /// Run it in the driver's container when a pool is refused as a possibly outdated copy, and the
+    /// original disk is lost or unwanted. The original is refused from then on. No image is changed.
+    ConfirmDisk {
+        /// Name of the pool, such as `default`
+        pool: String,
+        #[command(flatten)]
+        driver: DriverArgs,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Make the node forget a disk that is lost or has moved, so that its volumes count as deleted
+    ///
+    /// Run it in the driver's container. It changes no image and no object in the cluster.
+    ForgetDisk {
+        /// ID of the disk, as the pool's fault names it
+        disk: String,
+        #[command(flatten)]
+        driver: DriverArgs,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+impl DiskCommand {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let (Self::ConfirmDisk { driver, .. } | Self::ForgetDisk { driver, .. }) = &self;
+        let dir = driver.endpoint.path().parent();
+        ensure!(dir.is_some_and(|dir| dir.is_dir()), "no driver runs at {}", driver.endpoint);
+        match &self {
+            Self::ConfirmDisk { pool, consent, .. } => confirm(&driver.survey()?, pool, consent),
+            Self::ForgetDisk { disk, consent, .. } => forget(&driver.survey()?, disk, consent),
+        }
+    }
+}
+
+fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<ExitCode> {
+    let (_, mut pools) = survey.pools();
+    let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone())).join(", ");
+    pools.retain(|pool| pool.name == name);
+    // A note may remember another directory under the same name.
+    let troubled = survey.notes.troubled().map(|it| it.pools).unwrap_or_default();
+    let pool = troubled.iter().find(|pool| pool.name == name).or(pools.first());
+    let pool = pool.with_context(|| {
+        format!(
+            "pool {name:?} is unknown or needs no confirmation; this node has notes on: {names}"
+        )
+    })?;
+    let evidence = survey.with_pool(pool, |found| Ok(found.evidence));
+    let evidence = evidence.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
+    if let Some(health) = Health::of(decide(&Evidence { is_confirmed: true, ..evidence.clone() })) {
+        bail!("pool {name} has no copy of its disk: {}", health.reason);
+    }
+    let is_refused = decide(&Evidence { is_confirmed: false, ..evidence.clone() }) != Verdict::Here;
+    let is_tentative = evidence.generation.as_ref().is_some_and(|it| it.is_tentative);
+    let effects = effects(&evidence, is_refused);
+    if !is_refused && !is_tentative && effects.is_empty() {
+        println!("Pool {name} already uses {}.", pool.dir.display());
+        return Ok(ExitCode::SUCCESS);
+    }
+    println!("Pool {name} will use what is in {} now.", pool.dir.display());
+    effects.iter().for_each(|effect| println!("  {}", printable(effect)));
+    println!("Volumes that are not in this directory will count as deleted.");
+    if !consent.ask()? {
+        return Ok(ExitCode::FAILURE);
+    }
+    survey.notes.confirm(name, &evidence.confirmation()).context("cannot save the confirmation")?;
+    let start = Instant::now();
+    while survey.notes.confirmation(name).is_some() {
+        if start.elapsed() > PATIENCE {
+            println!("The confirmation is saved. The driver has not acted on it yet; see its log.");
+            return Ok(ExitCode::SUCCESS);
+        }
+        sleep(Duration::from_millis(50));
+    }
+    println!("The driver has read the confirmation.");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// How the images in the directory differ from those that the node has noted.
+fn effects(evidence: &Evidence, is_refused: bool) -> Vec<String> {
+    let noted = evidence.own_note().into_iter().flat_map(|(_, note)| note.images.iter().flatten());
+    let effect = |(key, noted): (&String, &Stamp)| match (noted, evidence.images.get(key)) {
+        (Stamp::Elsewhere, Some(_)) => Some(format!("{key} may have older data")),
+        (Stamp::Incomplete, _) => None,
+        _ if !is_refused => None,
+        (_, None) => Some(format!("{key} is missing")),
+        (_, Some(found)) => (found != noted).then(|| format!("{key} may have older data")),
+    };
+    noted.filter_map(effect).collect()
+}
+
+fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<ExitCode> {
+    let is_id = is_disk(disk) || disk.strip_prefix('_').is_some_and(is_label);
+    ensure!(is_id, "expected the ID of a disk, such as fast-95421917, got {disk:?}");
+    for pool in survey.pools().1 {
+        let wanted = disk.to_owned();
+        let is_in_use = move |Inspection { evidence, dir, .. }| {
+            let is_locked =
+                || dir.is_some_and(|dir| File::open(dir).is_ok_and(|it| it.try_lock().is_err()));
+            Ok(evidence.disk == Some(wanted) && decide(&evidence) == Verdict::Here && is_locked())
+        };
+        let is_in_use = survey.with_pool(&pool, is_in_use).unwrap_or(false);
+        ensure!(!is_in_use, "pool {} uses the disk {disk}; unmount it first", pool.name);
+    }
+    match survey.notes.all().into_iter().find(|(id, _)| id == disk) {
+        None if survey.notes.is_forgotten(disk) || !is_disk(disk) => {
+            println!("The node has already forgotten the disk {disk}.");
+            return Ok(ExitCode::SUCCESS);
+        }
+        None => println!("The node has no note on the disk {disk}."),
+        Some((_, note)) => {
+            println!("The node will forget the disk {disk} of pool {}.", note.pool);
+            note.images.iter().flatten().for_each(|(key, _)| println!("  {}", printable(key)));
+        }
+    }
+    println!("Its volumes and snapshots will count as deleted, unless a pool has their images.");
+    println!("An old copy of the disk will no longer be refused.");
+    if !consent.ask()? {
+        return Ok(ExitCode::FAILURE);
+    }
+    survey.notes.forget(disk).context("cannot remove the note")?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,99 @@
+//! The two files by which a disk identifies itself: `disk-id` and `generation`.
+//!
+//! A copy of a disk has the same ID. As in mdadm, a counter tells an old copy from the disk: the
+//! driver advances it whenever the images change, first on the disk and then in the node's note.
+
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::time::UNIX_EPOCH;
+
+use csi_node::At;
+use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, open};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use crate::host::Pinned;
+use crate::id::is_disk;
+
+pub(crate) const DISK_ID: &str = "disk-id";
+pub(crate) const GENERATION: &str = "generation";
+
+/// The file fills a block. Btrfs would keep a smaller file in its metadata, where a direct read does
+/// not reach the disk.
+const LENGTH: usize = 4096;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Generation {
+    pub(crate) disk: String,
+    pub(crate) number: u64,
+    /// The pool has never had an image, and its directory may be the mount point of a late disk.
+    #[serde(default)]
+    pub(crate) is_tentative: bool,
+    /// When the file was created, or else its inode number. `cp`, `tar` and `rsync` do not keep this.
+    #[serde(skip)]
+    pub(crate) birth: u64,
+}
+
+impl Generation {
+    /// None if the file is missing or damaged.
+    pub(crate) fn read(pool: &Pinned) -> Result<Option<Self>, Status> {
+        let parse = |(text, file): (Vec<u8>, Metadata)| {
+            Some(Self { birth: birth(&file), ..serde_json::from_slice(&text).ok()? })
+        };
+        Ok(read(&pool.join(GENERATION))?.and_then(parse))
+    }
+
+    /// Overwrites the file in place, which also works on a full disk. The text is within one sector,
+    /// so a power cut cannot tear it.
+    pub(crate) fn write(&mut self, pool: &Pinned) -> io::Result<()> {
+        let mut options = File::options();
+        let file = options.write(true).create(true).mode(0o600).open(pool.join(GENERATION))?;
+        let before = file.metadata()?;
+        if before.len() == 0 {
+            // Only Btrfs has this flag, which also turns compression off.
+            _ = ioctl_getflags(&file).and_then(|it| ioctl_setflags(&file, it | IFlags::NOCOW));
+        }
+        let mut text = serde_json::to_vec(self)?;
+        text.resize(LENGTH - 1, b' ');
+        text.push(b'\n');
+        file.write_all_at(&text, 0)?;
+        file.sync_data()?;
+        if before.len() == 0 {
+            file.sync_all()?;
+            pool.dir().sync_all()?;
+        }
+        self.birth = birth(&before);
+        Ok(())
+    }
+}
+
+/// None if the file is missing or damaged.
+pub(crate) fn read_disk_id(pool: &Pinned) -> Result<Option<String>, Status> {
+    let text = read(&pool.join(DISK_ID))?.map(|(text, _)| text).unwrap_or_default();
+    Ok(Some(String::from_utf8_lossy(&text).trim().to_owned()).filter(|id| is_disk(id)))
+}
+
+/// A new access time would wake an idle disk.
+fn read(path: &Pinned) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
+    let open = |flags| open(&**path, flags | OFlags::CLOEXEC, Mode::empty());
+    let read = || {
+        let file = File::from(match open(OFlags::NOATIME) {
+            Err(Errno::PERM) => open(OFlags::empty())?,
+            file => file?,
+        });
+        let mut text = Vec::with_capacity(LENGTH);
+        (&file).take(LENGTH as u64).read_to_end(&mut text)?;
+        io::Result::Ok((text, file.metadata()?))
+    };
+    match read() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        found => found.map(Some).at(path.shown()),
+    }
+}
+
+fn birth(file: &Metadata) -> u64 {
+    let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    created.map(|time| time.as_nanos() as u64).filter(|time| *time > 0).unwrap_or(file.ino())
+}

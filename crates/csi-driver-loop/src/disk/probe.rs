@@ -1,0 +1,68 @@
+//! Notices a dead disk, for which the kernel's cache still answers, and lets an idle disk spin down.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use csi_identity::Mount;
+use csi_node::At;
+use rustix::fs::{major, minor};
+use rustix::io::Errno;
+use tonic::Status;
+
+use super::generation::{DISK_ID, GENERATION};
+use crate::host::Pinned;
+use crate::system::read_direct;
+
+const INTERVAL: Duration = Duration::from_secs(8);
+
+pub(crate) struct Probe {
+    /// The directory of the block device in sysfs, if the file system has a device.
+    sysfs: Option<PathBuf>,
+    signs: [Option<String>; 3],
+    last_read: Instant,
+}
+
+impl Probe {
+    pub(crate) fn new(mount: &Mount) -> Self {
+        // Btrfs has a device number of its own.
+        let number = match major(mount.device) {
+            0 if mount.source.starts_with("/dev") => {
+                fs::metadata(&mount.source).ok().map(|it| it.rdev())
+            }
+            0 => None,
+            _ => Some(mount.device),
+        };
+        let sysfs = number.map(|it| format!("/sys/dev/block/{}:{}", major(it), minor(it)).into());
+        Self { signs: signs(sysfs.as_deref()), sysfs, last_read: Instant::now() }
+    }
+
+    /// Reads from the disk only while a volume is attached, or if its device has changed in sysfs.
+    pub(crate) fn check(&mut self, pool: &Pinned, is_in_use: bool) -> Result<(), Status> {
+        let signs = signs(self.sysfs.as_deref());
+        if signs != self.signs || (is_in_use && self.last_read.elapsed() > INTERVAL) {
+            read_from_disk(pool)?;
+            (self.signs, self.last_read) = (signs, Instant::now());
+        }
+        Ok(())
+    }
+}
+
+/// Reads past the kernel's cache. Not every file system can do that.
+pub(crate) fn read_from_disk(pool: &Pinned) -> Result<(), Status> {
+    for file in [GENERATION, DISK_ID] {
+        match read_direct(&pool.join(file)) {
+            Ok(_) | Err(Errno::INVAL | Errno::OPNOTSUPP) => break,
+            Err(Errno::NOENT) => {}
+            Err(error) => return Err(error).at(pool.shown()),
+        }
+    }
+    Ok(())
+}
+
+/// They change when a disk drops off its bus or goes offline. A partition has its state one level up.
+fn signs(sysfs: Option<&Path>) -> [Option<String>; 3] {
+    ["size", "device/state", "../device/state"]
+        .map(|file| fs::read_to_string(sysfs?.join(file)).ok())
+}

@@ -1,0 +1,190 @@
+//! The directories and mounts of the node, as they are now.
+//!
+//! A bind mount in a container keeps the disk that was there when the container started, and mount
+//! propagation does not remove it. So the driver opens its pools in the mount namespace of the
+//! container runtime, which it finds through the node's `/proc`.
+
+mod fstab;
+mod pinned;
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Read, Seek};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{self, Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::Context;
+use csi_identity::{Mount, Mounts};
+use csi_node::At;
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2};
+use rustix::io::Errno;
+use tonic::Status;
+
+pub(crate) use self::pinned::Pinned;
+
+/// Where the node's `/proc` is.
+#[derive(clap::Args)]
+#[group(skip)]
+pub(crate) struct HostArgs {
+    /// Open the pools on the node, whose /proc is mounted at DIR
+    ///
+    /// The driver then notices each disk that the node mounts or unmounts. By default, it uses
+    /// /host/proc if that exists, and otherwise the mounts of its own container.
+    #[arg(long, value_name = "DIR")]
+    host_proc: Option<PathBuf>,
+}
+
+pub(crate) struct Host {
+    root: Pinned,
+    /// False if the driver uses its own mounts.
+    is_outside: bool,
+    mount_table: Mutex<File>,
+}
+
+/// Where a directory is, or where it would be created.
+pub(crate) struct Place {
+    /// The path on its file system: `/` for a whole disk.
+    pub(crate) on_disk: PathBuf,
+    pub(crate) mount: Mount,
+    /// Whether the directory, or its nearest existing parent, is empty and has nothing mounted.
+    pub(crate) may_be_mount_point: bool,
+    /// The directory or its nearest existing parent, and the rest of the path.
+    existing: (Pinned, PathBuf),
+}
+
+impl HostArgs {
+    pub(crate) fn find(&self) -> anyhow::Result<Host> {
+        let usual = Some(Path::new("/host/proc")).filter(|dir| dir.join("self").exists());
+        let Some(proc) = self.host_proc.as_deref().or(usual) else {
+            return Ok(Host::of(Path::new("/proc/self"), false)?);
+        };
+        let find = || match ancestor_outside(proc)? {
+            Some(process) => Host::of(&process, true),
+            None => Host::of(Path::new("/proc/self"), false),
+        };
+        // `runc exec` ends right after it has started a process, which then gets another parent.
+        let mut host = find();
+        for _ in 0..10 {
+            if host.is_ok() {
+                break;
+            }
+            sleep(Duration::from_millis(20));
+            host = find();
+        }
+        host.with_context(|| format!("cannot reach the node's mounts through {}", proc.display()))
+    }
+}
+
+impl Host {
+    /// Opens a directory. The result keeps its disk in use.
+    pub(crate) fn open_dir(&self, dir: &Path) -> io::Result<Pinned> {
+        Ok(Pinned::new(self.open(dir, OFlags::DIRECTORY)?, dir))
+    }
+
+    /// A symbolic link with an absolute target means a path on the node.
+    pub(crate) fn follow(&self, path: Pinned) -> Pinned {
+        let target = self.is_outside.then(|| fs::read_link(&path).ok()).flatten();
+        match target.as_ref().and_then(|target| target.strip_prefix("/").ok()) {
+            Some(target) => self.root.join(target).shown_as(path.shown()),
+            None => path,
+        }
+    }
+
+    /// The path of a directory without symbolic links.
+    pub(crate) fn real_path(&self, dir: &Pinned) -> io::Result<PathBuf> {
+        let (root, path) = (fs::read_link(&self.root)?, fs::read_link(dir)?);
+        Ok(Path::new("/").join(path.strip_prefix(root).unwrap_or(&path)))
+    }
+
+    pub(crate) fn place(&self, dir: &Path) -> Result<Place, Status> {
+        let absolute = path::absolute(dir).at(dir)?;
+        let (existing, rest) = self.nearest(&absolute).at(dir)?;
+        let path = self.real_path(&existing).at(dir)?.join(rest);
+        let mounts = self.mounts().at("the node's mount table")?;
+        let no_mount = || Status::internal(format!("{}: no mount", path.display()));
+        let mount = mounts.above(&path).ok_or_else(no_mount)?.clone();
+        let on_disk = mount.root.join(path.strip_prefix(&mount.point).map_err(|_| no_mount())?);
+        let is_empty = existing.read_dir().at(dir)?.next().is_none();
+        let may_be_mount_point = is_empty && !existing.is_mount_point().at(dir)?;
+        Ok(Place { on_disk, mount, may_be_mount_point, existing: (existing, rest.to_owned()) })
+    }
+
+    pub(crate) fn is_mounted(&self, point: &Path) -> bool {
+        self.open_dir(point).and_then(|dir| dir.is_mount_point()).unwrap_or(false)
+    }
+
+    /// A mount point at or above a directory that `/etc/fstab` lists, and that has no disk now.
+    pub(crate) fn late_mount(&self, dir: &Path) -> Option<PathBuf> {
+        let text = io::read_to_string(self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?);
+        let text = text.ok()?;
+        fstab::mount_points(&text).find(|point| dir.starts_with(point) && !self.is_mounted(point))
+    }
+
+    fn of(process: &Path, is_outside: bool) -> io::Result<Self> {
+        let root = Pinned::new(File::open(process.join("root"))?, Path::new("/"));
+        let mount_table = Mutex::new(File::open(process.join("mountinfo"))?);
+        Ok(Self { root, is_outside, mount_table })
+    }
+
+    fn mounts(&self) -> io::Result<Mounts> {
+        let (mut table, mut text) = (self.mount_table.lock(), Vec::new());
+        table.rewind()?;
+        table.read_to_end(&mut text)?;
+        Ok(Mounts::parse(&text))
+    }
+
+    fn open(&self, path: &Path, flags: OFlags) -> io::Result<File> {
+        let flags = flags | OFlags::CLOEXEC;
+        if !self.is_outside {
+            return Ok(open(path, flags, Mode::empty())?.into());
+        }
+        loop {
+            match openat2(self.root.dir(), path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
+                // The kernel could not follow `..` safely, because of a rename or a mount.
+                Err(Errno::AGAIN) => sleep(Duration::from_millis(1)),
+                file => return Ok(file?.into()),
+            }
+        }
+    }
+
+    /// The longest part of an absolute path that exists, and the rest.
+    fn nearest<'a>(&self, dir: &'a Path) -> io::Result<(Pinned, &'a Path)> {
+        for part in dir.ancestors() {
+            match self.open_dir(part) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                found => return Ok((found?, dir.strip_prefix(part).unwrap_or(dir))),
+            }
+        }
+        Err(ErrorKind::NotFound.into())
+    }
+}
+
+impl Place {
+    /// Creates the directory as a private one, and its parents with the usual mode.
+    pub(crate) fn create_dir(&self, shown: &Path) -> Result<Pinned, Status> {
+        let (existing, rest) = &self.existing;
+        fs::create_dir_all(existing.join(rest.parent().unwrap_or(rest))).at(shown)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(existing.join(rest)).at(shown)?;
+        Ok(Pinned::new(File::open(existing.join(rest)).at(shown)?, shown))
+    }
+}
+
+/// The nearest ancestor of this process that has other mounts. That is the container runtime, which
+/// also resolves the `hostPath` volumes of pods. Process 1 may be in yet another namespace.
+fn ancestor_outside(proc: &Path) -> io::Result<Option<PathBuf>> {
+    let mut process = proc.join("self");
+    let own = fs::read_link(process.join("ns/mnt"))?;
+    loop {
+        let status = fs::read(process.join("status"))?;
+        let status = String::from_utf8_lossy(&status);
+        match status.lines().find_map(|line| line.strip_prefix("PPid:")).map(str::trim) {
+            None | Some("0") => return Ok(None),
+            Some(parent) => process = proc.join(parent),
+        }
+        if fs::read_link(process.join("ns/mnt"))? != own {
+            return Ok(Some(process));
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! The mounts that a node expects at boot.
+
+use std::path::PathBuf;
+
+/// The mount points in the text of an `/etc/fstab`, except `/` and those with `noauto`.
+pub(super) fn mount_points(text: &str) -> impl Iterator<Item = PathBuf> {
+    text.lines().filter_map(|line| {
+        let mut fields = line.split([' ', '\t']).filter(|field| !field.is_empty());
+        let (source, point) = (fields.next()?, fields.next()?);
+        let is_manual = fields.nth(1).is_some_and(|it| it.split(',').any(|it| it == "noauto"));
+        let point = PathBuf::from(point.replace(r"\040", " ").replace(r"\011", "\t"));
+        let is_expected = !source.starts_with('#') && !is_manual;
+        (is_expected && point.is_absolute() && point.parent().is_some()).then_some(point)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn only_mounts_that_happen_at_boot_count() {
+        let text = "# /dev/sdz /old ext4\nUUID=1 / ext4 defaults 0 1\n/swap none swap sw\n\n\
+                    \tLABEL=a\t/mnt/my\\040disk  xfs nofail\n/dev/sr0 /cd auto user,noauto\nalone";
+        assert_eq!(Vec::from_iter(mount_points(text)), [PathBuf::from("/mnt/my disk")]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn other_lines_do_not_hide_an_entry(noise in "\\PC{0,40}", point in "/[a-z][a-z ]{0,9}") {
+            let text = format!("{noise}\nUUID=1 {} xfs\n{noise}", point.replace(' ', r"\040"));
+            prop_assert!(mount_points(&text).any(|found| found.as_os_str() == &*point));
+        }
+    }
+}

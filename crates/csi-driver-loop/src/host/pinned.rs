@@ -1,0 +1,96 @@
+//! Paths that stay on one disk, whatever is mounted or unmounted later.
+
+use std::fmt::{self, Display, Formatter};
+use std::fs::{self, File};
+use std::io;
+use std::ops::Deref;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+
+use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
+use tonic::Status;
+
+/// With our process ID instead of `self`, the paths also work for tools such as `mkfs`.
+static OPEN_FILES: LazyLock<PathBuf> = LazyLock::new(|| {
+    Path::new("/proc").join(fs::read_link("/proc/self").unwrap_or("self".into())).join("fd")
+});
+
+/// A path below an open directory. A call that has begun on a disk ends on the same disk, and never
+/// writes under its mount point.
+///
+/// The path leads through `/proc`. Do not canonicalize it, and use [`shown`](Self::shown) in messages.
+#[derive(Clone)]
+pub(crate) struct Pinned {
+    dir: Arc<File>,
+    path: PathBuf,
+    shown: PathBuf,
+}
+
+impl Pinned {
+    pub(crate) fn new(dir: File, shown: &Path) -> Self {
+        let path = OPEN_FILES.join(dir.as_raw_fd().to_string());
+        Self { dir: Arc::new(dir), path, shown: shown.to_owned() }
+    }
+
+    pub(crate) fn join(&self, name: impl AsRef<Path>) -> Self {
+        let (path, shown) = (self.path.join(&name), self.shown.join(&name));
+        Self { dir: Arc::clone(&self.dir), path, shown }
+    }
+
+    /// The path as people know it.
+    pub(crate) fn shown(&self) -> &Path {
+        &self.shown
+    }
+
+    pub(crate) fn shown_as(self, shown: &Path) -> Self {
+        Self { shown: shown.to_owned(), ..self }
+    }
+
+    /// Puts the path that people know into the error of a library or a tool.
+    pub(crate) fn reword(&self, error: &Status) -> Status {
+        let message = error.message().replace(&*self.path.to_string_lossy(), &self.to_string());
+        Status::new(error.code(), message)
+    }
+
+    /// The directory that was opened.
+    pub(crate) fn dir(&self) -> &File {
+        &self.dir
+    }
+
+    /// Whether the directory that was opened is the root of a mount.
+    pub(crate) fn is_mount_point(&self) -> io::Result<bool> {
+        let found = statx(self.dir(), "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;
+        Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    }
+
+    /// Whether two open directories are the same directory on the same mount.
+    pub(crate) fn is_same_dir(&self, other: &Self) -> io::Result<bool> {
+        let identity = |path: &Self| {
+            let wanted = StatxFlags::INO | StatxFlags::MNT_ID;
+            let found = statx(path.dir(), "", AtFlags::EMPTY_PATH, wanted)?;
+            io::Result::Ok((found.stx_mnt_id, found.stx_dev_minor, found.stx_ino))
+        };
+        Ok(identity(self)? == identity(other)?)
+    }
+}
+
+impl Deref for Pinned {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl AsRef<Path> for Pinned {
+    fn as_ref(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Display for Pinned {
+    fn fmt(&self, formatter: &mut Formatter) -> fmt::Result {
+        self.shown.display().fmt(formatter)
+    }
+}

@@ -1,0 +1,154 @@
+//! The kernel's requests for loop devices.
+//!
+//! `losetup` cannot attach a [`Pinned`](crate::host::Pinned) path, because it resolves the path again.
+//! It would also outlive a killed driver, and attach an image a second time.
+
+use std::ffi::c_void;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::ptr;
+use std::thread::sleep;
+use std::time::Duration;
+
+use linux_raw_sys::loop_device::{
+    LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LO_FLAGS_READ_ONLY, LOOP_CONFIGURE, LOOP_CTL_ADD,
+    LOOP_CTL_GET_FREE, LOOP_CTL_REMOVE, loop_config, loop_info64,
+};
+use rustix::io::Errno;
+use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl};
+
+use super::Device;
+
+/// Other programs and other calls compete for the same free device.
+const ATTEMPTS: u64 = 200;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) sector_size: u32,
+    pub(crate) is_read_only: bool,
+    /// The kernel detaches such a device after its last use, also when the driver is gone.
+    pub(crate) is_temporary: bool,
+}
+
+enum Request {
+    GetFree,
+    Add(Device),
+    Remove(Device),
+    Configure(Box<loop_config>),
+}
+
+/// Attaches an image to a free device. Returns the device, and opens it for reading.
+pub(super) fn attach(image: &File, name: &Path, settings: Settings) -> io::Result<(Device, File)> {
+    let attempt = || {
+        let device = Device(control(Request::GetFree)?.cast_unsigned());
+        let writable =
+            File::options().read(true).write(!settings.is_read_only).open(device.path())?;
+        send(&writable, Request::Configure(Box::new(config(image, name, settings))))?;
+        // Some kernels do not mount a device that is open for writing.
+        io::Result::Ok((device, File::open(device.path())?))
+    };
+    for pause in 1..ATTEMPTS {
+        match attempt() {
+            Err(error) if is_taken(&error) => sleep(Duration::from_millis(pause.min(20))),
+            result => return result,
+        }
+    }
+    attempt()
+}
+
+pub(super) fn add(device: Device) -> io::Result<()> {
+    control(Request::Add(device)).map(drop)
+}
+
+pub(super) fn remove(device: Device) -> io::Result<()> {
+    control(Request::Remove(device)).map(drop)
+}
+
+/// Whether somebody else has taken or replaced the free device.
+fn is_taken(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::NotFound
+        || matches!(Errno::from_io_error(error), Some(Errno::BUSY | Errno::NXIO | Errno::AGAIN))
+}
+
+fn config(image: &File, name: &Path, settings: Settings) -> loop_config {
+    let mut lo_file_name = [0; 64];
+    lo_file_name[..63]
+        .iter_mut()
+        .zip(name.as_os_str().as_bytes())
+        .for_each(|(to, byte)| *to = *byte);
+    let flags = [
+        // Otherwise direct I/O depends on the disk, and on whether the image shares blocks.
+        (LO_FLAGS_DIRECT_IO, true),
+        (LO_FLAGS_READ_ONLY, settings.is_read_only),
+        (LO_FLAGS_AUTOCLEAR, settings.is_temporary),
+    ];
+    let info = loop_info64 {
+        lo_flags: flags
+            .into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .map(|(flag, _)| flag as u32)
+            .sum(),
+        lo_file_name,
+        lo_device: 0,
+        lo_inode: 0,
+        lo_rdevice: 0,
+        lo_offset: 0,
+        lo_sizelimit: 0,
+        lo_number: 0,
+        lo_encrypt_type: 0,
+        lo_encrypt_key_size: 0,
+        lo_crypt_name: [0; 64],
+        lo_encrypt_key: [0; 32],
+        lo_init: [0; 2],
+    };
+    let (fd, block_size) = (image.as_raw_fd().cast_unsigned(), settings.sector_size);
+    loop_config { fd, block_size, info, __reserved: [0; 8] }
+}
+
+fn control(request: Request) -> io::Result<IoctlOutput> {
+    send(&File::open("/dev/loop-control")?, request)
+}
+
+#[expect(unsafe_code, reason = "no crate has LOOP_CONFIGURE and LOOP_CTL_REMOVE")]
+fn send(file: &File, request: Request) -> io::Result<IoctlOutput> {
+    // SAFETY: callers pass /dev/loop-control or a loop device.
+    Ok(unsafe { ioctl(file, request) }?)
+}
+
+// SAFETY: each request has the argument that <linux/loop.h> defines for it. That is a number, or a
+// `loop_config` that the kernel only reads, and that lives until the call returns.
+#[expect(unsafe_code, reason = "see `send`")]
+unsafe impl Ioctl for Request {
+    type Output = IoctlOutput;
+
+    const IS_MUTATING: bool = false;
+
+    fn opcode(&self) -> Opcode {
+        (match self {
+            Self::GetFree => LOOP_CTL_GET_FREE,
+            Self::Add(_) => LOOP_CTL_ADD,
+            Self::Remove(_) => LOOP_CTL_REMOVE,
+            Self::Configure(_) => LOOP_CONFIGURE,
+        }) as Opcode
+    }
+
+    fn as_ptr(&mut self) -> *mut c_void {
+        match self {
+            Self::GetFree => ptr::null_mut(),
+            Self::Add(device) | Self::Remove(device) => {
+                ptr::without_provenance_mut(device.0 as usize)
+            }
+            Self::Configure(config) => ptr::from_mut(&mut **config).cast(),
+        }
+    }
+
+    unsafe fn output_from_ptr(
+        output: IoctlOutput,
+        _: *mut c_void,
+    ) -> rustix::io::Result<IoctlOutput> {
+        Ok(output)
+    }
+}

@@ -1,0 +1,24 @@
+//! Lets images on Btrfs keep the blocks that were allocated for them.
+
+use csi_node::At;
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+use tonic::Status;
+
+use crate::store::images::Images;
+
+/// Turns copy-on-write off. Otherwise each write takes new blocks, and a full disk stops volumes that
+/// have their space.
+///
+/// Images with and without this attribute cannot share blocks, so it needs two empty directories.
+pub(crate) fn keep_blocks(all: &[Images; 2]) -> Result<(), Status> {
+    let are_new = all[0].is_empty()? && all[1].is_empty()?;
+    for Images { dir, .. } in all {
+        let flags = ioctl_getflags(dir.dir()).at(dir.shown())?;
+        if !flags.contains(IFlags::NOCOW)
+            && (!are_new || ioctl_setflags(dir.dir(), flags | IFlags::NOCOW).is_err())
+        {
+            tracing::warn!(%dir, "without the attribute C, a full disk stops volumes");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! The description of an image: the JSON file next to it.
+
+use std::ops::Not;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use super::images::Image;
+use crate::file_system::FileSystem;
+
+/// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
+/// again.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(crate) struct Facts {
+    /// None for raw block volumes.
+    pub(crate) fs: Option<FileSystem>,
+    /// Takes space only when it is written.
+    #[serde(default)]
+    pub(crate) thin: bool,
+    #[serde(default)]
+    pub(crate) source: Option<Source>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) created: Option<SystemTime>,
+    /// The bytes that versions before 0.2.0 reserve for shared blocks, also after a rollback.
+    #[serde(default)]
+    pub(crate) reserved: u64,
+    /// Whether it was created as a raw block volume, and has got its file system from its user.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(crate) was_raw: bool,
+    /// Whether it was created with the blocks of its source, and not with a copy of them.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(crate) shares_blocks: bool,
+    /// The disk that its ID names. None if it was created in the default pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) disk: Option<String>,
+    /// The first of the images that have got blocks from each other, if this image is a later member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) family: Option<String>,
+    /// The PVC or VolumeSnapshot that it was created for, as `namespace/name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) claim: Option<String>,
+}
+
+/// The ID of what an image was copied from.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Source {
+    Volume(String),
+    Snapshot(String),
+}
+
+impl Facts {
+    pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
+        let (created, disk, claim) = (Some(SystemTime::now()), None, None);
+        Self {
+            fs,
+            thin,
+            source,
+            created,
+            reserved: 0,
+            was_raw: false,
+            shares_blocks: false,
+            disk,
+            family: None,
+            claim,
+        }
+    }
+
+    /// Records that a new image has got the blocks of another image.
+    pub(super) fn share_blocks_of(&mut self, source: &Image) {
+        self.shares_blocks = true;
+        self.reserved = if source.facts.thin && self.thin { 0 } else { source.size };
+        self.family = Some(source.facts.family(&source.name).to_owned());
+    }
+
+    /// The family of the image with this name.
+    pub(super) fn family<'a>(&'a self, name: &'a str) -> &'a str {
+        let source = self.source.as_ref().filter(|_| self.is_stray()).map(Source::name);
+        self.family.as_deref().or(source).unwrap_or(name)
+    }
+
+    /// Whether it has got blocks from another image, and its version has recorded no family.
+    pub(super) fn is_stray(&self) -> bool {
+        self.family.is_none() && (self.shares_blocks || self.reserved > 0)
+    }
+}
+
+impl Source {
+    /// The rest of the ID changes when the disk moves to another node.
+    pub(crate) fn name(&self) -> &str {
+        self.id().rsplit('/').next().unwrap_or_default()
+    }
+
+    pub(crate) fn id(&self) -> &str {
+        match self {
+            Self::Volume(id) | Self::Snapshot(id) => id,
+        }
+    }
+}
