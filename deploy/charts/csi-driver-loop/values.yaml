@@ -8,17 +8,22 @@ kubeletDir: /var/lib/kubelet
 # Where the volumes of the pool `default` are stored on each node. It stays when the chart is uninstalled.
 dataDir: /var/lib/csi-driver-loop
 
-# More pools, which a class chooses by name. A node has a pool if a disk is mounted at that directory, or if you have
-# created a directory `volumes` in it. The driver gets the parent directory, so that disks can come and go while it runs.
-# That parent cannot be / or a directory of the system, such as /usr or /var. To remove a pool or a class with
-# `--set KEY=null`, use --reset-then-reuse-values: with --reuse-values, Helm keeps it.
+# More pools, which a StorageClass chooses by name. A node has a pool if a disk is mounted at that directory, or if you
+# have created a directory `volumes` in it. To remove a pool or a StorageClass with `--set KEY=null`, use
+# --reset-then-reuse-values: with --reuse-values, Helm keeps it.
 #
 #   pools:
 #     fast: /mnt/fast
 #     slow: /mnt/slow
 pools: {}
 
-# Percentage of the disk that volumes leave free, if the kubelet uses the same disk: below 15 % it evicts pods
+# Give the driver the node's /proc, through which it opens dataDir and the pools on the node. It then notices each disk
+# that is mounted, unmounted or replaced. Turn it off only if a security policy forbids that access. The container then
+# mounts dataDir and the parent of each pool, and you have to restart it after each change to the disk of dataDir.
+followHostMounts: true
+
+# Percentage of the disk that volumes leave free, if the kubelet uses the same disk: below 15 % it evicts pods. Writes
+# to thin volumes can still take that space.
 keepFree: 20
 
 # Kubernetes does not change the driver, pool, fsType, thin and reclaimPolicy of a StorageClass. For others, choose a new
@@ -31,7 +36,8 @@ storageClass:
   pool: default
   # ext4 or xfs
   fsType: ext4
-  # Take space only when it is written. The volumes can then be larger than the disk in all.
+  # Take space only when it is written. The volumes can then be larger than the disk in all, and pods can fill the
+  # disk in spite of keepFree. Use it only for a pool that is not on the kubelet's disk.
   thin: false
   reclaimPolicy: Delete
   mountOptions: []

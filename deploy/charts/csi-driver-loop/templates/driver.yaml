@@ -1,4 +1,6 @@
 {{- $pools := include "csi-driver-loop.pools" . | fromJson }}
+{{- $followsHost := include "csi-driver-loop.followsHost" . }}
+{{- $mountsPools := include "csi-driver-loop.mountsPools" . }}
 {{- $poolMounts := include "csi-driver-loop.poolMounts" . | fromJsonArray -}}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -108,6 +110,10 @@ spec:
           volumeMounts:
             - {name: plugin, mountPath: /csi}
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
+            {{- if $followsHost }}
+            - {name: host-proc, mountPath: /host/proc, readOnly: true}
+            {{- end }}
+            {{- if $mountsPools }}
             - name: data
               mountPath: {{ .Values.dataDir }}
               {{- /* Otherwise it brings copies of all volumes' mounts, which stay when these are unmounted. A
@@ -117,6 +123,7 @@ spec:
               {{- end }}
             {{- range $index, $path := $poolMounts }}
             - {name: pools-{{ $index }}, mountPath: {{ quote $path }}, mountPropagation: HostToContainer}
+            {{- end }}
             {{- end }}
             - {name: dev, mountPath: /dev}
             {{- if .Values.seLinux }}
@@ -131,11 +138,18 @@ spec:
           hostPath: {path: {{ .Values.kubeletDir }}, type: Directory}
         - name: plugin
           hostPath: {path: {{ .Values.kubeletDir }}/plugins/{{ .Values.driverName }}, type: DirectoryOrCreate}
+        {{- if $followsHost }}
+        - name: host-proc
+          # Through it, the driver opens the pools on the node, and sees each disk that is mounted or unmounted later.
+          hostPath: {path: /proc, type: Directory}
+        {{- end }}
+        {{- if $mountsPools }}
         - name: data
           hostPath: {path: {{ .Values.dataDir }}, type: DirectoryOrCreate}
         {{- range $index, $path := $poolMounts }}
         - name: pools-{{ $index }}
           hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}
+        {{- end }}
         {{- end }}
         - name: dev
           # New loop devices do not appear in the container's own /dev.

@@ -21,7 +21,7 @@
 {{- fail (printf "%s: expected an absolute path, got %q" $key (get $.Values.pools $name)) }}
 {{- end }}
 {{- /* The token of the service account is in /var/run/secrets. */}}
-{{- if regexMatch "^/(var|run)?$|^/(bin|csi|dev|etc|lib|lib64|proc|run/secrets|sbin|sys|usr|var/run)(/|$)" (dir $path) }}
+{{- if and (include "csi-driver-loop.mountsPools" $) (regexMatch "^/(var|run)?$|^/(bin|csi|dev|etc|lib|lib64|proc|run/secrets|sbin|sys|usr|var/run)(/|$)" (dir $path)) }}
 {{- fail (printf "%s: the driver mounts the parent of %s, and %s would hide files of its container; use a path such as /mnt/%s" $key $path (dir $path) $name) }}
 {{- end }}
 {{- with get $directories $path }}
