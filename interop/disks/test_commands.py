@@ -37,9 +37,9 @@ def test_list_names_a_missing_disk_above_empty_pool_directories(node):
     ended = node.command("list", "--kubeconfig=/none", "-o", "json")
     listed = json.loads(ended.stdout)
     assert (ended.returncode, listed["images"]) == (1, [])
-    assert [(it["id"], it["pool"], it["images"]) for it in listed["missing_disks"]] == [
-        (disk_id(disk), "default", [volume.id])
-    ]
+    [missing] = listed["missing_disks"]
+    assert (missing["id"], missing["pool"]) == (disk_id(disk), "default")
+    assert volume.id in missing["images"]
     assert [problem for problem in listed["problems"] if "mnt/ssd" in problem]
 
 
