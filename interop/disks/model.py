@@ -4,6 +4,7 @@ import struct
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 
 from disks.client import Snapshot, Volume
@@ -37,7 +38,7 @@ class History:
 
     def add(self, event: str) -> None:
         # The clock is that of the driver's log.
-        self.lines.append(f"{time.strftime('%M:%S', time.gmtime())}.{int(time.time() % 1 * 1000):03} {event}")
+        self.lines.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {event}")
 
     def violate(self, invariant: str, details: str) -> None:
         """Ends the seed, unless the invariant is turned off."""

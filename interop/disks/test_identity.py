@@ -3,13 +3,15 @@
 import pytest
 
 from disks.client import code
+from disks.disk import FILE_SYSTEMS
 from disks.host import ROOT
 from disks.waiting import soon
 
 POOLS = pytest.mark.parametrize("pool", ["default", "fast"])
+MOUNTS = pytest.mark.parametrize("directory", ["", "k8s"], ids=["disk", "bind mount"])
 
 
-@pytest.mark.parametrize("directory", ["", "k8s"], ids=["disk", "bind mount"])
+@MOUNTS
 def test_an_old_copy_under_a_late_mount_is_refused(node, directory):
     at = node.pools["default"]
     node.start()
@@ -34,15 +36,16 @@ def test_an_old_copy_under_a_late_mount_is_refused(node, directory):
 
 
 @POOLS
-def test_writes_go_to_the_copy_that_has_replaced_a_disk(node, pool):
+@MOUNTS
+def test_writes_go_to_the_copy_that_has_replaced_a_disk(node, pool, directory):
     node.pools[pool] = "mnt/ssd"
     old, new = node.add_disk("mnt/ssd"), node.add_disk()
     node.start()
     volume = node.write(node.create(pool), "monday")
-    node.shell(f"cp -a mnt/ssd/. {new.path}")
+    node.shell(f"cp -a mnt/ssd/. {new.path / directory}")
     node.unmount("mnt/ssd")
     node.wait_for(pool, "missing")
-    new.mount(ROOT / "mnt/ssd")
+    new.mount(ROOT / "mnt/ssd", directory)
     node.wait_for(pool, "ready")
     node.write(volume, "tuesday")
     node.restart()
@@ -134,6 +137,16 @@ def test_a_failed_disk_works_again_when_it_is_mounted_again(node, pool):
     disk.mount(ROOT / "mnt/usb")
     node.wait_for(pool, "ready")
     assert node.read(volume) == "precious"
+
+
+@pytest.mark.parametrize("fs", FILE_SYSTEMS)
+def test_a_retried_deletion_does_not_succeed_on_a_failed_disk(node, fs):
+    node.pools["slow"] = "mnt/usb"
+    disk = node.add_disk("mnt/usb", fs)
+    node.start()
+    volume = node.create("slow", fs=None)
+    disk.die()
+    assert "OK" not in [code(node.client.delete, volume) for _ in range(3)]
 
 
 def test_a_backup_that_is_unpacked_on_a_new_disk_ends_the_fault(node):

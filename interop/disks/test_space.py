@@ -64,6 +64,19 @@ def test_each_of_many_restores_at_once_can_be_overwritten(node, fs):
         overwrite(node.client.mount(volume), volume.size)
 
 
+@REFLINKS
+def test_a_volume_and_its_clones_can_be_overwritten_at_once_on_a_full_disk(node, fs):
+    node.pools["default"] = "mnt/disk"
+    small_disk(node, "mnt/disk", fs, 160 * MIB)
+    node.start()
+    volumes = [node.create(size=32 * MIB, fs=None)]
+    overwrite(node.client.mount(volumes[0]), 32 * MIB)
+    volumes += [node.create(size=32 * MIB, fs=None, source=volumes[0]) for _ in range(2)]
+    node.create(size=node.client.capacity(), fs=None)
+    devices = [node.client.mount(volume) for volume in volumes]
+    assert together(lambda device: overwrite(device, 32 * MIB), devices) == ["OK"] * 3
+
+
 def test_snapshots_at_once_leave_a_share_of_the_kubelets_disk_free(node):
     disk = node.root_disk
     disk.occupy("ballast", disk.size() * KEEP_FREE // 100 + 200 * MIB)
