@@ -189,7 +189,7 @@ impl Driver {
             (&new.parameters, from.unzip());
         let pool = new.parameters.pool();
         let store =
-            self.pools.for_new(pool).map_err(|reason| match self.pools.hides_images(pool) {
+            self.pools.for_new(pool).map_err(|reason| match self.pools.may_have_image(pool) {
                 true => Status::unavailable(reason),
                 // With this code, the PVC gets another node.
                 false => Status::resource_exhausted(reason),

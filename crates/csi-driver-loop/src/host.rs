@@ -39,7 +39,7 @@ pub(crate) struct HostArgs {
 pub(crate) struct Host {
     root: Pinned,
     /// False if the driver uses its own mounts.
-    is_outside: bool,
+    pub(crate) is_outside: bool,
     mount_table: Mutex<File>,
 }
 

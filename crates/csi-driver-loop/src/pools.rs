@@ -113,12 +113,14 @@ impl Pools {
         self.peers.wait();
     }
 
-    /// Whether a pool is down and may have an image under any name, since an earlier version has noted
-    /// no names.
-    pub(crate) fn hides_images(&self, pool: &str) -> bool {
-        let hides =
-            |(_, note): &Noted| note.pool == pool && note.has_images && note.images.is_none();
-        self.absent_disks(&Vec::from_iter(self.stores())).iter().any(hides)
+    /// Whether a pool that is down may have an image under any name: it is about to be opened, or an
+    /// earlier version has noted no names.
+    pub(crate) fn may_have_image(&self, name: &str) -> bool {
+        let is_coming = |pool: &Pool| matches!(pool.health().state, State::Starting | State::Busy);
+        let is_nameless =
+            |(_, note): &Noted| note.pool == name && note.has_images && note.images.is_none();
+        self.all().any(|pool| pool.name == name && is_coming(pool))
+            || self.absent_disks(&Vec::from_iter(self.stores())).iter().any(is_nameless)
     }
 
     /// The ID of the image with this name. Fails if a disk that is not there has such an image.

@@ -149,20 +149,9 @@ impl Space {
         }
     }
 
-    /// The bytes to reserve for a new image that shares the blocks of an existing image.
-    pub(crate) fn cost_of_sharing(&self, source: Footprint, copy: Footprint) -> u64 {
-        let images = self.ledger.books.lock().footprints();
-        needs::cost_of_sharing(images, source, copy, self.frees_single_blocks())
-    }
-
     /// Whether an image here may be able to share the blocks of an image there.
     pub(crate) fn may_share_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.ledger, &other.ledger) && !matches!(&*self.fs_type, "ext4" | "tmpfs")
-    }
-
-    /// XFS frees a block when its last owner has overwritten it. Btrfs frees only whole extents.
-    pub(crate) fn frees_single_blocks(&self) -> bool {
-        self.fs_type == "xfs"
     }
 
     pub(crate) fn largest_file(&self) -> u64 {
@@ -190,13 +179,13 @@ impl Space {
     }
 
     fn reports_late(&self) -> bool {
-        matches!(&*self.fs_type, "btrfs")
+        self.fs_type == "btrfs"
     }
 
     /// The needs come first. A pod's write lowers the free space before the index lowers the need,
     /// so the result errs on the safe side.
     fn room_with(&self, books: &Books) -> Result<Room, Status> {
-        let needed = needed(&books.footprints(), self.frees_single_blocks());
+        let needed = needed(&books.footprints());
         Ok(Room { needed, reserved: books.reserved, ..self.measure()? })
     }
 

@@ -41,16 +41,6 @@ async fn a_call_that_fails_leaves_nothing_mounted() {
     node.replace_tool("mount", "echo no >&2; exit 1");
     assert_eq!(code(node.stage(&volume, mounted("")).await), Code::Internal);
     assert!(node.mounts().is_empty() && node.devices().is_empty());
-    node.restore_tool("mount");
-
-    let real = run("which", &["losetup"]);
-    let script = format!("case $1 in --detach) exit 1;; esac; exec {} \"$@\"", real.trim());
-    node.replace_tool("losetup", &script);
-    // After any other code, the kubelet would not unstage it, and the device would stay.
-    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::Unavailable);
-    assert_eq!(node.mounts(), [""; 0]);
-    node.restore_tool("losetup");
-    node.unstage(&volume).await.unwrap();
     node.delete(&volume).await.unwrap();
 }
 

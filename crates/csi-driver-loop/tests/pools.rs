@@ -219,7 +219,7 @@ async fn an_old_copy_under_the_mount_point_is_not_the_disk() {
     pools.node.kill();
     pools.sh("umount --lazy a; cp -a copy/. a");
     pools.restart(&["fast=a"]).await;
-    pools.assert_not_deleted(&new, "are gone").await;
+    pools.assert_not_deleted(&new, "is not mounted").await;
 }
 
 #[tokio::test]
@@ -264,13 +264,9 @@ async fn the_missing_disk_of_an_earlier_version_is_noticed() {
     let mut pools = Pools::start("mkdir -p a/volumes", &["fast=a"]).await;
     pools.node.kill();
     pools.sh(r"rm -r data/*; printf '%s\n/' $PWD/data >place-of-volumes");
-    pools.node.restart();
-    assert!(!pools.node.driver.wait().unwrap().success());
-    assert!(pools.node.log().contains("are gone; mount their disk"));
-
     pools.restart(&["fast=a"]).await;
     let old = Volume { volume_id: "node-1/old".into(), ..Default::default() };
-    pools.assert_not_deleted(&old, "place-of-volumes to go on without them").await;
+    pools.assert_not_deleted(&old, "forget-disk _default` to go on without").await;
     pools.create("new", "fast").await.unwrap();
     assert_eq!(pools.sh("ls -A data"), "");
     pools.sh("rm disks/_default place-of-volumes");

@@ -29,6 +29,8 @@ pub(crate) struct Evidence {
     pub(crate) notes: Vec<Noted>,
     /// A mount point above the directory that `/etc/fstab` lists, and that has no disk.
     pub(crate) late_mount: Option<PathBuf>,
+    /// False if the driver knows only the mounts of its own container or machine.
+    pub(crate) sees_host: bool,
     /// The mount points in the directory's notes that have no disk.
     pub(crate) unmounted: Vec<PathBuf>,
     /// Where the directory is on its disk.
@@ -104,6 +106,7 @@ pub(crate) fn inspect(
         is_prepared: has_pool.at(&pool.dir)? || pool.name == DEFAULT,
         notes: notes.all(),
         late_mount: host.late_mount(&pool.dir),
+        sees_host: host.is_outside,
         is_empty: true,
         ..Evidence::default()
     };

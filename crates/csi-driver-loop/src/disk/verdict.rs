@@ -94,11 +94,12 @@ fn without_disk(evidence: &Evidence) -> Option<Verdict> {
 
 /// Whether the directory is not the noted directory, and not a new disk in its place either.
 fn is_missed(note: &Note, evidence: &Evidence) -> bool {
-    // Under a mount point, the place is the path of that point and then the noted place. This also
-    // works in a container, where the directory is always a mount point.
-    let is_unmounted =
-        evidence.place.ends_with(note.place.strip_prefix("/").unwrap_or(&note.place))
-            || note.mount_point.as_ref().is_some_and(|point| evidence.unmounted.contains(point));
+    let is_unmounted = match &note.mount_point {
+        Some(point) if evidence.sees_host => evidence.unmounted.contains(point),
+        // In a container, the directory is always a mount point. Under a mount point, the place is the
+        // path of that point and then the noted place.
+        _ => evidence.place.ends_with(note.place.strip_prefix("/").unwrap_or(&note.place)),
+    };
     evidence.place != note.place
         && match evidence.is_empty {
             true => is_unmounted || note.has_images,
@@ -180,6 +181,7 @@ mod tests {
         let mut evidence = Evidence {
             dir: "/mnt/fast".into(),
             is_prepared: true,
+            sees_host: true,
             place: "/".into(),
             disk: Some(DISK.into()),
             generation: Some(generation),
@@ -217,7 +219,8 @@ mod tests {
     // Where it is
     const UNMOUNTED: Change =
         |it, _| (it.place, it.unmounted) = ("/mnt/fast".into(), vec!["/mnt/fast".into()]);
-    const IN_A_CONTAINER: Change = |it, _| it.unmounted.clear();
+    const IN_A_CONTAINER: Change = |it, _| it.sees_host = false;
+    const BOUND: Change = |it, _| it.place = "/k8s".into();
     const UNPREPARED: Change = |it, _| it.is_prepared = false;
     const IN_FSTAB: Change = |it, _| it.late_mount = Some("/mnt/fast".into());
     const CONFIRMED: Change = |it, _| it.is_confirmed = true;
@@ -261,6 +264,7 @@ mod tests {
             ("another disk", &[OTHER_DISK], "here"),
             ("a current copy", &[COPY], "here"),
             ("a current copy over the original", &[COPY, WAS_ON_ROOT], "here"),
+            ("a current copy that is bound in its place", &[COPY, BOUND], "here"),
             ("a copy after a kill", &[COPY, NEWER], "here"),
             ("a copy without an unfinished image", &[COPY, CREATING, NO_IMAGE], "here"),
             ("a copy of an unwritten volume", &[COPY, ATTACHED, UNWRITTEN], "here"),

@@ -2,6 +2,8 @@
 //!
 //! A thick volume needs new blocks for its holes, and for the blocks that it shares with another
 //! file. Thin volumes have no guarantee, and snapshots are never written.
+//!
+//! Each owner of a shared block counts, because all owners may write to that block at the same time.
 
 use std::collections::HashMap;
 
@@ -21,53 +23,31 @@ pub(crate) struct Footprint {
     pub(crate) shared: Option<u64>,
 }
 
-#[derive(Default)]
-struct Family {
-    members: usize,
-    thick_members: usize,
-    most_shared: u64,
-}
-
-/// `frees_single_blocks` says whether the last owner of a shared block can overwrite it in place.
-pub(crate) fn needed(images: &[Footprint], frees_single_blocks: bool) -> u64 {
-    let mut families = HashMap::<u64, Family>::new();
+pub(crate) fn needed(images: &[Footprint]) -> u64 {
+    let mut members = HashMap::<u64, usize>::new();
     for image in images {
-        families.entry(image.family).or_default().members += 1;
+        *members.entry(image.family).or_default() += 1;
     }
-    let mut total = 0_u64;
-    for image in images.iter().filter(|image| image.is_thick) {
-        let family = families.entry(image.family).or_default();
-        let may_share = family.members > 1 || image.is_stray;
-        let shared = image.shared.unwrap_or(if may_share { image.allocated } else { 0 });
-        let shared = shared.min(image.size);
-        family.thick_members += 1;
-        family.most_shared = family.most_shared.max(shared);
-        total = total.saturating_add(shared + image.size.saturating_sub(image.allocated));
-    }
-    if !frees_single_blocks || images.iter().any(|image| image.is_stray) {
-        return total;
-    }
-    // If only thick volumes share a block, the last volume that writes to it needs no new block.
-    let closed = families.values().filter(|it| it.members > 1 && it.members == it.thick_members);
-    total.saturating_sub(closed.map(|family| family.most_shared).sum())
+    let need = |image: &Footprint| image.need(members[&image.family] > 1);
+    images.iter().map(need).fold(0, u64::saturating_add)
 }
 
-/// By how much the needs rise if `copy` gets all blocks of `source`, which is one of `images`.
-pub(crate) fn cost_of_sharing(
-    mut images: Vec<Footprint>,
-    source: Footprint,
-    copy: Footprint,
-    frees_single_blocks: bool,
-) -> u64 {
-    let before = needed(&images, frees_single_blocks);
-    // A pod may fill the source's holes until the copy is made.
-    let (allocated, shared) = (source.size, Some(source.size));
-    if let Some(index) = images.iter().position(|image| *image == source) {
-        images.swap_remove(index);
+impl Footprint {
+    /// By how much the needs rise if a new image gets all blocks of this image. `thick_size` is the
+    /// size of the new image, unless that is thin.
+    pub(crate) fn cost_of_sharing(&self, thick_size: Option<u64>) -> u64 {
+        // A pod may fill the holes until the copy is made.
+        let own = if self.is_thick { self.size.saturating_sub(self.need(false)) } else { 0 };
+        own.saturating_add(thick_size.unwrap_or(0))
     }
-    images.push(Footprint { allocated, shared, ..source });
-    images.push(Footprint { family: source.family, allocated, shared, ..copy });
-    needed(&images, frees_single_blocks).saturating_sub(before)
+
+    fn need(&self, has_relatives: bool) -> u64 {
+        if !self.is_thick {
+            return 0;
+        }
+        let unmeasured = if has_relatives || self.is_stray { self.allocated } else { 0 };
+        self.shared.unwrap_or(unmeasured).min(self.size) + self.size.saturating_sub(self.allocated)
+    }
 }
 
 #[cfg(test)]
@@ -86,37 +66,35 @@ mod tests {
     #[test]
     fn volumes_need_space_for_their_holes_and_shared_blocks() {
         let unmeasured = Footprint { shared: None, ..thick(0) };
-        let stray = Footprint { family: 1, is_stray: true, ..snapshot() };
-        // On XFS and on Btrfs
         for (name, images, expected) in [
-            ("alone", vec![thick(0)], [0, 0]),
-            ("with holes", vec![Footprint { allocated: 70, ..thick(0) }], [30, 30]),
-            ("two snapshots", vec![thick(100), snapshot(), snapshot()], [100, 100]),
-            ("partly overwritten", vec![thick(40), snapshot()], [40, 40]),
-            ("restored", vec![thick(100), snapshot(), thick(100)], [200, 200]),
-            ("cloned", vec![thick(100), thick(100)], [100, 200]),
-            ("cloned next to an old snapshot", vec![thick(100), thick(100), stray], [200, 200]),
-            ("shared with a foreign file", vec![thick(100)], [100, 100]),
-            ("not measured", vec![unmeasured, snapshot()], [100, 100]),
-            ("not measured, and alone", vec![unmeasured], [0, 0]),
+            ("alone", vec![thick(0)], 0),
+            ("with holes", vec![Footprint { allocated: 70, ..thick(0) }], 30),
+            ("two snapshots", vec![thick(100), snapshot(), snapshot()], 100),
+            ("partly overwritten", vec![thick(40), snapshot()], 40),
+            ("cloned", vec![thick(100), thick(100)], 200),
+            ("shared with a foreign file", vec![thick(100)], 100),
+            ("not measured", vec![unmeasured, snapshot()], 100),
+            ("not measured, and alone", vec![unmeasured], 0),
+            (
+                "restored by an earlier version",
+                vec![Footprint { is_stray: true, ..unmeasured }],
+                100,
+            ),
         ] {
-            assert_eq!([true, false].map(|it| needed(&images, it)), expected, "{name}");
+            assert_eq!(needed(&images), expected, "{name}");
         }
     }
 
     #[test]
     fn a_copy_costs_what_it_adds_to_the_needs() {
-        let larger = Footprint { size: 150, ..thick(0) };
-        for (name, images, copy, expected) in [
-            ("first snapshot", vec![thick(0)], snapshot(), [100, 100]),
-            ("second snapshot", vec![thick(70), snapshot()], snapshot(), [30, 30]),
-            ("snapshot of a clone", vec![thick(100), thick(100)], snapshot(), [100, 0]),
-            ("clone", vec![thick(0)], thick(0), [100, 200]),
-            ("larger restore", vec![snapshot()], larger, [150, 150]),
-            ("thin restore", vec![snapshot()], snapshot(), [0, 0]),
+        for (name, source, thick_size, expected) in [
+            ("first snapshot", thick(0), None, 100),
+            ("second snapshot", thick(70), None, 30),
+            ("clone", thick(0), Some(100), 200),
+            ("larger restore", snapshot(), Some(150), 150),
+            ("thin restore", snapshot(), None, 0),
         ] {
-            let cost = |it| cost_of_sharing(images.clone(), images[0], copy, it);
-            assert_eq!([true, false].map(cost), expected, "{name}");
+            assert_eq!(source.cost_of_sharing(thick_size), expected, "{name}");
         }
     }
 }

@@ -75,8 +75,7 @@ impl Store {
             from.store.index.refresh(from.sort, &from.image.name)?;
             let source =
                 from.store.index.footprint(from.sort, &from.image.name).unwrap_or_default();
-            let copy = Footprint { is_thick: !facts.thin, size, ..Footprint::default() };
-            match self.space.reserve(self.space.cost_of_sharing(source, copy)) {
+            match self.space.reserve(source.cost_of_sharing((!facts.thin).then_some(size))) {
                 Ok(reservation) => return Ok((reservation, true)),
                 // A full copy can need less, but nobody expects a snapshot to stop a pod for long.
                 Err(error) if sort == Sort::Snapshot || from.is_raw_and_attached()? => {

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use csi_node::At;
@@ -38,12 +39,12 @@ const PIECE: u64 = 8 << 20;
 ///
 /// Only the hidden ones are ever removed without a request. All else may be somebody's data, even if
 /// one of the two files is missing.
-#[derive(Clone)]
 pub(crate) struct Images {
     pub(crate) dir: Pinned,
     sort: Sort,
     host: Arc<Host>,
     node: String,
+    has_failed_sync: AtomicBool,
 }
 
 /// A volume or a snapshot.
@@ -88,7 +89,8 @@ impl Images {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             dir => Pinned::new(dir.at(path.shown())?, path.shown()),
         };
-        Ok(Some(Self { dir, sort, host: Arc::clone(host), node: node.to_owned() }))
+        let (host, node) = (Arc::clone(host), node.to_owned());
+        Ok(Some(Self { dir, sort, host, node, has_failed_sync: AtomicBool::new(false) }))
     }
 
     /// Creates the directory in a pool if necessary, and opens it.
@@ -111,6 +113,11 @@ impl Images {
     pub(super) fn is_in(&self, pool: &Pinned) -> Result<bool, Status> {
         let now = Self::open(&self.host, pool, self.sort, "")?;
         now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.shown()))
+    }
+
+    /// Whether the kernel's cache may show a creation or deletion that has not reached the disk.
+    pub(super) fn has_failed_sync(&self) -> bool {
+        self.has_failed_sync.load(Ordering::SeqCst)
     }
 
     /// Whether it has no file, not even an unfinished image.
@@ -148,6 +155,9 @@ impl Images {
                 tracing::warn!(error = error.message(), "cannot end an interrupted call");
             }
         }
+        // The retry of a call that was killed before its sync finds nothing left to do. A disk that has
+        // turned read-only refuses this, and still has to give its data.
+        _ = self.dir.dir().sync_all();
         for file in self.files()? {
             let odd = match file.rsplit_once('.') {
                 Some((name, "img")) if self.file(name, "json").exists() => {
@@ -372,7 +382,9 @@ impl Images {
 
     /// Makes sure that a crash of the machine does not undo renamed and removed files.
     fn sync(&self) -> Result<(), Status> {
-        self.dir.dir().sync_all().at(self.dir.shown())
+        let synced = self.dir.dir().sync_all().at(self.dir.shown());
+        self.has_failed_sync.fetch_or(synced.is_err(), Ordering::SeqCst);
+        synced
     }
 }
 

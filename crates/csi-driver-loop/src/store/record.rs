@@ -85,8 +85,8 @@ impl Store {
         }
     }
 
-    /// False if the disk was unmounted, another disk is in its place, or a backup was unpacked over
-    /// it. The pool's thread then has to decide again.
+    /// False if the disk was unmounted, another disk is in its place, a backup was unpacked over it,
+    /// or a sync has failed. The pool's thread then has to decide again.
     pub(crate) fn is_there(&self) -> Result<bool, Status> {
         if self.record.is_closed() {
             return Ok(false);
@@ -220,6 +220,9 @@ impl Store {
     }
 
     fn is_unchanged(&self) -> Result<bool, Status> {
+        if Sort::ALL.into_iter().any(|sort| self.images(sort).has_failed_sync()) {
+            return Ok(false);
+        }
         let host = &self.setup.host;
         let Some(dir) = open_dir(host, self.dir.shown())? else { return Ok(false) };
         Ok(dir.is_same_dir(&self.dir).at(dir.shown())?
@@ -240,7 +243,7 @@ impl Store {
 
     fn gone(&self) -> Status {
         Status::unavailable(format!(
-            "pool {}: its disk has just been unmounted or changed",
+            "pool {}: its disk has just failed, changed or been unmounted",
             self.pool
         ))
     }

@@ -43,7 +43,7 @@ impl Store {
             version,
             snapshots: images.iter().filter(|image| !image.is_thick).count(),
             allocated,
-            promised: allocated.saturating_add(needed(&images, self.space.frees_single_blocks())),
+            promised: allocated.saturating_add(needed(&images)),
             volumes,
         }
     }
@@ -53,6 +53,6 @@ impl Store {
         let Some(own) = self.index.footprint(Sort::Volume, volume) else { return false };
         let mut images = self.index.footprints();
         images.iter_mut().for_each(|image| image.is_thick &= *image == own);
-        own.is_thick && needed(&images, false) == 0
+        own.is_thick && needed(&images) == 0
     }
 }
