@@ -22,8 +22,8 @@ VALUES = {
     "startupTaint=a:NoSchedule": "startupTaint: expected a key without value and effect",
     "startupTaint=a,sidecars=true": "startupTaint: nothing would remove the taint",
     "pools.fast=mnt/fast": 'pools.fast: expected an absolute path, got "mnt/fast"',
-    "pools.fast=/fast": "pools.fast: the driver mounts the parent of /fast, and / would hide files of its container",
-    "pools.fast=/mnt/../usr/lib/fast": "and /usr/lib would hide files of its container",
+    "pools.fast=/fast,followHostMounts=false": "pools.fast: the driver mounts the parent of /fast, and / would hide",
+    "pools.fast=/mnt/../usr/lib/fast,followHostMounts=false": "and /usr/lib would hide files of its container",
     "pools.Fast=/mnt/fast": 'pools: expected a name of up to 63 lower-case letters, digits and dashes, got "Fast"',
     "pools.default=/mnt/fast": "pools.default: this is the name of the pool in dataDir",
     "pools.a=/mnt/a,pools.b=/mnt/a/": "pools.b: /mnt/a is also the directory of pools.a",
@@ -51,6 +51,7 @@ MIRRORED = "--set=images.driver=mirror.example.org/csi-driver-loop:v0.1.0"
 UNSET = "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"
 NEWER_KEYS = ["pools", "storageClasses", "monitoring", "imagePullSecrets", "resources", "sidecarResources", "labels"]
 NEWER_KEYS += ["annotations", "podLabels", "podAnnotations", "priorityClassName", "storageClass.pool"]
+NEWER_KEYS += ["followHostMounts"]
 NEWER_KEYS += [f"{name}.{key}" for name in ("storageClass", "snapshotClass") for key in ("labels", "annotations")]
 NEWER_KEYS += ["storageClass.mountOptions", "storageClass.allowedTopologies"]
 # The directories of pools, and what the driver mounts for them
@@ -94,7 +95,7 @@ def test_scheduling_field_only_where_kubernetes_knows_it():
 
 def test_data_directory_above_that_of_the_kubelet():
     for directory, is_above in (("/disk", True), ("/disk/", True), ("/", True), ("/disk/kube", False)):
-        manifest = template(f"--set=kubeletDir=/disk/kubelet,dataDir={directory}")
+        manifest = template(f"--set=kubeletDir=/disk/kubelet,dataDir={directory},followHostMounts=false")
         assert ("HostToContainer" in manifest) == is_above, directory
 
 
@@ -121,9 +122,25 @@ def test_values_of_older_releases_give_the_same_objects():
         assert template(*options, *(f"--set={key}=null" for key in NEWER_KEYS)) == template(*options)
 
 
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ("pools.a=/data", {"host-proc"}),
+        ("images.driver=mirror:5000/loop:v0.2.1@sha256:0a", {"host-proc"}),
+        ("images.driver=mirror/loop:latest", {"host-proc", "data"}),
+        ("images.driver=mirror/loop:0.1.2", {"data"}),
+        ("followHostMounts=false", {"data"}),
+    ],
+)
+def test_only_images_that_may_need_it_mount_the_data_directory(values, expected):
+    pod = pod_of(objects(f"--set={values}"))["spec"]
+    assert {it["name"] for it in pod["volumes"]} - {"kubelet", "plugin", "dev"} == expected
+
+
 @pytest.mark.parametrize("directories", POOL_MOUNTS)
 def test_parents_of_pools_are_mounted(directories):
-    pod = pod_of(objects(*(f"--set=pools.p{number}={it}" for number, it in enumerate(directories.split()))))["spec"]
+    pools = [f"--set=pools.p{number}={it}" for number, it in enumerate(directories.split())]
+    pod = pod_of(objects(*pools, "--set=followHostMounts=false"))["spec"]
     paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"]}
     mounts = [it for it in pod["containers"][0]["volumeMounts"] if it.get("mountPropagation") == "HostToContainer"]
     assert [it["mountPath"] for it in mounts] == [str(DATA), *POOL_MOUNTS[directories]]

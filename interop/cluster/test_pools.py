@@ -66,7 +66,7 @@ def test_claims_get_the_right_disks_and_a_fault_stops_one_pool():
         [
             (f"fallocate -l $(({free} - 1000000)) {fast.dir}/x", "is full", f"rm {fast.dir}/x"),
             (f"mount -o remount,ro {fast.dir}", "is read-only", f"mount -o remount,rw {fast.dir}"),
-            (f"umount --lazy {fast.dir}", "are gone", f"mount -o loop {fast.image} {fast.dir}"),
+            (f"umount --lazy {fast.dir}", "is not mounted", f"mount -o loop {fast.image} {fast.dir}"),
         ]
     ):
         fast.shell(fault)
@@ -79,7 +79,7 @@ def test_claims_get_the_right_disks_and_a_fault_stops_one_pool():
         write(f"slow-{number}")
         check("restored", monday)
         assert get(f"fast-{number}")["status"]["phase"] == "Pending"
-        if reason == "are gone":
+        if reason == "is not mounted":
             assert not fast.shell(f"ls -A {fast.dir}"), "the driver has written to the mount point"
         fast.shell(repair)
         wait_on(SECOND.name, f"fast-{number}")
@@ -113,8 +113,8 @@ def test_the_kubelet_shows_the_health_of_volumes_and_disks():
     assert "Inaccessible" not in health_of("orphan")
 
     disk.shell(f"umount --lazy {disk.dir}")
-    until("the CSINode shows the fault", lambda: re.search("PoolFast.*are gone", storage_health()))
-    until("the other pod shows it", lambda: "are gone" in health_of("orphan"))
+    until("the CSINode shows the fault", lambda: re.search("PoolFast.*is not mounted", storage_health()))
+    until("the other pod shows it", lambda: "is not mounted" in health_of("orphan"))
     print(health_of("stopped"), health_of("orphan"), storage_health(), sep="\n")
 
     kubectl("delete pod stopped-0 orphan-0 --timeout=60s")
