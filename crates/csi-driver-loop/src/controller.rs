@@ -15,12 +15,11 @@ use tonic::Status;
 use crate::Driver;
 use crate::file_system::FileSystem;
 use crate::id::DEFAULT;
-use crate::pools::Found;
+use crate::images::facts::{Facts, Source};
+use crate::images::{Image, ImageKind, SIZE_UNIT};
 use crate::space::MAX_FILE_SIZE;
-use crate::store::Sort;
+use crate::store::Found;
 use crate::store::creation::NewImage;
-use crate::store::facts::{Facts, Source};
-use crate::store::images::{Image, SIZE_UNIT};
 
 /// The parameters of a StorageClass.
 #[derive(Deserialize)]
@@ -42,11 +41,11 @@ impl Volumes for Driver {
     type Parameters = Class;
 
     async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>, Status> {
-        self.pools.id(Sort::Volume, name)
+        self.pools.id(ImageKind::Volume, name)
     }
 
     async fn find_volume(&self, id: &str, _: &Call) -> Result<Option<Volume>, Status> {
-        Ok(self.pools.find(Sort::Volume, id)?.map(|found| found.image.into()))
+        Ok(self.pools.find(ImageKind::Volume, id)?.map(|found| found.image.into()))
     }
 
     async fn create_volume(&self, new: &New, _: &Call) -> Result<Volume, Status> {
@@ -54,12 +53,12 @@ impl Volumes for Driver {
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let Some((store, name)) = self.pools.locate(Sort::Volume, id)? else { return Ok(()) };
+        let Some((store, name)) = self.pools.locate(ImageKind::Volume, id)? else { return Ok(()) };
         // Kubernetes may delete the volume of a killed pod before it is unmounted.
         if store.device(name)?.is_some() {
             return Err(Status::failed_precondition(format!("{id} is in use")));
         }
-        store.delete(Sort::Volume, name)
+        store.delete(ImageKind::Volume, name)
     }
 
     async fn check_access(
@@ -72,7 +71,7 @@ impl Volumes for Driver {
             check_mount_options(fs_type, &access.mount_options)?;
         }
         let Some(volume) = volume else { return Ok(()) };
-        let Image { facts, path, .. } = self.pools.existing(Sort::Volume, &volume.id)?.image;
+        let Image { facts, path, .. } = self.pools.existing(ImageKind::Volume, &volume.id)?.image;
         let reason = match facts.fs {
             Some(_) if access.is_block && !facts.was_raw => "was created for another access type",
             None if !access.is_block && FileSystem::of_image(&path).is_err() => {
@@ -88,7 +87,7 @@ impl Volumes for Driver {
 impl Clones for Driver {
     async fn clone_volume(&self, new: &New, from: &Volume, _: &Call) -> Result<Volume, Status> {
         let source = Source::Volume(from.id.clone());
-        self.create(new, Some((self.pools.existing(Sort::Volume, &from.id)?, source)))
+        self.create(new, Some((self.pools.existing(ImageKind::Volume, &from.id)?, source)))
     }
 }
 
@@ -98,11 +97,11 @@ impl Snapshots for Driver {
     type SnapshotParameters = HashMap<String, String>;
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
-        self.pools.id(Sort::Snapshot, name)
+        self.pools.id(ImageKind::Snapshot, name)
     }
 
     async fn find_snapshot(&self, id: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
-        Ok(self.pools.find(Sort::Snapshot, id)?.map(|found| found.image.into()))
+        Ok(self.pools.find(ImageKind::Snapshot, id)?.map(|found| found.image.into()))
     }
 
     async fn create_snapshot(
@@ -115,20 +114,20 @@ impl Snapshots for Driver {
             tracing::warn!(key, "the parameter of the VolumeSnapshotClass has no effect");
         }
         self.pools.wait_for_ledgers();
-        let from = self.pools.existing(Sort::Volume, &of.id)?;
+        let from = self.pools.existing(ImageKind::Volume, &of.id)?;
         // It is never written again, so it can be thin.
         let mut facts = Facts::new(from.image.facts.fs, true, Some(Source::Volume(of.id.clone())));
         let metadata =
             |key| new.parameters.get(&format!("csi.storage.k8s.io/volumesnapshot/{key}"));
         facts.claim = full_name(metadata("namespace"), metadata("name"));
         let (name, size) = (&*new.name, from.image.size);
-        let image = NewImage { sort: Sort::Snapshot, name, size, facts, from: Some(&from) };
+        let image = NewImage { kind: ImageKind::Snapshot, name, size, facts, from: Some(&from) };
         Ok(from.store.create(image, |_| Ok(()))?.into())
     }
 
     async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let found = self.pools.locate(Sort::Snapshot, id)?;
-        found.map_or(Ok(()), |(store, name)| store.delete(Sort::Snapshot, name))
+        let found = self.pools.locate(ImageKind::Snapshot, id)?;
+        found.map_or(Ok(()), |(store, name)| store.delete(ImageKind::Snapshot, name))
     }
 
     async fn restore_snapshot(
@@ -138,7 +137,7 @@ impl Snapshots for Driver {
         _: &Call,
     ) -> Result<Volume, Status> {
         let source = Source::Snapshot(from.id.clone());
-        self.create(new, Some((self.pools.existing(Sort::Snapshot, &from.id)?, source)))
+        self.create(new, Some((self.pools.existing(ImageKind::Snapshot, &from.id)?, source)))
     }
 }
 
@@ -172,14 +171,14 @@ impl Capacity for Driver {
 #[tonic::async_trait]
 impl VolumeList for Driver {
     async fn list_volumes(&self, _: &Call) -> Result<Vec<Volume>, Status> {
-        Ok(self.pools.list(Sort::Volume)?.into_iter().map(Volume::from).collect())
+        Ok(self.pools.list(ImageKind::Volume)?.into_iter().map(Volume::from).collect())
     }
 }
 
 #[tonic::async_trait]
 impl SnapshotList for Driver {
     async fn list_snapshots(&self, _: Option<&str>, _: &Call) -> Result<Vec<Snapshot>, Status> {
-        Ok(self.pools.list(Sort::Snapshot)?.into_iter().map(Snapshot::from).collect())
+        Ok(self.pools.list(ImageKind::Snapshot)?.into_iter().map(Snapshot::from).collect())
     }
 }
 
@@ -199,9 +198,9 @@ impl Driver {
         let mut facts = Facts::new(fs, *thin, source);
         facts.claim = full_name(namespace.as_ref(), claim.as_ref());
         let (name, size) = (&*new.name, new.size);
-        let image = NewImage { sort: Sort::Volume, name, size, facts, from: from.as_ref() };
+        let image = NewImage { kind: ImageKind::Volume, name, size, facts, from: from.as_ref() };
         let created = store.create(image, |reservation| {
-            let volumes = store.images(Sort::Volume);
+            let volumes = store.images(ImageKind::Volume);
             let check =
                 |fs| self.tried_options.check(volumes, reservation, name, fs, *thin, &new.access);
             fs.map_or(Ok(()), check)

@@ -21,12 +21,12 @@ use crate::disk::verdict::decide;
 use crate::file_system::FileSystem;
 use crate::host::Host;
 use crate::id::{DEFAULT, Id, is_disk};
+use crate::images::{ImageKind, Images};
 use crate::loop_device::Devices;
-use crate::pool::{Health, Named, State};
+use crate::pool::{Health, State};
 use crate::pools::why_lost;
 use crate::prompt::printable;
-use crate::store::Sort;
-use crate::store::images::Images;
+use crate::setting::PoolSetting;
 
 /// List the volumes and snapshots of this node, and which of them the cluster no longer knows
 ///
@@ -41,7 +41,7 @@ pub(crate) struct List {
     data_dir: Option<PathBuf>,
     /// List this pool, instead of the driver's pools; can be repeated
     #[arg(long, value_name = "NAME=DIR")]
-    pool: Vec<Named>,
+    pool: Vec<PoolSetting>,
     /// Name of this node; by default that of the driver
     #[arg(long, env = "NODE_ID", value_name = "ID")]
     node_id: Option<String>,
@@ -121,7 +121,7 @@ impl List {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (survey, endpoint) = (self.driver.survey()?, &self.driver.endpoint);
         let (node, noted) = survey.pools();
-        let default = self.data_dir.map(|dir| Named { name: DEFAULT.to_owned(), dir });
+        let default = self.data_dir.map(|dir| PoolSetting { name: DEFAULT.to_owned(), dir });
         let chosen = Vec::from_iter(default.into_iter().chain(self.pool));
         let (is_complete, pools) = if chosen.is_empty() { (true, noted) } else { (false, chosen) };
         let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
@@ -150,7 +150,7 @@ impl List {
 
 impl Listing {
     /// `is_complete` says whether these are all pools of the node.
-    fn read(survey: &Survey, node: String, pools: &[Named], is_complete: bool) -> Self {
+    fn read(survey: &Survey, node: String, pools: &[PoolSetting], is_complete: bool) -> Self {
         let mut listing = Self { node, ..Self::default() };
         let (mut absent, mut reasons) = (survey.notes.all(), HashMap::new());
         absent.retain(|(_, note)| note.has_images && is_complete);
@@ -190,7 +190,7 @@ impl MissingDisk {
         let ids =
             |(_, name)| disks.into_iter().flatten().map(move |disk| Id { disk, name }.on(node));
         let images = note.images.as_ref().map(|stamps| {
-            stamps.keys().filter_map(|key| Sort::of_key(key)).flat_map(ids).collect()
+            stamps.keys().filter_map(|key| ImageKind::of_key(key)).flat_map(ids).collect()
         });
         Self { id: id.clone(), pool: note.pool.clone(), dir: note.dir.clone(), reason, images }
     }
@@ -208,18 +208,18 @@ impl Contents {
         };
         read_from_disk(&dir)?;
         let mut all = Vec::new();
-        for sort in Sort::ALL {
-            if let Some(images) = Images::open(host, &dir, sort, node)? {
-                all.extend(rows(&images, sort, &evidence.pool, node)?);
+        for kind in ImageKind::ALL {
+            if let Some(images) = Images::open(host, &dir, kind, node)? {
+                all.extend(rows(&images, kind, &evidence.pool, node)?);
             }
         }
         Ok(Self::Images(evidence.disk, all))
     }
 }
 
-fn rows(images: &Images, sort: Sort, pool: &str, node: &str) -> Result<Vec<Row>, Status> {
+fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<Row>, Status> {
     let (devices, mut rows, mut names) = (Devices::read(), Vec::new(), images.names()?);
-    let kind = if sort == Sort::Volume { "volume" } else { "snapshot" };
+    let kind = if kind == ImageKind::Volume { "volume" } else { "snapshot" };
     names.sort();
     for name in names {
         if let Some(entry) = images.entry(&name)? {

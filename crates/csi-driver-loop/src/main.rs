@@ -6,11 +6,12 @@
 //! | `controller.rs` | how `csi-volumes` finds, creates, copies and deletes volumes and snapshots |
 //! | `node.rs` | where `csi-node` finds the volumes that it mounts |
 //! | `pools.rs`, `id.rs` | which pool has a volume, and when it is surely gone |
-//! | `pool.rs` | how a pool is doing |
+//! | `pool.rs`, `setting.rs` | how a pool is doing |
 //! | `host.rs` | the directories and mounts of the node, as they are now |
 //! | `disk.rs` | whether a pool has the right disk |
 //! | `space.rs` | how much of a file system new volumes may take |
-//! | `store.rs` | the images of a pool |
+//! | `store.rs` | an open pool: creates, attaches and deletes its images |
+//! | `images.rs` | the image files and their descriptions |
 //! | `mount_options.rs` | whether the mount options of a PVC work |
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
 //! | `report.rs`, `metrics.rs`, `list.rs` | what operators see |
@@ -24,6 +25,7 @@ mod disk;
 mod file_system;
 mod host;
 mod id;
+mod images;
 mod list;
 mod loop_device;
 #[cfg(target_env = "gnu")]
@@ -36,6 +38,7 @@ mod pools;
 mod prompt;
 mod recovery;
 mod report;
+mod setting;
 mod space;
 mod start;
 mod store;
@@ -59,15 +62,15 @@ use crate::disk::commands::DiskCommand;
 use crate::disk::notes::Notes;
 use crate::file_system::FileSystem;
 use crate::host::HostArgs;
+use crate::images::SIZE_UNIT;
 use crate::list::List;
 use crate::loop_device::{Device, create_device_files, discard};
 use crate::mount_options::TriedOptions;
-use crate::pool::Named;
 use crate::pools::Pools;
 use crate::recovery::Recovery;
+use crate::setting::PoolSetting;
 use crate::space::Ledgers;
 use crate::store::Setup;
-use crate::store::images::SIZE_UNIT;
 use crate::system::check_kernel;
 
 /// Serve local volumes as image files on the node's disk
@@ -83,7 +86,7 @@ struct Args {
     ///
     /// This node has the pool if a disk is mounted at DIR, or if DIR has a directory `volumes`.
     #[arg(long, value_name = "NAME=DIR")]
-    pool: Vec<Named>,
+    pool: Vec<PoolSetting>,
     #[command(flatten)]
     host: HostArgs,
     /// Percentage of the disk that volumes leave free, if the kubelet uses the same disk

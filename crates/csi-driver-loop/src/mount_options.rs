@@ -10,9 +10,9 @@ use tonic::Status;
 
 use crate::file_system::FileSystem;
 use crate::host::Pinned;
+use crate::images::Images;
 use crate::loop_device::{Device, Settings};
 use crate::space::Reservation;
-use crate::store::images::Images;
 
 /// The options that have worked, so that only the first claim of a StorageClass waits for a mount.
 #[derive(Clone, Default)]

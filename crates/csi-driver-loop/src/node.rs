@@ -8,10 +8,9 @@ use tonic::Status;
 use crate::Driver;
 use crate::file_system::FileSystem;
 use crate::host::Pinned;
+use crate::images::{Image, ImageKind};
 use crate::loop_device::{Attachment, Device, Devices, Settings, real_name};
-use crate::pools::Found;
-use crate::store::images::Image;
-use crate::store::{Sort, Store};
+use crate::store::{Found, Store};
 
 #[tonic::async_trait]
 impl Storage for Driver {
@@ -25,7 +24,7 @@ impl Storage for Driver {
             }
             Err(_) => return Ok(last_device(id).map(unreachable)),
         };
-        let image = store.images(Sort::Volume).path(name);
+        let image = store.images(ImageKind::Volume).path(name);
         if !image.try_exists().at(image.shown())? {
             return Err(not_found(id));
         }
@@ -86,7 +85,7 @@ impl Storage for Driver {
 
 impl Driver {
     fn volume(&self, id: &str) -> Result<Found, Status> {
-        self.pools.find(Sort::Volume, id)?.ok_or_else(|| not_found(id))
+        self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))
     }
 }
 
@@ -102,7 +101,7 @@ fn change_access_type(store: &Store, image: &mut Image) -> Result<(), Status> {
     image.facts.was_raw = image.facts.fs.is_none();
     image.facts.fs = image.facts.was_raw.then(|| FileSystem::of_image(&image.path)).transpose()?;
     tracing::info!(volume = image.id, is_raw = image.facts.fs.is_none(), "access type changed");
-    store.images(Sort::Volume).update(image)
+    store.images(ImageKind::Volume).update(image)
 }
 
 fn grow(store: &Store, mut image: Image, size: u64) -> Result<(), Status> {

@@ -8,30 +8,21 @@ mod watcher;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
 use csi_identity::Fault;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use self::peers::Peers;
 use self::watcher::Watcher;
 use crate::disk::verdict::Verdict;
-use crate::id::{DEFAULT, is_label};
+use crate::setting::PoolSetting;
 use crate::space::Room;
 use crate::store::usage::Usage;
 use crate::store::{Setup, Store};
-
-/// The value of `--pool`.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Named {
-    pub(crate) name: String,
-    pub(crate) dir: PathBuf,
-}
 
 pub(crate) struct Pool {
     pub(crate) name: String,
@@ -74,22 +65,6 @@ pub(crate) struct Seen {
     pub(crate) usage: Option<Arc<Usage>>,
     /// When the disk has to have answered, while it is being asked.
     deadline: Option<Instant>,
-}
-
-impl FromStr for Named {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let expected = match text.split_once('=') {
-            Some((DEFAULT, _)) => "another name: the pool default is --data-dir",
-            Some((name, _)) if !is_label(name) => "a name of lower-case letters, digits and dashes",
-            Some((name, dir)) if dir.starts_with('/') => {
-                return Ok(Self { name: name.to_owned(), dir: dir.into() });
-            }
-            _ => "NAME=DIR with an absolute path",
-        };
-        Err(format!("expected {expected}"))
-    }
 }
 
 impl State {
@@ -154,11 +129,11 @@ impl Seen {
 
 impl Pool {
     pub(crate) fn start(
-        named: Named,
+        named: PoolSetting,
         setup: &Arc<Setup>,
         peers: &Arc<Peers>,
     ) -> io::Result<Arc<Self>> {
-        let Named { name, dir } = named;
+        let PoolSetting { name, dir } = named;
         let pool = Arc::new(Self { seen: Mutex::new(Seen::starting(&dir)), name, dir });
         let (setup, peers) = (Arc::clone(setup), Arc::clone(peers));
         let watcher = Watcher { pool: Arc::clone(&pool), setup, peers };
@@ -194,25 +169,5 @@ impl Pool {
 
     pub(crate) fn describe(&self, health: &Health) -> String {
         format!("pool {}: {}", self.name, health.reason)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pool_has_a_name_and_an_absolute_path() {
-        let Named { name, dir } = "fast-1=/mnt/a=b".parse().unwrap();
-        assert_eq!((&*name, &*dir), ("fast-1", Path::new("/mnt/a=b")));
-        for (text, expected) in [
-            ("fast", "NAME=DIR with an absolute path"),
-            ("fast=mnt", "NAME=DIR with an absolute path"),
-            ("Fast=/mnt", "a name of lower-case letters, digits and dashes"),
-            ("=/mnt", "a name of lower-case letters, digits and dashes"),
-            ("default=/mnt", "another name: the pool default is --data-dir"),
-        ] {
-            assert_eq!(text.parse::<Named>().err().unwrap(), format!("expected {expected}"));
-        }
     }
 }

@@ -14,10 +14,11 @@ use tonic::{Code, Status};
 use self::lookup::{Home, Outcome, Search};
 use crate::disk::notes::{Note, Noted, Troubled};
 use crate::id::{DEFAULT, Id};
+use crate::images::{Image, ImageKind, check_name};
 use crate::pool::peers::Peers;
-use crate::pool::{Health, Named, Pool, Seen, State};
-use crate::store::images::{Image, check_name};
-use crate::store::{Setup, Sort, Store};
+use crate::pool::{Health, Pool, Seen, State};
+use crate::setting::PoolSetting;
+use crate::store::{Found, Setup, Store};
 use crate::system::within;
 
 /// How long a call waits for a pool that it is not about, which may have just begun to hang.
@@ -29,12 +30,6 @@ pub(crate) struct Pools {
     pools: Arc<[Arc<Pool>]>,
     setup: Arc<Setup>,
     peers: Arc<Peers>,
-}
-
-pub(crate) struct Found {
-    pub(crate) store: Arc<Store>,
-    pub(crate) sort: Sort,
-    pub(crate) image: Image,
 }
 
 /// Where an image is, whole or damaged, and its name.
@@ -50,23 +45,20 @@ enum Answer {
     Silent(Status),
 }
 
-impl Found {
-    pub(crate) fn is_raw_and_attached(&self) -> Result<bool, Status> {
-        let is_raw_volume = self.sort == Sort::Volume && self.image.facts.fs.is_none();
-        Ok(is_raw_volume && self.store.device(&self.image.name)?.is_some())
-    }
-}
-
 impl Pools {
-    pub(crate) fn start(dir: PathBuf, mut all: Vec<Named>, setup: Setup) -> anyhow::Result<Self> {
-        all.insert(0, Named { name: DEFAULT.to_owned(), dir });
-        let real = |Named { dir, .. }: &Named| {
+    pub(crate) fn start(
+        dir: PathBuf,
+        mut all: Vec<PoolSetting>,
+        setup: Setup,
+    ) -> anyhow::Result<Self> {
+        all.insert(0, PoolSetting { name: DEFAULT.to_owned(), dir });
+        let real = |PoolSetting { dir, .. }: &PoolSetting| {
             let (host, link) = (Arc::clone(&setup.host), dir.clone());
             let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
             within(PATIENCE, resolve).flatten().unwrap_or(dir.clone())
         };
         let dirs = Vec::from_iter(all.iter().map(real));
-        for (index, Named { name, .. }) in all.iter().enumerate() {
+        for (index, PoolSetting { name, .. }) in all.iter().enumerate() {
             for (other, dir) in all[..index].iter().zip(&dirs) {
                 ensure!(other.name != *name, "--pool: {name} is given twice");
                 ensure!(*dir != dirs[index], "--pool: {name} has the directory of {}", other.name);
@@ -124,13 +116,13 @@ impl Pools {
     }
 
     /// The ID of the image with this name. Fails if a disk that is not there has such an image.
-    pub(crate) fn id(&self, sort: Sort, name: &str) -> Result<Option<String>, Status> {
+    pub(crate) fn id(&self, kind: ImageKind, name: &str) -> Result<Option<String>, Status> {
         check_name(name)?;
         self.with_retry(|| {
             let mut stores = Vec::from_iter(self.stores());
             let mut silent = Vec::new();
             for store in &stores {
-                match ask(store, sort, name, self.is_single()) {
+                match ask(store, kind, name, self.is_single()) {
                     Answer::Whole(image) => return Ok(Some(image.id)),
                     Answer::Damaged(error) => return Err(error),
                     Answer::Nothing => {}
@@ -139,7 +131,7 @@ impl Pools {
             }
             // A disk that has just failed must not stop the other pools. Its note speaks for it.
             stores.retain(|store| !silent.contains(&store.pool));
-            let key = sort.key(name);
+            let key = kind.key(name);
             let has_it =
                 |(_, note): &Noted| note.images.as_ref().is_some_and(|it| it.contains_key(&key));
             match self.absent_disks(&stores).into_iter().find(has_it) {
@@ -150,32 +142,33 @@ impl Pools {
     }
 
     /// None only if the image surely does not exist.
-    pub(crate) fn find(&self, sort: Sort, id: &str) -> Result<Option<Found>, Status> {
-        let Some((store, name)) = self.locate(sort, id)? else { return Ok(None) };
-        if sort == Sort::Volume {
+    pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<Found>, Status> {
+        let Some((store, name)) = self.locate(kind, id)? else { return Ok(None) };
+        if kind == ImageKind::Volume {
             store.check_current(name)?;
         }
         // A description that was written by hand does not name the disk.
-        let image = store.images(sort).get(name)?.map(|image| Image { id: id.to_owned(), ..image });
-        Ok(image.map(|image| Found { store, sort, image }))
+        let image = store.images(kind).get(name)?.map(|image| Image { id: id.to_owned(), ..image });
+        Ok(image.map(|image| Found { store, kind, image }))
     }
 
-    pub(crate) fn existing(&self, sort: Sort, id: &str) -> Result<Found, Status> {
-        self.find(sort, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))
+    pub(crate) fn existing(&self, kind: ImageKind, id: &str) -> Result<Found, Status> {
+        self.find(kind, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))
     }
 
     /// The same, also for an image that is damaged.
-    pub(crate) fn locate<'a>(&self, sort: Sort, id: &'a str) -> Result<Located<'a>, Status> {
+    pub(crate) fn locate<'a>(&self, kind: ImageKind, id: &'a str) -> Result<Located<'a>, Status> {
         let Some(id) = Id::parse(id, &self.setup.node)? else { return Ok(None) };
-        self.with_retry(|| self.search(sort, id))
+        self.with_retry(|| self.search(kind, id))
     }
 
     pub(crate) fn locate_for_unstage<'a>(&self, id: &'a str) -> Result<Located<'a>, Status> {
-        Id::of_any_node(id, &self.setup.node).map_or(Ok(None), |id| self.search(Sort::Volume, id))
+        Id::of_any_node(id, &self.setup.node)
+            .map_or(Ok(None), |id| self.search(ImageKind::Volume, id))
     }
 
     /// All images that are whole. Fails rather than leave out those of a disk that is not there.
-    pub(crate) fn list(&self, sort: Sort) -> Result<Vec<Image>, Status> {
+    pub(crate) fn list(&self, kind: ImageKind) -> Result<Vec<Image>, Status> {
         self.with_retry(|| {
             let present = self.all().filter(|pool| pool.health().state != State::Absent);
             let stores: Result<Vec<_>, _> = present.map(Pool::store).collect();
@@ -184,7 +177,7 @@ impl Pools {
                 return Err(Status::unavailable(self.why_absent(absent)));
             }
             let list =
-                |store: &Arc<Store>| store.check_there().and_then(|()| store.images(sort).list());
+                |store: &Arc<Store>| store.check_there().and_then(|()| store.images(kind).list());
             let lists: Result<Vec<_>, _> = stores.iter().map(list).collect();
             Ok(lists?.into_iter().flatten().collect())
         })
@@ -228,7 +221,7 @@ impl Pools {
             Seen { store: Some(store), .. } => store.record.is_tentative(),
             Seen { health, .. } => health.state != State::Absent,
         };
-        let named = |pool: &Pool| Named { name: pool.name.clone(), dir: pool.dir.clone() };
+        let named = |pool: &Pool| PoolSetting { name: pool.name.clone(), dir: pool.dir.clone() };
         let pools = self.all().filter(is_troubled).map(named).collect();
         let troubled = Troubled { node: self.setup.node.clone(), pools };
         if before.as_ref() != Some(&troubled) {
@@ -264,7 +257,7 @@ impl Pools {
         self.peers.wait();
     }
 
-    fn search<'a>(&self, sort: Sort, id: Id<'a>) -> Result<Located<'a>, Status> {
+    fn search<'a>(&self, kind: ImageKind, id: Id<'a>) -> Result<Located<'a>, Status> {
         let mut stores = Vec::from_iter(self.stores());
         let is_home = |store: &Store| match id.disk {
             Some(disk) => store.record.disk_id() == Some(disk),
@@ -276,12 +269,12 @@ impl Pools {
             (Search { home: self.home(id, home), ..Search::default() }, None);
         // The default pool may have got a name, or somebody has moved the files.
         for store in &stores {
-            let is_indexed = store.index.has(sort, id.name);
+            let is_indexed = store.index.has(kind, id.name);
             let is_likely = is_home(store) || is_indexed;
             if holder.is_some() && !is_likely {
                 continue;
             }
-            let modified = match ask(store, sort, id.name, is_home(store)) {
+            let modified = match ask(store, kind, id.name, is_home(store)) {
                 Answer::Whole(it) if it.facts.disk.as_deref() == id.disk => Some(it.modified),
                 Answer::Whole(it) if it.facts.disk.is_none() && is_home(store) => Some(it.modified),
                 Answer::Damaged(_) if is_home(store) => None,
@@ -293,7 +286,7 @@ impl Pools {
                 _ => continue,
             };
             if !is_indexed {
-                store.index.refresh(sort, id.name)?;
+                store.index.refresh(kind, id.name)?;
             }
             search.holders.push((&store.pool, modified));
             holder = Some(Arc::clone(store));
@@ -302,7 +295,7 @@ impl Pools {
         search.doubts.extend(starting.map(|pool| pool.describe(&pool.health())));
         let absent = self.absent_disks(&stores);
         search.absent = absent.iter().map(|it| (&*it.0, &*it.1, self.why_absent(it))).collect();
-        match lookup::decide(id, &sort.key(id.name), &search) {
+        match lookup::decide(id, &kind.key(id.name), &search) {
             Outcome::Found => Ok(holder.map(|store| (store, id.name))),
             Outcome::Gone => Ok(None),
             Outcome::Unknown(reason) => Err(Status::unavailable(reason)),
@@ -351,9 +344,9 @@ pub(crate) fn why_lost((disk, note): &Noted) -> String {
 }
 
 /// A call waits without a limit only for the pool that it is about.
-fn ask(store: &Arc<Store>, sort: Sort, name: &str, is_patient: bool) -> Answer {
+fn ask(store: &Arc<Store>, kind: ImageKind, name: &str, is_patient: bool) -> Answer {
     let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
-    let read = move || match (store.images(sort).get(&name), store.check_there()) {
+    let read = move || match (store.images(kind).get(&name), store.check_there()) {
         (_, Err(error)) => Answer::Silent(Status::unavailable(error.message())),
         (Ok(image), _) => image.map_or(Answer::Nothing, Answer::Whole),
         (Err(error), _) if error.code() == Code::FailedPrecondition => Answer::Damaged(error),

@@ -3,7 +3,6 @@
 //! All pools on a file system share one ledger. Each operation reserves space before it allocates,
 //! and keeps the reservation until the kernel or the pool's index accounts for that space.
 
-pub(crate) mod btrfs;
 pub(crate) mod needs;
 
 use std::collections::HashMap;
@@ -19,7 +18,6 @@ use tonic::Status;
 
 use self::needs::{Footprint, needed};
 use crate::host::Pinned;
-use crate::store::index::Index;
 use crate::system::mounts;
 
 /// Files cannot be larger on ext4. It is also the limit for thin volumes, for which `mkfs` would
@@ -32,6 +30,12 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// The ledgers of all file systems that have a pool.
 #[derive(Default)]
 pub(crate) struct Ledgers(Mutex<HashMap<Owner, Weak<Ledger>>>);
+
+/// The images of one pool.
+pub(crate) trait Account: Send + Sync {
+    /// From memory.
+    fn footprints(&self) -> Vec<Footprint>;
+}
 
 /// The space of one pool's file system.
 pub(crate) struct Space {
@@ -82,12 +86,12 @@ struct Ledger {
 
 #[derive(Default)]
 struct Books {
-    pools: Vec<Weak<Index>>,
+    pools: Vec<Weak<dyn Account>>,
     reserved: u64,
 }
 
 impl Ledgers {
-    /// Adds a pool to the ledger of its file system, for as long as its index exists.
+    /// Adds a pool to the ledger of its file system, for as long as its account exists.
     ///
     /// A share stays free if the kubelet uses the file system too: below 15 % it evicts pods, and that
     /// frees nothing of the volumes.
@@ -95,7 +99,7 @@ impl Ledgers {
         &self,
         dir: &Pinned,
         mount: &Mount,
-        index: &Arc<Index>,
+        account: Weak<dyn Account>,
         kubelet_dir: &Path,
         keep_free: u8,
     ) -> Result<Space, Status> {
@@ -112,7 +116,7 @@ impl Ledgers {
         };
         let mut books = ledger.books.lock();
         books.pools.retain(|pool| pool.strong_count() > 0);
-        books.pools.push(Arc::downgrade(index));
+        books.pools.push(account);
         drop(books);
         let (keep_free, fs_type) = (if is_kubelets { keep_free } else { 0 }, mount.fs_type.clone());
         tracing::info!(%dir, keep_free, "storing volumes");

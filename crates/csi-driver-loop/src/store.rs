@@ -2,7 +2,6 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `images.rs`, `facts.rs` | the image files and their descriptions |
 //! | `index.rs`, `sharing.rs`, `usage.rs` | what is known about all images, in memory |
 //! | `record.rs` | keeps the disk's generation and the node's note up to date |
 //! | `creation.rs`, `copy.rs`, `freeze.rs` | new images, also copies of volumes that are in use |
@@ -11,9 +10,7 @@
 mod copy;
 pub(crate) mod creation;
 mod devices;
-pub(crate) mod facts;
 mod freeze;
-pub(crate) mod images;
 pub(crate) mod index;
 mod record;
 mod sharing;
@@ -33,7 +30,6 @@ use rustix::fs::fstatvfs;
 use tonic::Status;
 
 use self::freeze::Freezes;
-use self::images::{Image, Images};
 use self::index::Index;
 use self::record::Record;
 use self::thick::Thick;
@@ -43,17 +39,9 @@ use crate::disk::notes::{Note, Notes};
 use crate::disk::probe::Probe;
 use crate::host::{Host, Pinned, Place};
 use crate::id::DEFAULT;
+use crate::images::{Image, ImageKind, Images, btrfs};
 use crate::loop_device::Attachment;
-use crate::space::{Ledgers, MAX_FILE_SIZE, Space, btrfs};
-
-pub(crate) const VOLUMES: &str = "volumes";
-pub(crate) const SNAPSHOTS: &str = "snapshots";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Sort {
-    Volume,
-    Snapshot,
-}
+use crate::space::{Ledgers, MAX_FILE_SIZE, Space};
 
 /// What all pools have in common.
 pub(crate) struct Setup {
@@ -83,24 +71,16 @@ pub(crate) struct Store {
     _lock: File,
 }
 
-impl Sort {
-    pub(crate) const ALL: [Self; 2] = [Self::Volume, Self::Snapshot];
+pub(crate) struct Found {
+    pub(crate) store: Arc<Store>,
+    pub(crate) kind: ImageKind,
+    pub(crate) image: Image,
+}
 
-    pub(crate) fn dir(self) -> &'static str {
-        match self {
-            Self::Volume => VOLUMES,
-            Self::Snapshot => SNAPSHOTS,
-        }
-    }
-
-    /// The name of an image in notes and messages, such as `volumes/pvc-1`.
-    pub(crate) fn key(self, name: &str) -> String {
-        format!("{}/{name}", self.dir())
-    }
-
-    pub(crate) fn of_key(key: &str) -> Option<(Self, &str)> {
-        let (dir, name) = key.split_once('/')?;
-        Some((Self::ALL.into_iter().find(|sort| sort.dir() == dir)?, name))
+impl Found {
+    pub(crate) fn is_raw_and_attached(&self) -> Result<bool, Status> {
+        let is_raw_volume = self.kind == ImageKind::Volume && self.image.facts.fs.is_none();
+        Ok(is_raw_volume && self.store.device(&self.image.name)?.is_some())
     }
 }
 
@@ -126,8 +106,8 @@ impl Store {
         if let Some((_, own)) = evidence.own_note() {
             note.generation = own.generation;
         }
-        let prepare = |sort| Images::prepare(&setup.host, &dir, sort, &setup.node);
-        let images = [prepare(Sort::Volume)?, prepare(Sort::Snapshot)?];
+        let prepare = |kind| Images::prepare(&setup.host, &dir, kind, &setup.node);
+        let images = [prepare(ImageKind::Volume)?, prepare(ImageKind::Snapshot)?];
         if place.mount.fs_type == "btrfs" {
             btrfs::keep_blocks(&images)?;
         }
@@ -137,7 +117,13 @@ impl Store {
         let index = Arc::new(Index::new(images));
         let Setup { ledgers, socket_dir, keep_free, .. } = &**setup;
         let store = Self {
-            space: ledgers.join(&dir, &place.mount, &index, socket_dir, *keep_free)?,
+            space: ledgers.join(
+                &dir,
+                &place.mount,
+                Arc::downgrade(&index) as _,
+                socket_dir,
+                *keep_free,
+            )?,
             record: Record::new(note, &evidence, is_tentative),
             freezes: Freezes::new(dir.join("freezes")),
             thick: Thick::default(),
@@ -151,8 +137,8 @@ impl Store {
             dir,
         };
         let was_copying = store.was_copying()?;
-        for sort in Sort::ALL {
-            store.images(sort).recover()?;
+        for kind in ImageKind::ALL {
+            store.images(kind).recover()?;
         }
         store.index.update()?;
         store.recover_devices(&evidence, was_copying)?;
@@ -161,8 +147,8 @@ impl Store {
         Ok(store)
     }
 
-    pub(crate) fn images(&self, sort: Sort) -> &Images {
-        self.index.images(sort)
+    pub(crate) fn images(&self, kind: ImageKind) -> &Images {
+        self.index.images(kind)
     }
 
     /// What the pool's thread does regularly. It touches an idle disk only through the kernel's cache.
@@ -203,16 +189,16 @@ impl Store {
         let reservation =
             self.space.reserve(if image.facts.thin { 0 } else { size - image.size })?;
         let grown = image.grow(size);
-        self.index.refresh(Sort::Volume, &image.name)?;
+        self.index.refresh(ImageKind::Volume, &image.name)?;
         drop(reservation);
         self.commit().and(grown)
     }
 
     /// Deletes an image, also a damaged image.
-    pub(crate) fn delete(&self, sort: Sort, name: &str) -> Result<(), Status> {
-        let family = self.index.footprint(sort, name).map(|image| image.family);
-        self.images(sort).delete(name)?;
-        self.index.refresh(sort, name)?;
+    pub(crate) fn delete(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
+        let family = self.index.footprint(kind, name).map(|image| image.family);
+        self.images(kind).delete(name)?;
+        self.index.refresh(kind, name)?;
         self.space.settle();
         self.space.mark_change();
         self.measure_sharing(|image| Some(image.family) == family);

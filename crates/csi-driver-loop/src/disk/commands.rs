@@ -11,11 +11,10 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
 
 use super::evidence::{Evidence, Inspection};
-use super::notes::Stamp;
 use super::survey::{DriverArgs, Survey};
 use super::verdict::{Verdict, decide};
 use crate::id::{is_disk, is_label};
-use crate::pool::Health;
+use crate::images::Stamp;
 use crate::prompt::{Consent, printable};
 
 /// How long `confirm-disk` waits for the driver.
@@ -74,8 +73,10 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<Exi
     })?;
     let evidence = survey.with_pool(pool, |found| Ok(found.evidence));
     let evidence = evidence.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
-    if let Some(health) = Health::of(decide(&Evidence { is_confirmed: true, ..evidence.clone() })) {
-        bail!("pool {name} has no copy of its disk: {}", health.reason);
+    if let Verdict::Missing(reason) | Verdict::Absent(reason) =
+        decide(&Evidence { is_confirmed: true, ..evidence.clone() })
+    {
+        bail!("pool {name} has no copy of its disk: {reason}");
     }
     let is_refused = decide(&Evidence { is_confirmed: false, ..evidence.clone() }) != Verdict::Here;
     let is_tentative = evidence.generation.as_ref().is_some_and(|it| it.is_tentative);

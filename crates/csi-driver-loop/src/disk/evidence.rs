@@ -9,13 +9,12 @@ use csi_node::At;
 use tonic::Status;
 
 use super::generation::{Generation, read_disk_id};
-use super::notes::{Confirmation, Noted, Notes, Stamp, Stamps};
+use super::notes::{Confirmation, Noted, Notes, Stamps};
 use crate::host::{Host, Pinned, Place};
 use crate::id::{DEFAULT, is_disk};
+use crate::images::{Entry, ImageKind, Images, Stamp, VOLUMES};
 use crate::loop_device::{Attachment, Devices};
-use crate::pool::Named;
-use crate::store::images::{Entry, Images};
-use crate::store::{Sort, VOLUMES};
+use crate::setting::PoolSetting;
 
 /// All that [`decide`](super::verdict::decide) needs.
 #[derive(Clone, Default)]
@@ -94,7 +93,7 @@ pub(crate) fn open_dir(host: &Host, dir: &Path) -> Result<Option<Pinned>, Status
 pub(crate) fn inspect(
     host: &Arc<Host>,
     notes: &Notes,
-    pool: &Named,
+    pool: &PoolSetting,
     dir: Option<Pinned>,
 ) -> Result<Inspection, Status> {
     notes.reload();
@@ -140,12 +139,12 @@ impl Inspection {
         let evidence = &mut self.evidence;
         evidence.generation = Generation::read(dir)?;
         let mut disk_of_images = None;
-        for sort in Sort::ALL {
-            let Some(images) = Images::open(host, dir, sort, "")? else { continue };
+        for kind in ImageKind::ALL {
+            let Some(images) = Images::open(host, dir, kind, "")? else { continue };
             evidence.is_empty &= images.is_empty()?;
             for name in images.names()? {
                 let Some(entry) = images.entry(&name)? else { continue };
-                evidence.images.insert(sort.key(&name), entry.stamp());
+                evidence.images.insert(kind.key(&name), entry.stamp());
                 let Entry { facts, .. } = entry;
                 disk_of_images = disk_of_images.or(facts.and_then(|facts| facts.disk));
             }
@@ -162,11 +161,11 @@ impl Inspection {
 
     fn find_previous(&mut self, host: &Arc<Host>, dir: &Pinned) -> Result<(), Status> {
         let Some((_, note)) = self.evidence.own_note().cloned() else { return Ok(()) };
-        let Some(volumes) = Images::open(host, dir, Sort::Volume, "")? else { return Ok(()) };
+        let Some(volumes) = Images::open(host, dir, ImageKind::Volume, "")? else { return Ok(()) };
         let stamps = note.images.iter().flatten();
         let attached = stamps.filter(|(_, it)| matches!(it, Stamp::Attached | Stamp::Elsewhere));
         let mut devices = None;
-        for (_, name) in attached.filter_map(|(key, _)| Sort::of_key(key)) {
+        for (_, name) in attached.filter_map(|(key, _)| ImageKind::of_key(key)) {
             let devices = devices.get_or_insert_with(Devices::read);
             let own = devices.of(&volumes.path(name))?;
             let Some(other) = devices.named(name).find(|it| Some(*it) != own) else { continue };

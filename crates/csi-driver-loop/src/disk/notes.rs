@@ -22,7 +22,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DEFAULT, is_disk};
-use crate::pool::Named;
+use crate::images::Stamp;
+use crate::setting::PoolSetting;
 use crate::system::replace_file;
 
 /// What versions without pools read, also after a rollback: the directory of the default pool and its
@@ -66,20 +67,6 @@ pub(crate) struct Note {
     pub(crate) images: Option<Stamps>,
 }
 
-/// What a complete copy of an image looks like.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Stamp {
-    /// The size in bytes, and the modification time in whole seconds, as `tar` keeps it.
-    Idle(u64, i64),
-    /// A pod may write to the volume at any time.
-    Attached,
-    /// The volume was still attached to the previous disk when this copy took over.
-    Elsewhere,
-    /// The image is being created, or is damaged.
-    Incomplete,
-}
-
 /// The contents of a directory that the operator wants a pool to use.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Confirmation {
@@ -93,7 +80,7 @@ pub(crate) struct Confirmation {
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct Troubled {
     pub(crate) node: String,
-    pub(crate) pools: Vec<Named>,
+    pub(crate) pools: Vec<PoolSetting>,
 }
 
 struct Cached {

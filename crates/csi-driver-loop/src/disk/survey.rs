@@ -10,7 +10,7 @@ use tonic::Status;
 use super::evidence::{Inspection, inspect, open_dir};
 use super::notes::Notes;
 use crate::host::{Host, HostArgs};
-use crate::pool::Named;
+use crate::setting::PoolSetting;
 use crate::system::within;
 
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -41,13 +41,13 @@ impl DriverArgs {
 
 impl Survey {
     /// The name of the node, and the pools that have a note or a fault. Other pools have no images.
-    pub(crate) fn pools(&self) -> (Option<String>, Vec<Named>) {
+    pub(crate) fn pools(&self) -> (Option<String>, Vec<PoolSetting>) {
         let (troubled, notes) = (self.notes.troubled(), self.notes.all());
         let node =
             troubled.as_ref().map(|it| &it.node).or(notes.first().map(|it| &it.1.node)).cloned();
         let mut pools = troubled.map(|it| it.pools).unwrap_or_default();
         pools.extend(
-            notes.iter().map(|(_, it)| Named { name: it.pool.clone(), dir: it.dir.clone() }),
+            notes.iter().map(|(_, it)| PoolSetting { name: it.pool.clone(), dir: it.dir.clone() }),
         );
         pools.sort_by(|a, b| a.dir.cmp(&b.dir));
         pools.dedup_by(|a, b| a.dir == b.dir);
@@ -58,7 +58,7 @@ impl Survey {
     /// that hangs.
     pub(crate) fn with_pool<T: Send + 'static>(
         &self,
-        pool: &Named,
+        pool: &PoolSetting,
         function: impl FnOnce(Inspection) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let (Self { host, notes }, pool) = (self.clone(), pool.clone());

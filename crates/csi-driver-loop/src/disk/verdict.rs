@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::evidence::{Evidence, Previous};
 use super::generation::Generation;
-use super::notes::{Note, Noted, Stamp};
+use super::notes::{Note, Noted};
 use crate::id::is_disk;
-use crate::store::Sort;
+use crate::images::{ImageKind, Stamp};
 
 /// Each refusal has its reason, and says what the operator can do.
 #[derive(Debug, PartialEq)]
@@ -125,7 +125,7 @@ fn compare(evidence: &Evidence, note: &Note) -> Verdict {
         return Verdict::Here;
     }
     for (key, noted) in note.images.iter().flatten() {
-        let name = Sort::of_key(key).map_or("", |(_, name)| name);
+        let name = ImageKind::of_key(key).map_or("", |(_, name)| name);
         let is_unwritten = evidence.previous.get(name) == Some(&Previous::Unwritten);
         let problem = match (noted, evidence.images.get(key)) {
             (Stamp::Incomplete, _) => continue,

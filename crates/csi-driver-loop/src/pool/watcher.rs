@@ -8,11 +8,12 @@ use csi_node::At;
 use tonic::Status;
 
 use super::peers::{Peers, Sighting};
-use super::{Health, Named, Pool, Seen, State};
+use super::{Health, Pool, Seen, State};
 use crate::disk::evidence::{Inspection, inspect, open_dir};
 use crate::disk::probe::read_from_disk;
 use crate::disk::verdict::decide;
 use crate::host::Pinned;
+use crate::setting::PoolSetting;
 use crate::store::{Setup, Store};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -127,7 +128,8 @@ impl Watcher {
         let lock = pinned.as_ref().map(|dir| self.lock(dir)).transpose()?;
         self.allow(LONG_LIMIT);
         let had_confirmation = notes.confirmation(name).is_some();
-        let found = inspect(host, notes, &Named { name: name.clone(), dir: dir.clone() }, pinned)?;
+        let found =
+            inspect(host, notes, &PoolSetting { name: name.clone(), dir: dir.clone() }, pinned)?;
         if had_confirmation && !found.evidence.is_confirmed {
             tracing::warn!(
                 pool = name,

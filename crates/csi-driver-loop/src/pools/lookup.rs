@@ -3,8 +3,9 @@
 //! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So every disk that could
 //! have the image has to have said that it does not.
 
-use crate::disk::notes::{Note, Stamp};
+use crate::disk::notes::Note;
 use crate::id::Id;
+use crate::images::Stamp;
 
 /// What is known about one image.
 #[derive(Default)]

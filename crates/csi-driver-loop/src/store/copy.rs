@@ -9,10 +9,10 @@ use rustix::fs::{Advice, SeekFrom, fadvise, ioctl_ficlone, seek};
 use rustix::io::Errno;
 use tonic::Status;
 
+use super::Found;
 use super::freeze::Locked;
-use super::images::Image;
+use crate::images::Image;
 use crate::loop_device::Device;
-use crate::pools::Found;
 use crate::space::Reservation;
 
 /// A copy gives back its reservation in steps of this size, as the free space falls.
@@ -64,7 +64,7 @@ impl Target<'_, '_> {
             return Ok(false);
         }
         // What a pod has written to shared blocks since the reservation becomes shared again.
-        let footprint = from.store.index.footprint(from.sort, &from.image.name);
+        let footprint = from.store.index.footprint(from.kind, &from.image.name);
         let was_sharing = footprint.is_some_and(|it| it.is_thick && it.shared != Some(0));
         if is_attached && was_sharing && !self.reservation.is_covered()? {
             let id = &from.image.id;

@@ -6,12 +6,11 @@ use std::thread;
 use csi_node::At;
 use tonic::Status;
 
-use super::images::{Entry, Image};
+use super::Store;
 use super::index::Use;
-use super::{Sort, Store};
 use crate::disk::evidence::{Evidence, Previous};
-use crate::disk::notes::Stamp;
 use crate::host::Pinned;
+use crate::images::{Entry, Image, ImageKind, Stamp};
 use crate::loop_device::{Attachment, Device, Devices, Settings, discard};
 
 /// How many free loop devices are tried for a thin volume.
@@ -27,7 +26,7 @@ impl Store {
         if let Err(error) = image.take_space(self.space.spare()?) {
             tracing::warn!(volume = image.id, error = error.message(), "preallocation failed");
         }
-        self.index.refresh(Sort::Volume, &image.name)?;
+        self.index.refresh(ImageKind::Volume, &image.name)?;
         // The note has to say so before the first write.
         self.index.set_used(&image.name, Use::Attaching);
         let attached = self.commit().and_then(|()| self.attach_image(image, settings));
@@ -40,7 +39,7 @@ impl Store {
 
     /// The loop device of a volume, also on the disk that the pool had before.
     pub(crate) fn device(&self, volume: &str) -> Result<Option<Device>, Status> {
-        let own = Device::of(&self.images(Sort::Volume).path(volume))?;
+        let own = Device::of(&self.images(ImageKind::Volume).path(volume))?;
         Ok(own.or_else(|| Some(self.previous_device(volume)?.device)))
     }
 
@@ -53,7 +52,7 @@ impl Store {
             }
             previous.release()?;
         }
-        let device = Device::release(&self.images(Sort::Volume).path(volume))?;
+        let device = Device::release(&self.images(ImageKind::Volume).path(volume))?;
         device.into_iter().for_each(discard::restore);
         // Pods have to terminate in any case. The pool's thread or the next start repeats this.
         if let Err(error) = self.track(volume).and_then(|()| self.commit()) {
@@ -79,13 +78,14 @@ impl Store {
 
     /// Ends the freezes of copies that still run.
     pub(crate) fn end_freezes(&self) {
-        self.freezes.stop(self.images(Sort::Volume));
+        self.freezes.stop(self.images(ImageKind::Volume));
     }
 
     /// Whether the crash of an earlier version may have left a volume frozen, without a note.
     pub(super) fn was_copying(&self) -> Result<bool, Status> {
         let is_first = self.freezes.create_dir();
-        let [volumes, snapshots] = Sort::ALL.map(|sort| self.images(sort).was_copying(is_first));
+        let [volumes, snapshots] =
+            ImageKind::ALL.map(|kind| self.images(kind).was_copying(is_first));
         Ok(volumes? || snapshots?)
     }
 
@@ -96,20 +96,20 @@ impl Store {
         was_copying: bool,
     ) -> Result<(), Status> {
         let devices = Devices::read();
-        let describe = |sort, Entry { name, facts, .. }: &Entry, _| {
+        let describe = |kind, Entry { name, facts, .. }: &Entry, _| {
             let facts = facts.as_ref().map(|facts| (facts.thin, facts.fs.is_some()));
-            (sort == Sort::Volume).then(|| (name.clone(), facts))
+            (kind == ImageKind::Volume).then(|| (name.clone(), facts))
         };
         let noted = evidence.own_note().and_then(|(_, note)| note.images.as_ref());
         for (name, facts) in self.index.map(describe).into_iter().flatten() {
-            let stamp = noted.and_then(|stamps| stamps.get(&Sort::Volume.key(&name)));
+            let stamp = noted.and_then(|stamps| stamps.get(&ImageKind::Volume.key(&name)));
             if evidence.previous.get(&name).is_some_and(|it| *it != Previous::Dead)
                 || (stamp == Some(&Stamp::Elsewhere) && !evidence.is_confirmed)
             {
                 self.index.set_used(&name, Use::Elsewhere);
                 continue;
             }
-            let image = self.images(Sort::Volume).path(&name);
+            let image = self.images(ImageKind::Volume).path(&name);
             let Ok(Some(attachment @ Attachment { device, .. })) = devices.of(&image) else {
                 continue;
             };
@@ -131,7 +131,10 @@ impl Store {
                 tracing::warn!(%image, error = error.message(), "cannot thaw");
             }
         }
-        self.freezes.images(self.images(Sort::Volume)).into_iter().try_for_each(|it| self.thaw(it))
+        self.freezes
+            .images(self.images(ImageKind::Volume))
+            .into_iter()
+            .try_for_each(|it| self.thaw(it))
     }
 
     /// A freeze that is still under way must not delay the other volumes.
@@ -150,10 +153,10 @@ impl Store {
 
     /// Lets the index know whether a volume is attached now.
     fn track(&self, volume: &str) -> Result<(), Status> {
-        match Attachment::of(&self.images(Sort::Volume).path(volume))? {
+        match Attachment::of(&self.images(ImageKind::Volume).path(volume))? {
             Some(attachment) => self.index.set_used(volume, Use::Attached(attachment)),
             None => {
-                self.index.refresh(Sort::Volume, volume)?;
+                self.index.refresh(ImageKind::Volume, volume)?;
                 self.space.mark_change();
                 if self.index.used(volume) != Use::Elsewhere {
                     self.index.set_used(volume, Use::Idle);

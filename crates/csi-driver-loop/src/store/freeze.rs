@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use super::images::Images;
 use crate::host::Pinned;
+use crate::images::Images;
 use crate::loop_device::Device;
 use crate::system::mounts;
 

@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::Sort;
-use super::images::{Entry, Images};
-use crate::disk::notes::{Stamp, Stamps};
+use crate::disk::notes::Stamps;
+use crate::images::{Entry, ImageKind, Images, Stamp};
 use crate::loop_device::Attachment;
+use crate::space::Account;
 use crate::space::needs::Footprint;
 
 /// Two changes to a directory within this time may get the same modification time.
@@ -57,7 +57,7 @@ pub(super) struct Guard<'a> {
     end: fn(&mut State, &Key),
 }
 
-type Key = (Sort, String);
+type Key = (ImageKind, String);
 
 #[derive(Default)]
 struct State {
@@ -85,8 +85,8 @@ impl Index {
         Self { images, state: Mutex::default(), reading: Mutex::default() }
     }
 
-    pub(super) fn images(&self, sort: Sort) -> &Images {
-        &self.images[sort as usize]
+    pub(super) fn images(&self, kind: ImageKind) -> &Images {
+        &self.images[kind as usize]
     }
 
     /// Rises with each change.
@@ -94,8 +94,8 @@ impl Index {
         self.state.lock().version
     }
 
-    pub(crate) fn has(&self, sort: Sort, name: &str) -> bool {
-        self.state.lock().entries.contains_key(&(sort, name.to_owned()))
+    pub(crate) fn has(&self, kind: ImageKind, name: &str) -> bool {
+        self.state.lock().entries.contains_key(&(kind, name.to_owned()))
     }
 
     /// Whether an ID without a disk may belong to an image here.
@@ -103,20 +103,16 @@ impl Index {
         self.state.lock().has_plain_ids()
     }
 
-    pub(crate) fn footprints(&self) -> Vec<Footprint> {
-        self.map(|_, _, footprint| footprint)
-    }
-
-    pub(super) fn footprint(&self, sort: Sort, name: &str) -> Option<Footprint> {
-        let key = (sort, name.to_owned());
-        self.state.lock().entries.get(&key).map(|image| image.footprint(sort))
+    pub(super) fn footprint(&self, kind: ImageKind, name: &str) -> Option<Footprint> {
+        let key = (kind, name.to_owned());
+        self.state.lock().entries.get(&key).map(|image| image.footprint(kind))
     }
 
     /// The function must not block.
-    pub(super) fn map<T>(&self, function: impl Fn(Sort, &Entry, Footprint) -> T) -> Vec<T> {
+    pub(super) fn map<T>(&self, function: impl Fn(ImageKind, &Entry, Footprint) -> T) -> Vec<T> {
         let state = self.state.lock();
         let all = state.entries.iter();
-        all.map(|((sort, _), image)| function(*sort, &image.entry, image.footprint(*sort)))
+        all.map(|((kind, _), image)| function(*kind, &image.entry, image.footprint(*kind)))
             .collect()
     }
 
@@ -125,23 +121,23 @@ impl Index {
         let state = self.state.lock();
         let announced = state.announced.keys().map(|key| (key, Stamp::Incomplete));
         let all = announced.chain(state.entries.iter().map(|(key, image)| (key, image.stamp())));
-        let stamps = all.map(|((sort, name), stamp)| (sort.key(name), stamp));
+        let stamps = all.map(|((kind, name), stamp)| (kind.key(name), stamp));
         (stamps.collect(), state.has_plain_ids())
     }
 
     /// Reads one image again. Returns whether it has changed.
-    pub(crate) fn refresh(&self, sort: Sort, name: &str) -> Result<bool, Status> {
+    pub(crate) fn refresh(&self, kind: ImageKind, name: &str) -> Result<bool, Status> {
         let _reading = self.reading.lock();
-        let entry = self.images(sort).entry(name)?;
-        Ok(self.state.lock().apply((sort, name.to_owned()), entry))
+        let entry = self.images(kind).entry(name)?;
+        Ok(self.state.lock().apply((kind, name.to_owned()), entry))
     }
 
     /// Finds what has changed without a call. For an idle pool, it looks only at two directories.
     pub(super) fn update(&self) -> Result<Changes, Status> {
         let mut changes = Changes::default();
         let mut due = BTreeSet::new();
-        for sort in Sort::ALL {
-            due.extend(self.added_or_removed(sort)?);
+        for kind in ImageKind::ALL {
+            due.extend(self.added_or_removed(kind)?);
         }
         changes.may_end_sharing = !due.is_empty();
         let mut attached = Vec::new();
@@ -154,15 +150,15 @@ impl Index {
                 _ => {}
             }
         }
-        for (sort, name) in due {
-            self.refresh(sort, &name)?;
+        for (kind, name) in due {
+            self.refresh(kind, &name)?;
         }
         for (name, attachment) in attached {
             // The last write comes before the end of the attachment.
             let has_ended = !attachment.is_current();
-            let is_written = self.refresh(Sort::Volume, &name)?;
+            let is_written = self.refresh(ImageKind::Volume, &name)?;
             let mut state = self.state.lock();
-            let Some(image) = state.entries.get_mut(&(Sort::Volume, name)) else { continue };
+            let Some(image) = state.entries.get_mut(&(ImageKind::Volume, name)) else { continue };
             changes.has_writes |= is_written;
             changes.may_end_sharing |= is_written && image.shared != Some(0);
             if has_ended && image.used == Use::Attached(attachment) {
@@ -175,14 +171,14 @@ impl Index {
     }
 
     pub(super) fn used(&self, volume: &str) -> Use {
-        let key = (Sort::Volume, volume.to_owned());
+        let key = (ImageKind::Volume, volume.to_owned());
         self.state.lock().entries.get(&key).map_or(Use::Idle, |image| image.used)
     }
 
     pub(super) fn set_used(&self, volume: &str, used: Use) {
         let mut state = self.state.lock();
         state.version += 1;
-        if let Some(image) = state.entries.get_mut(&(Sort::Volume, volume.to_owned())) {
+        if let Some(image) = state.entries.get_mut(&(ImageKind::Volume, volume.to_owned())) {
             image.used = used;
         }
     }
@@ -192,8 +188,8 @@ impl Index {
     }
 
     /// Puts an image into the note before it exists.
-    pub(super) fn announce(&self, sort: Sort, name: &str, has_plain_id: bool) -> Guard<'_> {
-        let (mut state, key) = (self.state.lock(), (sort, name.to_owned()));
+    pub(super) fn announce(&self, kind: ImageKind, name: &str, has_plain_id: bool) -> Guard<'_> {
+        let (mut state, key) = (self.state.lock(), (kind, name.to_owned()));
         state.announced.insert(key.clone(), has_plain_id);
         state.version += 1;
         let end = |state: &mut State, key: &Key| _ = state.announced.remove(key);
@@ -202,8 +198,8 @@ impl Index {
 
     /// Keeps the need of an image from falling while a copy may share all its blocks again. Afterwards
     /// its shared blocks have to be measured.
-    pub(super) fn hold(&self, sort: Sort, name: &str) -> Guard<'_> {
-        let key = (sort, name.to_owned());
+    pub(super) fn hold(&self, kind: ImageKind, name: &str) -> Guard<'_> {
+        let key = (kind, name.to_owned());
         if let Some(image) = self.state.lock().entries.get_mut(&key) {
             image.copies_begun += 1;
         }
@@ -219,12 +215,12 @@ impl Index {
     /// The volumes that may share blocks.
     pub(super) fn candidates(&self) -> Vec<Candidate> {
         let state = self.state.lock();
-        let volumes = state.entries.iter().filter(|((sort, _), image)| {
-            *sort == Sort::Volume && image.shared != Some(0) && !image.is_held()
+        let volumes = state.entries.iter().filter(|((kind, _), image)| {
+            *kind == ImageKind::Volume && image.shared != Some(0) && !image.is_held()
         });
         let candidate = |((_, name), image): (&Key, &Tracked)| Candidate {
             name: name.clone(),
-            footprint: image.footprint(Sort::Volume),
+            footprint: image.footprint(ImageKind::Volume),
             copies_ended: image.copies_ended,
         };
         volumes.map(candidate).collect()
@@ -233,7 +229,7 @@ impl Index {
     /// Does nothing if a copy has begun since the candidate was chosen.
     pub(super) fn set_shared(&self, candidate: Candidate, shared: u64) {
         let mut state = self.state.lock();
-        if let Some(image) = state.entries.get_mut(&(Sort::Volume, candidate.name))
+        if let Some(image) = state.entries.get_mut(&(ImageKind::Volume, candidate.name))
             && image.copies_begun == candidate.copies_ended
             && image.shared.replace(shared) != Some(shared)
         {
@@ -241,19 +237,25 @@ impl Index {
         }
     }
 
-    fn added_or_removed(&self, sort: Sort) -> Result<Vec<Key>, Status> {
-        let modified = self.images(sort).modified()?;
-        if self.state.lock().listed[sort as usize] == Some(modified) {
+    fn added_or_removed(&self, kind: ImageKind) -> Result<Vec<Key>, Status> {
+        let modified = self.images(kind).modified()?;
+        if self.state.lock().listed[kind as usize] == Some(modified) {
             return Ok(Vec::new());
         }
         let is_final = !modified.elapsed().is_ok_and(|age| age < TIME_STEP);
         let found =
-            BTreeSet::from_iter(self.images(sort).names()?.into_iter().map(|it| (sort, it)));
+            BTreeSet::from_iter(self.images(kind).names()?.into_iter().map(|it| (kind, it)));
         let mut state = self.state.lock();
-        state.listed[sort as usize] = is_final.then_some(modified);
-        let removed = state.entries.keys().filter(|key| key.0 == sort && !found.contains(key));
+        state.listed[kind as usize] = is_final.then_some(modified);
+        let removed = state.entries.keys().filter(|key| key.0 == kind && !found.contains(key));
         let added = found.iter().filter(|key| !state.entries.contains_key(key));
         Ok(removed.chain(added).cloned().collect())
+    }
+}
+
+impl Account for Index {
+    fn footprints(&self) -> Vec<Footprint> {
+        self.map(|_, _, footprint| footprint)
     }
 }
 
@@ -298,7 +300,7 @@ impl Tracked {
         self.copies_begun != self.copies_ended
     }
 
-    fn footprint(&self, sort: Sort) -> Footprint {
+    fn footprint(&self, kind: ImageKind) -> Footprint {
         let Entry { name, size, allocated, facts, .. } = &self.entry;
         // Two families with the same hash count as one, which only raises the needs.
         let mut family = DefaultHasher::new();
@@ -306,7 +308,7 @@ impl Tracked {
         Footprint {
             family: family.finish(),
             is_stray: facts.as_ref().is_none_or(|facts| facts.is_stray()),
-            is_thick: sort == Sort::Volume && facts.as_ref().is_some_and(|facts| !facts.thin),
+            is_thick: kind == ImageKind::Volume && facts.as_ref().is_some_and(|facts| !facts.thin),
             size: *size,
             allocated: *allocated,
             shared: self.shared,

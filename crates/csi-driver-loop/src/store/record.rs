@@ -10,12 +10,13 @@ use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::{Sort, Store};
+use super::Store;
 use crate::disk::evidence::{Evidence, open_dir};
 use crate::disk::generation::{DISK_ID, Generation, read_disk_id};
-use crate::disk::notes::{Note, Noted, Stamp, Stamps};
+use crate::disk::notes::{Note, Noted, Stamps};
 use crate::disk::verdict::is_superseded;
 use crate::id::{is_disk, new_disk};
+use crate::images::{ImageKind, Stamp};
 use crate::system::replace_file;
 
 /// While pods write, the generation advances this often. That bounds the age of a block-level copy
@@ -220,13 +221,13 @@ impl Store {
     }
 
     fn is_unchanged(&self) -> Result<bool, Status> {
-        if Sort::ALL.into_iter().any(|sort| self.images(sort).has_failed_sync()) {
+        if ImageKind::ALL.into_iter().any(|kind| self.images(kind).has_failed_sync()) {
             return Ok(false);
         }
         let host = &self.setup.host;
         let Some(dir) = open_dir(host, self.dir.shown())? else { return Ok(false) };
         Ok(dir.is_same_dir(&self.dir).at(dir.shown())?
-            && self.images(Sort::Volume).is_in(&dir)?
+            && self.images(ImageKind::Volume).is_in(&dir)?
             && self.has_own_files()?)
     }
 

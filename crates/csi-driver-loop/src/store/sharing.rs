@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use fiemap::{Fiemap, FiemapExtentFlags};
 
-use super::{Sort, Store};
+use super::Store;
+use crate::images::ImageKind;
 use crate::space::needs::Footprint;
 
 /// File systems free the blocks of a deleted file late, Btrfs with its next commit.
@@ -43,7 +44,7 @@ impl Store {
         // If the time does not suffice for all volumes, each gets its turn.
         fastrand::shuffle(&mut candidates);
         for candidate in candidates.into_iter().take_while(|_| Instant::now() < deadline) {
-            let file = File::open(self.images(Sort::Volume).path(&candidate.name));
+            let file = File::open(self.images(ImageKind::Volume).path(&candidate.name));
             match file.and_then(|file| shared(&file, candidate.footprint.size, deadline)) {
                 Ok(shared) if Some(shared) != candidate.footprint.shared => {
                     results.push((candidate, shared));

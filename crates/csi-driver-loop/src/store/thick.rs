@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 use tonic::Status;
 
-use super::images::{allocate, holes};
 use crate::host::Pinned;
+use crate::images::{allocate, holes};
 use crate::loop_device::{Device, discard};
 use crate::space::Space;
 

@@ -1,7 +1,8 @@
 //! What the images of a pool take and may still take, for the metrics.
 
-use super::images::Entry;
-use super::{Sort, Store};
+use super::Store;
+use crate::images::{Entry, ImageKind};
+use crate::space::Account;
 use crate::space::needs::{Footprint, needed};
 
 /// All sizes are bytes.
@@ -26,16 +27,16 @@ pub(crate) struct Volume {
 impl Store {
     pub(crate) fn usage(&self) -> Usage {
         let version = self.index.version();
-        let volume = |sort, entry: &Entry, _| {
+        let volume = |kind, entry: &Entry, _| {
             let claim = entry.facts.as_ref().and_then(|facts| facts.claim.clone());
             let Entry { name, size, allocated, .. } = entry;
             let volume = Volume { name: name.clone(), claim, size: *size, allocated: *allocated };
-            (sort == Sort::Volume).then_some(volume)
+            (kind == ImageKind::Volume).then_some(volume)
         };
         let volumes = Vec::from_iter(self.index.map(volume).into_iter().flatten());
         // What all volumes would need if they were thick
         let as_thick =
-            |sort, _: &Entry, image| Footprint { is_thick: sort == Sort::Volume, ..image };
+            |kind, _: &Entry, image| Footprint { is_thick: kind == ImageKind::Volume, ..image };
         let images = self.index.map(as_thick);
         let allocated = self.index.map(|_, entry, _| entry.allocated + entry.description_bytes);
         let allocated = allocated.into_iter().sum::<u64>();
@@ -50,7 +51,7 @@ impl Store {
 
     /// Whether a pod can overwrite all of a volume on a full disk.
     pub(crate) fn has_its_space(&self, volume: &str) -> bool {
-        let Some(own) = self.index.footprint(Sort::Volume, volume) else { return false };
+        let Some(own) = self.index.footprint(ImageKind::Volume, volume) else { return false };
         let mut images = self.index.footprints();
         images.iter_mut().for_each(|image| image.is_thick &= *image == own);
         own.is_thick && needed(&images) == 0

@@ -1,5 +1,8 @@
 //! Image files, and what is known about them.
 
+pub(crate) mod btrfs;
+pub(crate) mod facts;
+
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -11,11 +14,10 @@ use std::time::SystemTime;
 use csi_node::At;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::Sort;
-use super::facts::Facts;
-use crate::disk::notes::Stamp;
+use self::facts::Facts;
 use crate::file_system::FileSystem;
 use crate::host::{Host, Pinned};
 use crate::id::{Id, is_file_name};
@@ -29,6 +31,15 @@ const MAX_DESCRIPTION: u64 = 64 << 10;
 /// How much is allocated at once on a disk that is nearly full.
 const PIECE: u64 = 8 << 20;
 
+pub(crate) const VOLUMES: &str = "volumes";
+pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ImageKind {
+    Volume,
+    Snapshot,
+}
+
 /// A directory of images: the volumes or the snapshots of a pool.
 ///
 /// | file | what it is |
@@ -41,7 +52,7 @@ const PIECE: u64 = 8 << 20;
 /// one of the two files is missing.
 pub(crate) struct Images {
     pub(crate) dir: Pinned,
-    sort: Sort,
+    kind: ImageKind,
     host: Arc<Host>,
     node: String,
     has_failed_sync: AtomicBool,
@@ -76,47 +87,82 @@ pub(crate) struct Entry {
     pub(crate) facts: Option<Facts>,
 }
 
+/// What a complete copy of an image looks like.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stamp {
+    /// The size in bytes, and the modification time in whole seconds, as `tar` keeps it.
+    Idle(u64, i64),
+    /// A pod may write to the volume at any time.
+    Attached,
+    /// The volume was still attached to the previous disk when this copy took over.
+    Elsewhere,
+    /// The image is being created, or is damaged.
+    Incomplete,
+}
+
+impl ImageKind {
+    pub(crate) const ALL: [Self; 2] = [Self::Volume, Self::Snapshot];
+
+    pub(crate) fn dir(self) -> &'static str {
+        match self {
+            Self::Volume => VOLUMES,
+            Self::Snapshot => SNAPSHOTS,
+        }
+    }
+
+    /// The name of an image in notes and messages, such as `volumes/pvc-1`.
+    pub(crate) fn key(self, name: &str) -> String {
+        format!("{}/{name}", self.dir())
+    }
+
+    pub(crate) fn of_key(key: &str) -> Option<(Self, &str)> {
+        let (dir, name) = key.split_once('/')?;
+        Some((Self::ALL.into_iter().find(|kind| kind.dir() == dir)?, name))
+    }
+}
+
 impl Images {
     /// Opens the directory in a pool, if it exists.
     pub(crate) fn open(
         host: &Arc<Host>,
         pool: &Pinned,
-        sort: Sort,
+        kind: ImageKind,
         node: &str,
     ) -> Result<Option<Self>, Status> {
-        let path = host.follow(pool.join(sort.dir()));
+        let path = host.follow(pool.join(kind.dir()));
         let dir = match File::open(path.join(".")) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             dir => Pinned::new(dir.at(path.shown())?, path.shown()),
         };
         let (host, node) = (Arc::clone(host), node.to_owned());
-        Ok(Some(Self { dir, sort, host, node, has_failed_sync: AtomicBool::new(false) }))
+        Ok(Some(Self { dir, kind, host, node, has_failed_sync: AtomicBool::new(false) }))
     }
 
     /// Creates the directory in a pool if necessary, and opens it.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         host: &Arc<Host>,
         pool: &Pinned,
-        sort: Sort,
+        kind: ImageKind,
         node: &str,
     ) -> Result<Self, Status> {
-        if let Some(images) = Self::open(host, pool, sort, node)? {
+        if let Some(images) = Self::open(host, pool, kind, node)? {
             return Ok(images);
         }
-        let dir = pool.join(sort.dir());
+        let dir = pool.join(kind.dir());
         DirBuilder::new().mode(0o700).create(&dir).at(dir.shown())?;
         let deleted = || Status::unavailable(format!("{dir} has just been deleted"));
-        Self::open(host, pool, sort, node)?.ok_or_else(deleted)
+        Self::open(host, pool, kind, node)?.ok_or_else(deleted)
     }
 
     /// Whether this is still the directory that a pool has.
-    pub(super) fn is_in(&self, pool: &Pinned) -> Result<bool, Status> {
-        let now = Self::open(&self.host, pool, self.sort, "")?;
+    pub(crate) fn is_in(&self, pool: &Pinned) -> Result<bool, Status> {
+        let now = Self::open(&self.host, pool, self.kind, "")?;
         now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.shown()))
     }
 
     /// Whether the kernel's cache may show a creation or deletion that has not reached the disk.
-    pub(super) fn has_failed_sync(&self) -> bool {
+    pub(crate) fn has_failed_sync(&self) -> bool {
         self.has_failed_sync.load(Ordering::SeqCst)
     }
 
@@ -126,7 +172,7 @@ impl Images {
     }
 
     /// When a file was last added or removed.
-    pub(super) fn modified(&self) -> Result<SystemTime, Status> {
+    pub(crate) fn modified(&self) -> Result<SystemTime, Status> {
         self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.shown())
     }
 
@@ -255,7 +301,7 @@ impl Images {
     }
 
     /// Creates an image. `fill` gives an empty file its content and size.
-    pub(super) fn create(
+    pub(crate) fn create(
         &self,
         name: &str,
         mut facts: Facts,
@@ -328,7 +374,7 @@ impl Images {
     }
 
     /// A file in the directory, which may be a symbolic link.
-    pub(super) fn follow(&self, file: impl AsRef<Path>) -> Pinned {
+    pub(crate) fn follow(&self, file: impl AsRef<Path>) -> Pinned {
         self.host.follow(self.dir.join(file))
     }
 
@@ -499,7 +545,7 @@ fn rename_new(from: &Pinned, to: &Pinned) -> Result<(), Status> {
 }
 
 /// Sets the size. Without `thin`, all space is taken now, so that no other volume gets it.
-pub(super) fn resize(file: &File, size: u64, thin: bool) -> io::Result<()> {
+pub(crate) fn resize(file: &File, size: u64, thin: bool) -> io::Result<()> {
     if !thin {
         allocate(file, FallocateFlags::empty(), size)?;
     }

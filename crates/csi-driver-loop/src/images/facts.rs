@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::images::Image;
+use super::Image;
 use crate::file_system::FileSystem;
 
 /// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
@@ -67,20 +67,20 @@ impl Facts {
     }
 
     /// Records that a new image has got the blocks of another image.
-    pub(super) fn share_blocks_of(&mut self, source: &Image) {
+    pub(crate) fn share_blocks_of(&mut self, source: &Image) {
         self.shares_blocks = true;
         self.reserved = if source.facts.thin && self.thin { 0 } else { source.size };
         self.family = Some(source.facts.family(&source.name).to_owned());
     }
 
     /// The family of the image with this name.
-    pub(super) fn family<'a>(&'a self, name: &'a str) -> &'a str {
+    pub(crate) fn family<'a>(&'a self, name: &'a str) -> &'a str {
         let source = self.source.as_ref().filter(|_| self.is_stray()).map(Source::name);
         self.family.as_deref().or(source).unwrap_or(name)
     }
 
     /// Whether it has got blocks from another image, and its version has recorded no family.
-    pub(super) fn is_stray(&self) -> bool {
+    pub(crate) fn is_stray(&self) -> bool {
         self.family.is_none() && (self.shares_blocks || self.reserved > 0)
     }
 }

@@ -4,7 +4,7 @@ use csi_node::At;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use tonic::Status;
 
-use crate::store::images::Images;
+use super::Images;
 
 /// Turns copy-on-write off. Otherwise each write takes new blocks, and a full disk stops volumes that
 /// have their space.
