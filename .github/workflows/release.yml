@@ -37,7 +37,7 @@ jobs:
       fail-fast: false
       matrix:
         # The first one runs the default parts.
-        part: ["", nodes, pools, monitoring, switch, offline, upgrade, crashes, storage-suite, sidecar-suite]
+        part: ["", nodes, pools, backup, monitoring, switch, offline, upgrade, crashes, storage-suite, sidecar-suite]
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
@@ -48,7 +48,7 @@ jobs:
       # containerd and runc come with the runner's Docker.
       - run: >-
           deploy/runner install busybox-static containernetworking-plugins docker-registry fio
-          musl-tools procps prometheus skopeo time xfsprogs
+          musl-tools openssh-server procps prometheus skopeo time xfsprogs
       - run: deploy/runner as-root interop/cluster/run ${{ matrix.part }}
         timeout-minutes: 150
       - if: failure()

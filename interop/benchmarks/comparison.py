@@ -6,14 +6,12 @@ import time
 from statistics import median
 
 from harness import cluster, loop
-from harness.cluster import expect, kubectl, shell
+from harness.cluster import kubectl, shell
+from harness.local_path import MODULE, local_path_manifest
 from harness.measure import REST, SHORT_REST, delete_pods, resident_bytes, seconds_until
 from harness.objects import PODS
 from harness.workloads import create, execute, wait_until_ready
 
-MODULE = "github.com/rancher/local-path-provisioner"
-# As csi-driver-loop has them. With the defaults, 20 claims would measure its limit of 5 requests a second.
-FLAGS = ["--worker-threads=100", "--kube-client-qps=100000", "--kube-client-burst=100000"]
 CLASSES = {"local-path-provisioner": "local-path", "csi-driver-loop": "loop"}
 PROCESSES = {
     "local-path-provisioner": ["local-path-provisioner"],
@@ -74,15 +72,6 @@ def measure() -> str:
     rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
     setup = {"version": cluster.release(MODULE), "cores": os.cpu_count()}
     return PAGE.format(rows=rows, disk=disk, rounds=ROUNDS, rest=REST, short_rest=SHORT_REST, **setup)
-
-
-def local_path_manifest() -> str:
-    manifest = (cluster.module(MODULE) / "deploy/local-path-storage.yaml").read_text()
-    item = "\n            - "
-    command = f"{item}--debug{item}start"
-    expect(command in manifest, "the manifest of local-path-provisioner has another command")
-    manifest = manifest.replace(command, "".join(item + word for word in ("start", *FLAGS)))
-    return manifest.replace("/opt/local-path-provisioner", str(cluster.LOCAL_PATH))
 
 
 def medians(names: list[str], rounds: int) -> list[float]:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.comparison import local_path_manifest
 from harness import cluster
 from harness.cluster import ADDRESS, LOCAL_PATH, WORK, kubectl, shell, until
+from harness.local_path import local_path_manifest
 from harness.objects import get, volume_of
 from harness.pages import ROOT, blocks
 from harness.workloads import COUNT, count, create, execute, start_pod, wait_until_ready

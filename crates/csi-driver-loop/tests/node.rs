@@ -120,11 +120,13 @@ async fn volumes_grow_and_are_copied_while_they_are_used() {
 
         let before = capacity(&mut node).await;
         // Not synced: the driver has to take care of that.
+        fs::write(format!("{target}/large"), vec![1; 32 << 20]).unwrap();
         fs::write(format!("{target}/file"), "text").unwrap();
         let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
         if disk == "xfs" {
-            // The snapshot has taken no space, but writes to the volume will.
-            assert!(capacity(&mut node).await <= before - 500 * MIB);
+            // The snapshot has taken no space, but overwriting the blocks that it shares will.
+            let reserved = before - capacity(&mut node).await;
+            assert!((32 * MIB..200 * MIB).contains(&reserved), "{reserved}");
         }
 
         fs::write(format!("{target}/file"), "changed").unwrap();
