@@ -94,6 +94,15 @@ async fn a_larger_clone_grows_after_a_kill_at_any_write_of_resize2fs() {
                 node.replace_tool("resize2fs", &format!("{refuse}\n{resize}"));
                 node.restart();
                 node.until_ready().await;
+                if number == 1 {
+                    // With -y, it would overwrite that block.
+                    node.replace_tool(
+                        "e2fsck",
+                        "test $2 = -n && echo Error reading block 7; exit 4",
+                    );
+                    assert_eq!(code(node.stage(&clone, mounted("")).await), Code::Unavailable);
+                    node.restore_tool("e2fsck");
+                }
                 node.stage(&clone, mounted("")).await.unwrap();
             }
             assert_eq!(read(&node, &clone), "text");

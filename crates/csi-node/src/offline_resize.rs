@@ -9,7 +9,7 @@
 //! superblock with several writes, and a small file system has no backup of it.
 
 use std::ops::Range;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use tonic::Status;
@@ -87,11 +87,20 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         if !has_valid_checksum(current) && has_valid_checksum(&copy) {
             device.write(SUPERBLOCK.start as u64, &copy)?;
         }
+        // With -y, e2fsck overwrites a block that it cannot read.
+        let mut trial = Command::new("e2fsck");
+        trial.args(["-f", "-n"]).env("LC_ALL", "C").arg(device.path()?);
+        if has_read_error(&output(&mut trial, Limit::Idle(limit))?) {
+            let reason =
+                format!("{device} returns read errors; not repairing an unfinished resize");
+            return Err(Status::unavailable(reason));
+        }
         let mut e2fsck = Command::new("e2fsck");
         // It may be interrupted too, so it must not rewrite the metadata of files.
-        e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).arg(device.path()?);
+        e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).env("LC_ALL", "C").arg(device.path()?);
         let output = output(&mut e2fsck, Limit::Idle(limit))?;
         match output.status.code() {
+            _ if has_read_error(&output) => return Err(damaged("e2fsck has met a read error")),
             Some(..4) => tracing::warn!(%device, "file system checked after an unfinished resize"),
             Some(4..8) => return Err(damaged("e2fsck cannot repair an unfinished resize")),
             _ => return Err(failure(&e2fsck, &output)),
@@ -99,6 +108,10 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         device.sync()?;
     }
     remove_marker(device)
+}
+
+fn has_read_error(e2fsck: &Output) -> bool {
+    String::from_utf8_lossy(&e2fsck.stdout).contains("Error reading block")
 }
 
 fn marker(device: &Device) -> Result<Vec<u8>, Status> {

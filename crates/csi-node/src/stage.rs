@@ -134,7 +134,7 @@ async fn set_up(
             match grow_offline(device, path, limit) {
                 Ok(()) => tracing::info!(volume = id, "file system grown while unmounted"),
                 Err(offline) => {
-                    tracing::warn!(volume = id, error, offline = offline.message(), "cannot grow")
+                    tracing::warn!(volume = id, error, offline = offline.message(), "cannot grow");
                 }
             }
             if Point::at(path)?.is_none() {
