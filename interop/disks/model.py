@@ -69,7 +69,10 @@ class Content:
         with path.open("rb") as file:
             for index, versions in sorted(self.versions.items()):
                 file.seek(index * MIB)
-                found = file.read(MIB).ljust(MIB, b"\0")
+                found = file.read(MIB)
+                if len(found) < MIB and path.is_block_device() and 0 not in versions:
+                    return f"the device ends in MiB {index}"
+                found = found.ljust(MIB, b"\0")
                 if any(found == pattern(version, index) for version in versions):
                     continue
                 # An interrupted write leaves a mix.

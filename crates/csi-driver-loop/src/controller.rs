@@ -16,7 +16,7 @@ use crate::Driver;
 use crate::file_system::FileSystem;
 use crate::id::DEFAULT;
 use crate::images::facts::{Facts, Source};
-use crate::images::{Image, ImageKind, SIZE_UNIT};
+use crate::images::{Image, ImageKind};
 use crate::space::MAX_FILE_SIZE;
 use crate::store::Found;
 use crate::store::creation::NewImage;
@@ -155,7 +155,7 @@ impl Capacity for Driver {
         };
         let (mut free, mut largest) = (0, 0);
         for store in stores {
-            let available = store.space.room()?.available() / SIZE_UNIT * SIZE_UNIT;
+            let available = store.space.room()?.capacity();
             free = free.max(available);
             largest = largest.max(available.min(store.space.largest_file()));
         }

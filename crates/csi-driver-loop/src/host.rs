@@ -18,7 +18,7 @@ use anyhow::Context;
 use csi_identity::{Mount, Mounts};
 use csi_node::At;
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2};
+use rustix::fs::{Mode, OFlags, ResolveFlags, fstatvfs, open, openat2};
 use rustix::io::Errno;
 use tonic::Status;
 
@@ -48,6 +48,8 @@ pub(crate) struct Place {
     /// The path on its file system: `/` for a whole disk.
     pub(crate) on_disk: PathBuf,
     pub(crate) mount: Mount,
+    /// As `statvfs` identifies it.
+    pub(crate) file_system: u64,
     /// Whether the directory, or its nearest existing parent, is empty and has nothing mounted.
     pub(crate) may_be_mount_point: bool,
     /// The directory or its nearest existing parent, and the rest of the path.
@@ -108,7 +110,14 @@ impl Host {
         let on_disk = mount.root.join(path.strip_prefix(&mount.point).map_err(|_| no_mount())?);
         let is_empty = existing.read_dir().at(dir)?.next().is_none();
         let may_be_mount_point = is_empty && !existing.is_mount_point().at(dir)?;
-        Ok(Place { on_disk, mount, may_be_mount_point, existing: (existing, rest.to_owned()) })
+        let file_system = fstatvfs(existing.dir()).at(dir)?.f_fsid;
+        Ok(Place {
+            on_disk,
+            mount,
+            file_system,
+            may_be_mount_point,
+            existing: (existing, rest.to_owned()),
+        })
     }
 
     pub(crate) fn is_mounted(&self, point: &Path) -> bool {

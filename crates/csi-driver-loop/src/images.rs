@@ -25,6 +25,8 @@ use crate::id::{Id, is_file_name};
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;
 
+pub(crate) const MIN_SIZE: u64 = 1 << 20;
+
 /// A longer description is damaged.
 const MAX_DESCRIPTION: u64 = 64 << 10;
 
@@ -73,7 +75,7 @@ pub(crate) struct Image {
 }
 
 /// An image as far as it can be read.
-#[derive(PartialEq)]
+#[derive(Default, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) name: String,
     pub(crate) size: u64,
@@ -284,6 +286,12 @@ impl Images {
             modified: (file.mtime(), file.mtime_nsec()),
             facts: facts.and_then(Result::ok),
         }))
+    }
+
+    /// The same, also if the inode of the image is damaged. That must not stop the other volumes.
+    pub(crate) fn entry_or_damaged(&self, name: &str) -> Option<Entry> {
+        self.entry(name)
+            .unwrap_or_else(|_| Some(Entry { name: name.to_owned(), ..Entry::default() }))
     }
 
     /// All images that are whole, sorted by name.

@@ -27,6 +27,7 @@ use crate::pool::{Health, State};
 use crate::pools::why_lost;
 use crate::prompt::printable;
 use crate::setting::PoolSetting;
+use crate::system::absolute;
 
 /// List the volumes and snapshots of this node, and which of them the cluster no longer knows
 ///
@@ -42,6 +43,9 @@ pub(crate) struct List {
     /// List this pool, instead of the driver's pools; can be repeated
     #[arg(long, value_name = "NAME=DIR")]
     pool: Vec<PoolSetting>,
+    /// List the driver's pools in addition to those of --data-dir and --pool
+    #[arg(long)]
+    all: bool,
     /// Name of this node; by default that of the driver
     #[arg(long, env = "NODE_ID", value_name = "ID")]
     node_id: Option<String>,
@@ -113,6 +117,8 @@ struct Listing {
 enum Contents {
     /// With the ID of the disk.
     Images(Option<String>, Vec<Row>),
+    /// This node does not have the pool. With the reason.
+    Nothing(String),
     /// With the reason, and whether the directory or an unknown disk may have images.
     Refused(String, bool),
 }
@@ -120,10 +126,13 @@ enum Contents {
 impl List {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (survey, endpoint) = (self.driver.survey()?, &self.driver.endpoint);
-        let (node, noted) = survey.pools();
-        let default = self.data_dir.map(|dir| PoolSetting { name: DEFAULT.to_owned(), dir });
-        let chosen = Vec::from_iter(default.into_iter().chain(self.pool));
-        let (is_complete, pools) = if chosen.is_empty() { (true, noted) } else { (false, chosen) };
+        let (node, mut noted) = survey.pools();
+        let default =
+            self.data_dir.map(|dir| PoolSetting { name: DEFAULT.to_owned(), dir: absolute(dir) });
+        let mut pools = Vec::from_iter(default.into_iter().chain(self.pool));
+        let is_complete = self.all || pools.is_empty();
+        noted.retain(|it| is_complete && pools.iter().all(|pool| pool.dir != it.dir));
+        pools.extend(noted);
         let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
         // A driver without images may have no notes.
         let is_empty = pools.is_empty() && endpoint.path().exists();
@@ -165,6 +174,11 @@ impl Listing {
                     });
                     listing.images.extend(rows);
                 }
+                Contents::Nothing(reason) => {
+                    listing
+                        .problems
+                        .extend((!is_complete).then(|| format!("pool {}: {reason}", pool.name)));
+                }
                 Contents::Refused(reason, may_have_images) => {
                     listing.problems.push(format!("pool {}: {reason}", pool.name));
                     listing.unreadable_pools.extend(may_have_images.then(|| pool.name.clone()));
@@ -200,11 +214,14 @@ impl Contents {
     fn read(host: &Arc<Host>, found: Inspection, node: &str) -> Result<Self, Status> {
         let Inspection { evidence, dir, .. } = found;
         if let Some(Health { state, reason }) = Health::of(decide(&evidence)) {
+            if state == State::Absent {
+                return Ok(Self::Nothing(reason));
+            }
             let is_new = state == State::Missing && evidence.notes_of_dir().next().is_none();
             return Ok(Self::Refused(reason, is_new || !evidence.is_empty));
         }
         let Some(dir) = dir else {
-            return Ok(Self::Refused(format!("{} does not exist", evidence.dir.display()), false));
+            return Ok(Self::Nothing(format!("{} does not exist", evidence.dir.display())));
         };
         read_from_disk(&dir)?;
         let mut all = Vec::new();
@@ -222,7 +239,7 @@ fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<
     let kind = if kind == ImageKind::Volume { "volume" } else { "snapshot" };
     names.sort();
     for name in names {
-        if let Some(entry) = images.entry(&name)? {
+        if let Some(entry) = images.entry_or_damaged(&name) {
             let (path, damaged) = (images.path(&entry.name), entry.facts.is_none());
             let facts = entry.facts.as_ref();
             let disk = facts.and_then(|facts| facts.disk.as_deref());

@@ -120,6 +120,12 @@ impl Attachment {
         Ok(())
     }
 
+    /// Whether it is read-only, and this process has not seen it. It may show a backup of an image.
+    pub(crate) fn is_foreign_reader(self) -> bool {
+        self.device.read("ro").as_deref() == Some("1")
+            && SEEN.lock().values().all(|seen| seen.attachment != self)
+    }
+
     /// Whether the image is surely as it was when it was attached.
     pub(crate) fn is_unwritten(self) -> bool {
         let own = |seen: &Seen| seen.first_writes.clone().filter(|_| seen.attachment == self);

@@ -62,7 +62,7 @@ use crate::disk::commands::DiskCommand;
 use crate::disk::notes::Notes;
 use crate::file_system::FileSystem;
 use crate::host::HostArgs;
-use crate::images::SIZE_UNIT;
+use crate::images::{MIN_SIZE, SIZE_UNIT};
 use crate::list::List;
 use crate::loop_device::{Device, create_device_files, discard};
 use crate::mount_options::TriedOptions;
@@ -110,14 +110,20 @@ async fn main() -> anyhow::Result<ExitCode> {
         command.subcommand_negates_reqs(true).args_conflicts_with_subcommands(true).get_matches();
     match matches.subcommand() {
         Some((name, _)) if Recovery::has_subcommand(name) => {
-            Ok(Recovery::from_arg_matches(&matches)?.run())
+            Ok(exit_code(Recovery::from_arg_matches(&matches)?.run()))
         }
         Some((name, _)) if DiskCommand::has_subcommand(name) => {
-            DiskCommand::from_arg_matches(&matches)?.run()
+            Ok(exit_code(DiskCommand::from_arg_matches(&matches)?.run()))
         }
         Some((_, matches)) => Box::pin(List::from_arg_matches(matches)?.run()).await,
         None => serve(Args::from_arg_matches(&matches)?).await.map(|()| ExitCode::SUCCESS),
     }
+}
+
+/// A refusal is no crash, so it gets no backtrace.
+fn exit_code(result: anyhow::Result<()>) -> ExitCode {
+    let result = result.inspect_err(|error| eprintln!("error: {error:#}"));
+    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 async fn serve(mut args: Args) -> anyhow::Result<()> {
@@ -182,6 +188,6 @@ impl Driver {
         let mut all = FileSystem::value_variants().to_vec();
         all.sort_by_key(|fs| *fs != self.fs_type);
         let disk = Kind::disk(all.into_iter().map(FileSystem::name)).raw_block();
-        disk.min_size(1 << 20).size_unit(SIZE_UNIT)
+        disk.min_size(MIN_SIZE).size_unit(SIZE_UNIT)
     }
 }

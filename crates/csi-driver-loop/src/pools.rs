@@ -19,7 +19,7 @@ use crate::pool::peers::Peers;
 use crate::pool::{Health, Pool, Seen, State};
 use crate::setting::PoolSetting;
 use crate::store::{Found, Setup, Store};
-use crate::system::within;
+use crate::system::{absolute, within};
 
 /// How long a call waits for a pool that it is not about, which may have just begun to hang.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ type Located<'a> = Option<(Arc<Store>, &'a str)>;
 
 /// What a pool says about a name.
 enum Answer {
-    Whole(Image),
+    Whole(Box<Image>),
     /// With the error for calls that need the whole image.
     Damaged(Status),
     Nothing,
@@ -51,7 +51,7 @@ impl Pools {
         mut all: Vec<PoolSetting>,
         setup: Setup,
     ) -> anyhow::Result<Self> {
-        all.insert(0, PoolSetting { name: DEFAULT.to_owned(), dir });
+        all.insert(0, PoolSetting { name: DEFAULT.to_owned(), dir: absolute(dir) });
         let real = |PoolSetting { dir, .. }: &PoolSetting| {
             let (host, link) = (Arc::clone(&setup.host), dir.clone());
             let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
@@ -274,9 +274,13 @@ impl Pools {
             if holder.is_some() && !is_likely {
                 continue;
             }
-            let modified = match ask(store, kind, id.name, is_home(store)) {
-                Answer::Whole(it) if it.facts.disk.as_deref() == id.disk => Some(it.modified),
-                Answer::Whole(it) if it.facts.disk.is_none() && is_home(store) => Some(it.modified),
+            let state = match ask(store, kind, id.name, is_home(store)) {
+                Answer::Whole(it) if it.facts.disk.as_deref() == id.disk => {
+                    Some((it.size, it.modified))
+                }
+                Answer::Whole(it) if it.facts.disk.is_none() && is_home(store) => {
+                    Some((it.size, it.modified))
+                }
                 Answer::Damaged(_) if is_home(store) => None,
                 Answer::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
                     search.doubts.push(error.message().to_owned());
@@ -286,9 +290,9 @@ impl Pools {
                 _ => continue,
             };
             if !is_indexed {
-                store.index.refresh(kind, id.name)?;
+                store.index.refresh(kind, id.name);
             }
-            search.holders.push((&store.pool, modified));
+            search.holders.push((&store.pool, state));
             holder = Some(Arc::clone(store));
         }
         let starting = self.all().filter(|pool| pool.health().state == State::Starting);
@@ -348,7 +352,7 @@ fn ask(store: &Arc<Store>, kind: ImageKind, name: &str, is_patient: bool) -> Ans
     let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
     let read = move || match (store.images(kind).get(&name), store.check_there()) {
         (_, Err(error)) => Answer::Silent(Status::unavailable(error.message())),
-        (Ok(image), _) => image.map_or(Answer::Nothing, Answer::Whole),
+        (Ok(image), _) => image.map(Box::new).map_or(Answer::Nothing, Answer::Whole),
         (Err(error), _) if error.code() == Code::FailedPrecondition => Answer::Damaged(error),
         (Err(error), _) => Answer::Silent(error),
     };

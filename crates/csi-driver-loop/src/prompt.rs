@@ -1,29 +1,29 @@
 //! What the commands share to show a plan and to get the operator's consent.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
+
+use anyhow::ensure;
 
 #[derive(clap::Args)]
 #[group(skip)]
 pub(crate) struct Consent {
-    /// Carry out the plan without asking
-    #[arg(long, short)]
-    yes: bool,
+    /// Apply the plan without asking
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 impl Consent {
-    /// Call it after printing the plan. Without a terminal, only `--yes` counts.
-    pub(crate) fn ask(&self) -> io::Result<bool> {
+    /// Call it after printing the plan. Fails unless the operator agrees.
+    pub(crate) fn ask(&self) -> anyhow::Result<()> {
+        if self.yes {
+            return Ok(());
+        }
+        ensure!(io::stdin().is_terminal(), "nothing was changed; add --yes to apply this plan");
+        eprint!("Apply this plan? Type yes: ");
         let mut answer = String::new();
-        if !self.yes && io::stdin().is_terminal() {
-            print!("Type yes to carry out this plan: ");
-            io::stdout().flush()?;
-            io::stdin().read_line(&mut answer)?;
-        }
-        let is_given = self.yes || answer.trim() == "yes";
-        if !is_given {
-            eprintln!("Nothing was changed. To carry out this plan, add --yes.");
-        }
-        Ok(is_given)
+        io::stdin().read_line(&mut answer)?;
+        ensure!(answer.trim() == "yes", "nothing was changed");
+        Ok(())
     }
 }
 

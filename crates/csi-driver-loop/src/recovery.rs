@@ -22,10 +22,10 @@ mod plan;
 mod rebuilt;
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{self, ExitCode};
+use std::process;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
@@ -37,12 +37,14 @@ use self::facts::Facts;
 use self::kubectl::Kubectl;
 use self::plan::Plan;
 use self::rebuilt::Assignment;
+use crate::prompt::Consent;
 
 const AFTER_HELP: &str = "Run this command where kubectl has an administrator's credentials, not in \
     the driver's pod. It prints its plan, and asks before it changes anything. After an interruption, \
     run it again.\n\nExits with 1 if something was skipped, refused or has failed.";
 
 #[derive(Subcommand)]
+#[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
 pub(crate) enum Recovery {
     /// Create the PVs, PVCs and snapshots for images that a rebuilt cluster does not know
     #[command(after_help = AFTER_HELP)]
@@ -81,9 +83,8 @@ pub(crate) enum Recovery {
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Apply the plan without asking
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Directory for a backup of the objects that are changed or deleted
     #[arg(long, value_name = "DIR", default_value = ".")]
     backup_dir: PathBuf,
@@ -99,12 +100,7 @@ pub(crate) struct Options {
 }
 
 impl Recovery {
-    pub(crate) fn run(&self) -> ExitCode {
-        let result = self.plan_and_apply().inspect_err(|error| eprintln!("error: {error:#}"));
-        result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
-    }
-
-    fn plan_and_apply(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         let (Self::RecoverVolumes { options, .. }
         | Self::MoveVolumes { options, .. }
         | Self::DeleteLostVolumes { options, .. }) = self;
@@ -114,8 +110,8 @@ impl Recovery {
         let context = kubectl.context().map(|name| format!(" in context {name}"));
         say(&format!("Plan for {}{}:\n{plan}", options.name, context.unwrap_or_default()))?;
         if !plan.changes.is_empty() {
-            if !options.yes {
-                confirm()?;
+            if !options.consent.yes {
+                options.consent.ask()?;
                 // A disk may have come back while the prompt was waiting.
                 let confirmed = plan.to_string();
                 plan = make_plan()?;
@@ -138,15 +134,6 @@ impl Recovery {
             Self::DeleteLostVolumes { node, disk, .. } => lost::plan(facts, node, disk),
         }
     }
-}
-
-fn confirm() -> anyhow::Result<()> {
-    ensure!(io::stdin().is_terminal(), "nothing was changed; add --yes to apply this plan");
-    eprint!("Apply this plan? Type yes: ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    ensure!(answer.trim() == "yes", "nothing was changed");
-    Ok(())
 }
 
 /// Writes the objects that the plan changes or deletes to a new file. Pods can contain passwords.

@@ -18,6 +18,7 @@ use tonic::Status;
 
 use self::needs::{Footprint, needed};
 use crate::host::Pinned;
+use crate::images::{MIN_SIZE, SIZE_UNIT};
 use crate::system::mounts;
 
 /// Files cannot be larger on ext4. It is also the limit for thin volumes, for which `mkfs` would
@@ -80,6 +81,8 @@ enum Owner {
 struct Ledger {
     books: Mutex<Books>,
     released: Condvar,
+    /// The last needs of the pools that are down. Their pods may still write.
+    absent: Mutex<HashMap<String, u64>>,
     /// When an image was last deleted or written, which can end the sharing of blocks.
     last_change: Mutex<Option<Instant>>,
 }
@@ -91,6 +94,12 @@ struct Books {
 }
 
 impl Ledgers {
+    /// Ends [`Space::leave`], on whichever file system the pool was.
+    pub(crate) fn end_absence(&self, pool: &str) {
+        let ledgers = Vec::from_iter(self.0.lock().values().filter_map(Weak::upgrade));
+        ledgers.iter().for_each(|ledger| _ = ledger.absent.lock().remove(pool));
+    }
+
     /// Adds a pool to the ledger of its file system, for as long as its account exists.
     ///
     /// A share stays free if the kubelet uses the file system too: below 15 % it evicts pods, and that
@@ -125,6 +134,11 @@ impl Ledgers {
 }
 
 impl Space {
+    /// Keeps the needs of a pool in the ledger while the pool is down.
+    pub(crate) fn leave(&self, pool: &str, needed: u64) {
+        self.ledger.absent.lock().insert(pool.to_owned(), needed);
+    }
+
     /// Reads no image.
     pub(crate) fn room(&self) -> Result<Room, Status> {
         self.room_with(&self.ledger.books.lock())
@@ -189,7 +203,8 @@ impl Space {
     /// The needs come first. A pod's write lowers the free space before the index lowers the need,
     /// so the result errs on the safe side.
     fn room_with(&self, books: &Books) -> Result<Room, Status> {
-        let needed = needed(&books.footprints());
+        let absent = self.ledger.absent.lock().values().sum();
+        let needed = needed(&books.footprints()).saturating_add(absent);
         Ok(Room { needed, reserved: books.reserved, ..self.measure()? })
     }
 
@@ -210,8 +225,13 @@ impl Space {
 }
 
 impl Room {
+    /// The size of the largest new volume.
+    pub(crate) fn capacity(&self) -> u64 {
+        Some(self.available() / SIZE_UNIT * SIZE_UNIT).filter(|size| *size >= MIN_SIZE).unwrap_or(0)
+    }
+
     /// Bytes for new volumes.
-    pub(crate) fn available(&self) -> u64 {
+    fn available(&self) -> u64 {
         self.free.saturating_sub(self.taken())
     }
 

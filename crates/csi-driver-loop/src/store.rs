@@ -26,7 +26,6 @@ use std::time::Instant;
 
 use csi_node::At;
 use parking_lot::Mutex;
-use rustix::fs::fstatvfs;
 use tonic::Status;
 
 use self::freeze::Freezes;
@@ -61,6 +60,7 @@ pub(crate) struct Store {
     pub(crate) space: Space,
     pub(crate) record: Record,
     setup: Arc<Setup>,
+    mount_id: u64,
     freezes: Freezes,
     thick: Thick,
     /// The loop devices that volumes still have on the disk that the pool had before.
@@ -99,7 +99,7 @@ impl Store {
             pool: evidence.pool.clone(),
             dir: evidence.dir.clone(),
             place: place.on_disk,
-            file_system: Some(fstatvfs(&lock).at(dir.shown())?.f_fsid),
+            file_system: Some(place.file_system),
             mount_point: Some(place.mount.point.clone()),
             ..Note::default()
         };
@@ -132,6 +132,7 @@ impl Store {
             measured: Mutex::new((Instant::now(), Instant::now())),
             pool: evidence.pool.clone(),
             setup: Arc::clone(setup),
+            mount_id: place.mount.id,
             _lock: lock,
             index,
             dir,
@@ -144,6 +145,7 @@ impl Store {
         store.recover_devices(&evidence, was_copying)?;
         store.measure_sharing(|_| true);
         store.take_over()?;
+        ledgers.end_absence(&store.pool);
         Ok(store)
     }
 
@@ -189,7 +191,7 @@ impl Store {
         let reservation =
             self.space.reserve(if image.facts.thin { 0 } else { size - image.size })?;
         let grown = image.grow(size);
-        self.index.refresh(ImageKind::Volume, &image.name)?;
+        self.index.refresh(ImageKind::Volume, &image.name);
         drop(reservation);
         self.commit().and(grown)
     }
@@ -198,7 +200,7 @@ impl Store {
     pub(crate) fn delete(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
         let family = self.index.footprint(kind, name).map(|image| image.family);
         self.images(kind).delete(name)?;
-        self.index.refresh(kind, name)?;
+        self.index.refresh(kind, name);
         self.space.settle();
         self.space.mark_change();
         self.measure_sharing(|image| Some(image.family) == family);

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -28,6 +28,11 @@ pub(crate) fn read_direct(path: &Path) -> rustix::io::Result<usize> {
     let start = buffer.as_ptr().align_offset(BLOCK);
     let file = open(path, OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::read(file, &mut buffer[start..start + BLOCK])
+}
+
+/// Commands in another working directory read the notes too.
+pub(crate) fn absolute(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
 }
 
 /// Writes a small file in one step, also across a power cut.

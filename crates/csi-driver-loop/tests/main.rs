@@ -259,18 +259,17 @@ impl Drop for Node {
         }
         self.kill();
         // After a lazy unmount, a device no longer shows the folder in the path of its image.
-        let devices = self.devices();
-        for point in self.mounts().iter().rev() {
-            // A frozen file system would keep its device.
-            let _ = Command::new("fsfreeze").args(["--unfreeze", point]).output();
-            let _ = unmount(&**point, UnmountFlags::DETACH);
-        }
-        for device in devices {
+        for device in self.devices() {
             // The kernel detaches temporary ones itself, and gives their number to another test at once.
             let is_temporary = device.replace("/dev", "/sys/block") + "/loop/autoclear";
             if fs::read_to_string(is_temporary).is_ok_and(|text| text.trim() == "0") {
                 let _ = Command::new("losetup").args(["--detach", &device]).status();
             }
+        }
+        for point in self.mounts().iter().rev() {
+            // A frozen file system would keep its device.
+            let _ = Command::new("fsfreeze").args(["--unfreeze", point]).output();
+            let _ = unmount(&**point, UnmountFlags::DETACH);
         }
     }
 }

@@ -210,6 +210,58 @@ async fn a_new_installation_in_an_emptied_directory_has_no_fault() {
 }
 
 #[tokio::test]
+async fn the_volumes_in_a_renamed_directory_do_not_count_as_deleted() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let volume = pools.create("one", "").await.unwrap();
+    pools.sh("mv data moved");
+    pools.assert_not_deleted(&volume, "were moved").await;
+    pools.restart(&TWO).await;
+    pools.assert_not_deleted(&volume, "were moved").await;
+    pools.sh("ln -sT moved data");
+    pools.node.delete(&volume).await.unwrap();
+    assert_eq!(pools.sh("find . -name '*.img'"), "");
+}
+
+#[tokio::test]
+async fn an_image_that_cannot_be_read_stops_no_other_volume() {
+    let mut pools =
+        Pools::start("mkdir -p a/volumes; ln -s bad.img a/volumes/bad.img", &["fast=a"]).await;
+    let volume = pools.create("one", "fast").await.unwrap();
+    pools.node.delete(&volume).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_pool_that_is_down_keeps_its_share_of_the_disk() {
+    let script = format!("{XFS_AT_A}; mkdir -p a/x/volumes a/y/volumes");
+    let mut pools = Pools::start(&script, &["fast=a/x", "slow=a/y"]).await;
+    let volume = pools.node.create(in_pool("fast", request("one", 64 * MIB, raw()))).await.unwrap();
+    pools.sh("dd if=/dev/urandom of=a/x/volumes/one.img bs=1M count=64 conv=notrunc,fsync");
+    pools.node.snapshot(&volume, "monday").await.unwrap();
+    let before = pools.room("slow").await;
+    pools.sh("rm a/x/generation");
+    pools.until_fast_is("stale").await;
+    assert!((pools.room("slow").await - before).abs() < 8 * MIB);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_loop_device_on_a_backup_is_left_alone() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let name = format!("pvc-{:036}", fastrand::u64(..));
+    let volume = pools.create(&name, "fast").await.unwrap();
+    pools.node.stage(&volume, raw()).await.unwrap();
+    let attach = format!(
+        "cp a/volumes/*.img .; for try in 1 2 3; do losetup --find {name}.img && break; done"
+    );
+    pools.sh(&attach);
+    pools.restart(&TWO).await;
+    pools.until_fast_is("ready").await;
+    pools.node.unstage(&volume).await.unwrap();
+    assert_eq!(pools.node.devices().len(), 1);
+}
+
+#[tokio::test]
 #[ignore = "needs root"]
 async fn an_old_copy_under_the_mount_point_is_not_the_disk() {
     let mut pools = Pools::start("mkdir a; mount -t tmpfs tmpfs a", &["fast=a"]).await;

@@ -3,7 +3,6 @@
 //! Both only write a file next to the notes. The driver acts on it within seconds, or when it starts.
 
 use std::fs::File;
-use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -48,7 +47,7 @@ pub(crate) enum DiskCommand {
 }
 
 impl DiskCommand {
-    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
         let (Self::ConfirmDisk { driver, .. } | Self::ForgetDisk { driver, .. }) = &self;
         let dir = driver.endpoint.path().parent();
         ensure!(dir.is_some_and(|dir| dir.is_dir()), "no driver runs at {}", driver.endpoint);
@@ -59,7 +58,7 @@ impl DiskCommand {
     }
 }
 
-fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<ExitCode> {
+fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()> {
     let (_, mut pools) = survey.pools();
     let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone())).join(", ");
     pools.retain(|pool| pool.name == name);
@@ -83,25 +82,23 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<Exi
     let effects = effects(&evidence, is_refused);
     if !is_refused && !is_tentative && effects.is_empty() {
         println!("Pool {name} already uses {}.", pool.dir.display());
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     println!("Pool {name} will use what is in {} now.", pool.dir.display());
     effects.iter().for_each(|effect| println!("  {}", printable(effect)));
     println!("Volumes that are not in this directory will count as deleted.");
-    if !consent.ask()? {
-        return Ok(ExitCode::FAILURE);
-    }
+    consent.ask()?;
     survey.notes.confirm(name, &evidence.confirmation()).context("cannot save the confirmation")?;
     let start = Instant::now();
     while survey.notes.confirmation(name).is_some() {
         if start.elapsed() > PATIENCE {
             println!("The confirmation is saved. The driver has not acted on it yet; see its log.");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         sleep(Duration::from_millis(50));
     }
     println!("The driver has read the confirmation.");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// How the images in the directory differ from those that the node has noted.
@@ -117,7 +114,7 @@ fn effects(evidence: &Evidence, is_refused: bool) -> Vec<String> {
     noted.filter_map(effect).collect()
 }
 
-fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<ExitCode> {
+fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> {
     let is_id = is_disk(disk) || disk.strip_prefix('_').is_some_and(is_label);
     ensure!(is_id, "expected the ID of a disk, such as fast-95421917, got {disk:?}");
     for pool in survey.pools().1 {
@@ -133,7 +130,7 @@ fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<Exit
     match survey.notes.all().into_iter().find(|(id, _)| id == disk) {
         None if survey.notes.is_forgotten(disk) || !is_disk(disk) => {
             println!("The node has already forgotten the disk {disk}.");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         None => println!("The node has no note on the disk {disk}."),
         Some((_, note)) => {
@@ -143,9 +140,7 @@ fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<Exit
     }
     println!("Its volumes and snapshots will count as deleted, unless a pool has their images.");
     println!("An old copy of the disk will no longer be refused.");
-    if !consent.ask()? {
-        return Ok(ExitCode::FAILURE);
-    }
+    consent.ask()?;
     survey.notes.forget(disk).context("cannot remove the note")?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -34,6 +34,7 @@ pub(crate) struct Evidence {
     pub(crate) unmounted: Vec<PathBuf>,
     /// Where the directory is on its disk.
     pub(crate) place: PathBuf,
+    pub(crate) file_system: Option<u64>,
     /// Whether the directory has no image, not even an unfinished image.
     pub(crate) is_empty: bool,
     pub(crate) disk: Option<String>,
@@ -117,6 +118,7 @@ pub(crate) fn inspect(
     found.evidence.unmounted = points.filter(|point| !host.is_mounted(point)).collect();
     let place = host.place(&pool.dir)?;
     found.evidence.place = place.on_disk.clone();
+    found.evidence.file_system = Some(place.file_system);
     found.place = Some(place);
     if let Some(dir) = found.dir.clone() {
         found.read_contents(host, &dir)?;
@@ -143,7 +145,7 @@ impl Inspection {
             let Some(images) = Images::open(host, dir, kind, "")? else { continue };
             evidence.is_empty &= images.is_empty()?;
             for name in images.names()? {
-                let Some(entry) = images.entry(&name)? else { continue };
+                let Some(entry) = images.entry_or_damaged(&name) else { continue };
                 evidence.images.insert(kind.key(&name), entry.stamp());
                 let Entry { facts, .. } = entry;
                 disk_of_images = disk_of_images.or(facts.and_then(|facts| facts.disk));
@@ -167,10 +169,13 @@ impl Inspection {
         let mut devices = None;
         for (_, name) in attached.filter_map(|(key, _)| ImageKind::of_key(key)) {
             let devices = devices.get_or_insert_with(Devices::read);
-            let own = devices.of(&volumes.path(name))?;
-            let Some(other) = devices.named(name).find(|it| Some(*it) != own) else { continue };
+            let own = devices.of(&volumes.path(name)).unwrap_or(None);
+            let is_other = |it: &Attachment| Some(*it) != own && !it.is_foreign_reader();
+            let Some(other) = devices.named(name).find(is_other) else { continue };
             let state = match () {
                 () if !other.device.is_readable() => Previous::Dead,
+                // The volume is in use here, so somebody has attached a backup of it.
+                () if own.is_some() => continue,
                 () if other.is_unwritten() => Previous::Unwritten,
                 () => Previous::Written,
             };

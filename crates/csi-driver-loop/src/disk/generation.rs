@@ -31,9 +31,23 @@ pub(crate) struct Generation {
     /// The pool has never had an image, and its directory may be the mount point of a late disk.
     #[serde(default)]
     pub(crate) is_tentative: bool,
-    /// When the file was created, or else its inode number. `cp`, `tar` and `rsync` do not keep this.
     #[serde(skip)]
-    pub(crate) birth: u64,
+    pub(crate) birth: Birth,
+}
+
+/// Tells a file from its copies: `cp`, `tar` and `rsync` keep neither value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Birth {
+    /// Nanoseconds since 1970. Some file systems report it only on newer kernels.
+    pub(crate) time: Option<u64>,
+    pub(crate) inode: u64,
+}
+
+impl Birth {
+    /// Some file systems give a file another inode number with each mount.
+    pub(crate) fn is_same(self, other: Self) -> bool {
+        self.time.zip(other.time).map_or(self.inode == other.inode, |(own, other)| own == other)
+    }
 }
 
 impl Generation {
@@ -93,7 +107,8 @@ fn read(path: &Pinned) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
     }
 }
 
-fn birth(file: &Metadata) -> u64 {
+fn birth(file: &Metadata) -> Birth {
     let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    created.map(|time| time.as_nanos() as u64).filter(|time| *time > 0).unwrap_or(file.ino())
+    let time = created.map(|time| time.as_nanos() as u64).filter(|time| *time > 0);
+    Birth { time, inode: file.ino() }
 }

@@ -21,10 +21,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::generation::Birth;
 use crate::id::{DEFAULT, is_disk};
 use crate::images::Stamp;
 use crate::setting::PoolSetting;
-use crate::system::replace_file;
+use crate::system::{absolute, replace_file};
 
 /// What versions without pools read, also after a rollback: the directory of the default pool and its
 /// place, while it has images.
@@ -62,9 +63,12 @@ pub(crate) struct Note {
     pub(crate) generation: u64,
     /// The birth of the file `generation`, if the disk has that file.
     #[serde(default)]
-    pub(crate) birth: Option<u64>,
+    pub(crate) birth: Option<Birth>,
     #[serde(default)]
     pub(crate) images: Option<Stamps>,
+    /// Whether the directory was renamed while the driver had it open.
+    #[serde(default)]
+    pub(crate) was_renamed: bool,
 }
 
 /// The contents of a directory that the operator wants a pool to use.
@@ -73,7 +77,7 @@ pub(crate) struct Confirmation {
     pub(crate) place: PathBuf,
     pub(crate) disk: Option<String>,
     /// Its number and birth.
-    pub(crate) generation: Option<(u64, u64)>,
+    pub(crate) generation: Option<(u64, Birth)>,
 }
 
 /// The pools that have a fault or may need a confirmation, for commands. Such a pool may have no note.
@@ -103,12 +107,11 @@ impl Notes {
     pub(crate) fn tidy(&self, node: &str, dirs: &[&Path]) {
         let earlier = fs::read_to_string(self.earlier_file()).unwrap_or_default();
         if let Some((dir, place)) = earlier.split_once('\n') {
-            let is_same =
-                |note: &Note| note.dir == Path::new(dir) && note.place == Path::new(place);
+            let dir = absolute(dir.into());
+            let is_same = |note: &Note| note.dir == dir && note.place == Path::new(place);
             if !self.all().iter().any(|(_, note)| note.has_images && is_same(note)) {
                 let (node, pool) = (node.to_owned(), DEFAULT.to_owned());
-                let note =
-                    Note { node, pool, dir: dir.into(), place: place.into(), ..Note::default() };
+                let note = Note { node, pool, dir, place: place.into(), ..Note::default() };
                 self.write(None, Note { has_images: true, has_plain_ids: true, ..note }, true);
             }
         }
@@ -135,8 +138,9 @@ impl Notes {
             let found = version(&file.path());
             if cache.get(&disk).is_none_or(|old| old.file.is_some() && old.file != found)
                 && let Ok(text) = fs::read(file.path())
-                && let Ok(note) = serde_json::from_slice(&text)
+                && let Ok(mut note) = serde_json::from_slice::<Note>(&text)
             {
+                note.dir = absolute(note.dir);
                 cache.insert(disk, Cached { note: Arc::new(note), file: found });
             }
         }

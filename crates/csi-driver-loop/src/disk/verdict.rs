@@ -44,7 +44,8 @@ pub(crate) fn decide(evidence: &Evidence) -> Verdict {
 pub(crate) fn is_superseded((disk, old): &Noted, new: &Note, is_kubelets_disk: bool) -> bool {
     let is_same_place = (&old.place, old.file_system) == (&new.place, new.file_system);
     // Another disk can get the same file system ID, but the kubelet's disk has the notes too.
-    let was_emptied = !new.has_images && is_kubelets_disk && new.place != Path::new("/");
+    let was_emptied =
+        !new.has_images && !old.was_renamed && is_kubelets_disk && new.place != Path::new("/");
     // A backup was unpacked over a new disk, and has replaced the disk's ID.
     let has_all = match (&old.images, &new.images) {
         (Some(old), Some(new)) => old.keys().all(|key| new.contains_key(key)),
@@ -60,22 +61,27 @@ fn without_disk(evidence: &Evidence) -> Option<Verdict> {
     let has_used = evidence.notes_of_dir().any(|(_, note)| note.has_images);
     let relevant = evidence.notes_of_dir().filter(|(_, note)| note.has_images == has_used);
     let is_known = evidence.own_note().is_some_and(|(_, note)| {
-        let birth = evidence.generation.as_ref().map(|it| it.birth);
-        note.has_images && (note.dir != evidence.dir || (birth.is_some() && birth == note.birth))
+        note.has_images && (note.dir != evidence.dir || is_original(evidence, note))
     });
     let is_missed = |(disk, note): &Noted| {
         let is_confirmed = evidence.is_confirmed && evidence.disk.as_ref() == Some(disk);
-        !evidence.is_prepared || (!is_known && !is_confirmed && is_missed(note, evidence))
+        let is_renamed = note.was_renamed && evidence.is_empty;
+        !evidence.is_prepared
+            || (!is_confirmed && (is_renamed || (!is_known && is_missed(note, evidence))))
     };
-    if let Some((disk, _)) = relevant.clone().next().filter(|_| relevant.clone().all(is_missed)) {
+    if let Some((disk, note)) = relevant.clone().next().filter(|_| relevant.clone().all(is_missed))
+    {
+        let problem = match note.was_renamed {
+            true => format!("the images in {dir} were moved; move them back"),
+            false => format!(
+                "the disk for {dir} is not mounted, or another mount hides it; mount the disk"
+            ),
+        };
         let choice = match relevant.clone().any(|it| evidence.disk.as_ref() == Some(&it.0)) {
-            true => format!("confirm-disk {pool}` to use the copy under its mount point"),
+            true => format!("confirm-disk {pool}` to use what is there now"),
             false => format!("forget-disk {disk}` to go on without its volumes"),
         };
-        return Some(Verdict::Missing(format!(
-            "the disk for {dir} is not mounted, or another mount hides it; mount the disk, or run \
-             `csi-driver-loop {choice}"
-        )));
+        return Some(Verdict::Missing(format!("{problem}, or run `csi-driver-loop {choice}")));
     }
     if let Some(point) = &evidence.late_mount
         && evidence.disk.is_none()
@@ -100,7 +106,11 @@ fn is_missed(note: &Note, evidence: &Evidence) -> bool {
         // path of that point and then the noted place.
         _ => evidence.place.ends_with(note.place.strip_prefix("/").unwrap_or(&note.place)),
     };
-    evidence.place != note.place
+    // A bind mount may have the same path on both disks.
+    let is_other_disk = evidence.sees_host
+        && note.mount_point.is_some()
+        && evidence.file_system != note.file_system;
+    (evidence.place != note.place || (is_unmounted && is_other_disk))
         && match evidence.is_empty {
             true => is_unmounted || note.has_images,
             false => is_unmounted && note.has_images,
@@ -109,7 +119,7 @@ fn is_missed(note: &Note, evidence: &Evidence) -> bool {
 
 /// Compares a directory with the note for its disk ID.
 fn compare(evidence: &Evidence, note: &Note) -> Verdict {
-    let Some(Generation { number, birth, .. }) = evidence.generation else {
+    let Some(Generation { number, .. }) = evidence.generation else {
         return Verdict::Unknown(refusal(
             evidence,
             "has no generation file, so it may be outdated",
@@ -121,7 +131,7 @@ fn compare(evidence: &Evidence, note: &Note) -> Verdict {
         return Verdict::Stale(refusal(evidence, &problem));
     }
     // A copy of the blocks keeps the birth. It is surely a copy if the original still works.
-    if Some(birth) == note.birth && evidence.previous.values().all(|it| *it == Previous::Dead) {
+    if is_original(evidence, note) && evidence.previous.values().all(|it| *it == Previous::Dead) {
         return Verdict::Here;
     }
     for (key, noted) in note.images.iter().flatten() {
@@ -143,6 +153,15 @@ fn compare(evidence: &Evidence, note: &Note) -> Verdict {
     Verdict::Here
 }
 
+/// Whether the directory is the noted directory, or a copy of its blocks.
+fn is_original(evidence: &Evidence, note: &Note) -> bool {
+    evidence
+        .generation
+        .as_ref()
+        .zip(note.birth)
+        .is_some_and(|(found, noted)| found.birth.is_same(noted))
+}
+
 fn refusal(evidence: &Evidence, problem: &str) -> String {
     let (dir, pool) = (evidence.dir.display(), &evidence.pool);
     format!(
@@ -156,7 +175,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::disk::generation::Birth;
 
+    const BIRTH: Birth = Birth { time: Some(1), inode: 12 };
     const DISK: &str = "fast-1";
     const ONE: &str = "volumes/one";
     const IDLE: Stamp = Stamp::Idle(4096, 100);
@@ -168,7 +189,7 @@ mod tests {
             has_images: true,
             mount_point: Some("/mnt/fast".into()),
             generation: 7,
-            birth: Some(1),
+            birth: Some(BIRTH),
             images: Some([(ONE.into(), IDLE)].into()),
             ..Note::default()
         }
@@ -176,7 +197,8 @@ mod tests {
 
     /// The verdict for the noted disk after some changes.
     fn verdict(changes: &[Change]) -> &'static str {
-        let generation = Generation { disk: DISK.into(), number: 7, birth: 1, is_tentative: false };
+        let generation =
+            Generation { disk: DISK.into(), number: 7, birth: BIRTH, is_tentative: false };
         let (mut note, images) = (Some(note()), [(ONE.into(), IDLE)].into());
         let mut evidence = Evidence {
             dir: "/mnt/fast".into(),
@@ -202,7 +224,8 @@ mod tests {
     type Change = fn(&mut Evidence, &mut Option<Note>);
 
     // What is in the directory
-    const COPY: Change = |it, _| it.generation.as_mut().unwrap().birth = 2;
+    const COPY: Change = |it, _| it.generation.as_mut().unwrap().birth.time = Some(2);
+    const OLD_KERNEL: Change = |it, _| it.generation.as_mut().unwrap().birth.time = None;
     const OLDER: Change = |it, _| it.generation.as_mut().unwrap().number = 6;
     const NEWER: Change = |it, _| it.generation.as_mut().unwrap().number = 8;
     const NO_GENERATION: Change = |it, _| it.generation = None;
@@ -235,6 +258,9 @@ mod tests {
         let note = note.as_mut().unwrap();
         (note.place, note.mount_point) = ("/mnt/fast".into(), Some("/".into()));
     };
+    const RENAMED: Change = |_, note| note.as_mut().unwrap().was_renamed = true;
+    const SAME_PATH: Change =
+        |it, note| (note.as_mut().unwrap().place, it.file_system) = (it.place.clone(), Some(9));
     const OTHER_POOL: Change = |_, note| note.as_mut().unwrap().dir = "/mnt/slow".into();
     const UNUSED: Change = |_, note| {
         let note = note.as_mut().unwrap();
@@ -255,6 +281,8 @@ mod tests {
             ("the disk", &[], "here"),
             ("after a power cut", &[ATTACHED, NEWER], "here"),
             ("back from another node", &[NEWER, NO_IMAGE], "here"),
+            ("after a reboot into another kernel", &[ATTACHED, OLD_KERNEL], "here"),
+            ("renamed and back", &[RENAMED], "here"),
             ("back on its bus", &[ATTACHED, DEAD], "here"),
             ("as another pool", &[OTHER_POOL], "here"),
             ("on a new node", &[NEW_NODE], "here"),
@@ -293,6 +321,8 @@ mod tests {
             ),
             ("the same although confirmed", &[UNMOUNTED, BLANK, CONFIRMED], "missing"),
             ("an empty disk over the images", &[BLANK, WAS_ON_ROOT], "missing"),
+            ("renamed", &[RENAMED, BLANK], "missing"),
+            ("a late bind mount of the same path", &[UNMOUNTED, BLANK, SAME_PATH], "missing"),
             ("a copy under the disk", &[COPY, UNMOUNTED], "missing"),
             ("a copy under a bind mount", &[COPY, OLDER, UNMOUNTED, WAS_BOUND], "missing"),
             (

@@ -70,6 +70,10 @@ impl Watcher {
             Err(_) if !store.is_there()? => return Ok(Seen::starting(&self.pool.dir)),
             result => result?,
         }
+        if usage.is_none() {
+            // Other pools on this disk have to be in the ledger before its space is given away.
+            self.peers.wake();
+        }
         let usage = usage.filter(|usage| usage.version == store.index.version());
         let usage = usage.unwrap_or_else(|| Arc::new(store.usage()));
         let room = Some(store.space.room()?);
@@ -115,8 +119,6 @@ impl Watcher {
             tracing::warn!(pool = name, "the operator has confirmed the disk");
             self.setup.notes.remove_confirmation(name);
         }
-        // Other pools on this disk have to be in the ledger before its space is given away.
-        self.peers.wake();
         Ok(store)
     }
 

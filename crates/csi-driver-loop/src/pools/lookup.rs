@@ -10,8 +10,8 @@ use crate::images::Stamp;
 /// What is known about one image.
 #[derive(Default)]
 pub(super) struct Search<'a> {
-    /// The pools that have the image, and its modification time there unless it is damaged.
-    pub(super) holders: Vec<(&'a str, Option<i64>)>,
+    /// The pools that have the image, and its size and modification time there unless it is damaged.
+    pub(super) holders: Vec<(&'a str, Option<(u64, i64)>)>,
     /// The pool that the ID leads to.
     pub(super) home: Home,
     /// Why pools that may have the image have not said so.
@@ -48,16 +48,19 @@ pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
     });
     match search.holders[..] {
         [] => {}
-        [(pool, modified)] => {
+        [(pool, found)] => {
             // Somebody has copied the image off a disk that is absent now.
             let is_newer = |note: &Note| match stamp(note).flatten() {
-                Some(Stamp::Idle(_, noted)) => modified.is_some_and(|modified| modified < noted),
+                // A file that is still being copied is new, but too short.
+                Some(Stamp::Idle(size, time)) => found.is_some_and(|it| it.0 < size || it.1 < time),
                 other => other == Some(Stamp::Attached),
             };
             let Some((.., reason)) = relevant.find(|(_, note, _)| is_newer(note)) else {
                 return Outcome::Found;
             };
-            return Outcome::Unknown(format!("{key} in pool {pool} may be an old copy; {reason}"));
+            return Outcome::Unknown(format!(
+                "{key} in pool {pool} may be an old or incomplete copy; {reason}"
+            ));
         }
         [(first, _), (second, _), ..] => {
             let reason =
@@ -90,7 +93,7 @@ mod tests {
         let (has_others, earlier) = (with(Some(&[("volumes/two", Stamp::Attached)])), with(None));
         let absent =
             |note| Search { absent: vec![("fast-1", note, "absent".into())], ..Search::default() };
-        let held = |time, search| Search { holders: vec![("slow", Some(time))], ..search };
+        let held = |time, search| Search { holders: vec![("slow", Some((4096, time)))], ..search };
         let home = |home| Search { home, ..Search::default() };
         let twice = Search { holders: vec![("a", None), ("b", None)], ..Search::default() };
         let silent = Search { doubts: vec!["silent".into()], ..Search::default() };
@@ -108,6 +111,11 @@ mod tests {
             ("noted by an earlier version", absent(&earlier), ["unknown", "unknown"]),
             ("saved from the absent disk", held(100, absent(&has_it)), ["found", "found"]),
             ("saved before its last write", held(99, absent(&has_it)), ["unknown", "unknown"]),
+            (
+                "half copied",
+                Search { holders: vec![("slow", Some((0, 200)))], ..absent(&has_it) },
+                ["unknown", "unknown"],
+            ),
             ("saved while in use", held(200, absent(&in_use)), ["unknown", "unknown"]),
         ] {
             let outcome = |disk| match decide(Id { disk, name: "one" }, KEY, &search) {

@@ -76,12 +76,15 @@ fn as_driver(pod: &Object) -> Option<DriverPod> {
         let args = container["args"].as_array()?;
         let value = |flag| args.iter().find_map(|arg| arg.as_str()?.strip_prefix(flag));
         value("--data-dir=").and(value("--node-id=")).and(value("--endpoint=unix:"))?;
+        let is_pool = |arg: &&str| arg.starts_with("--data-dir=") || arg.starts_with("--pool=");
+        let pools = args.iter().filter_map(Value::as_str).filter(is_pool).map(str::to_owned);
         (container["securityContext"]["privileged"] == true).then_some(DriverPod {
             driver: value("--name=")?.to_owned(),
             node: pod.text("/spec/nodeName").to_owned(),
             namespace: pod.text("/metadata/namespace").to_owned(),
             name: pod.name().to_owned(),
             container: container["name"].as_str()?.to_owned(),
+            pools: pools.collect(),
         })
     })
 }
@@ -110,8 +113,12 @@ fn list_images(kubectl: &Kubectl, facts: &Facts, pod: &DriverPod) -> anyhow::Res
         !node.is_some_and(|node| node.items("/status/conditions").iter().any(is_silent)),
         "its kubelet does not report to the cluster"
     );
+    // A pool may have no note yet, for example while the kubelet's disk is full.
+    let node_id = format!("--node-id={}", pod.node);
+    let mut args = vec!["list", "--output=json", "--all", &node_id];
+    args.extend(pod.pools.iter().map(String::as_str));
     // `list` exits with 1 for a missing disk, and still prints the JSON.
-    let output = kubectl.exec(pod, &["list", "--output=json"])?;
+    let output = kubectl.exec(pod, &args)?;
     let name = format!("pod {}/{}", pod.namespace, pod.name);
     ensure!(
         !output.stdout.is_empty(),
@@ -121,7 +128,7 @@ fn list_images(kubectl: &Kubectl, facts: &Facts, pod: &DriverPod) -> anyhow::Res
     let listing: Listing = serde_json::from_slice(&output.stdout)
         .with_context(|| format!("{name} needs the same version as this command"))?;
     ensure!(
-        listing.node == pod.node || listing.node.is_empty() && listing.images.is_empty(),
+        listing.node == pod.node,
         "{name}: expected the node ID {}, got {:?}",
         pod.node,
         listing.node
@@ -168,6 +175,7 @@ mod tests {
         }
         let pods = driver_pods(&facts);
         assert_eq!(Vec::from_iter(pods.iter().map(|pod| &pod.name)), ["running", "second"]);
+        assert_eq!(pods[0].pools, ["--data-dir=/d"]);
         assert_eq!(Vec::from_iter(nodes_without_pod(&facts, &pods)), ["node-2", "node-3"]);
     }
 }

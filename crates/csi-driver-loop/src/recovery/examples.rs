@@ -8,6 +8,9 @@ use super::plan::{Plan, Step};
 
 pub(super) const DRIVER: &str = "loop.csi.internal";
 
+/// How a case of a table differs from the example.
+pub(super) type Edit = fn(&mut Facts);
+
 /// Nodes with a driver and without images.
 pub(super) fn cluster(nodes: &[&str]) -> Facts {
     let mut facts = Facts { driver: DRIVER.into(), has_snapshot_api: true, ..Facts::default() };
@@ -20,6 +23,7 @@ pub(super) fn cluster(nodes: &[&str]) -> Facts {
             namespace: "kube-system".into(),
             name: format!("loop-{node}"),
             container: "driver".into(),
+            pools: Vec::new(),
         };
         facts.drivers.push(Driver { pod, listing: Listing::default() });
     }
@@ -121,7 +125,7 @@ impl Facts {
             size: 16 << 20,
             damaged: false,
             fs: Some("ext4".into()),
-            thin: Some(false),
+            thin: false,
             created: Some(100),
             claim: Some(user.to_owned()).filter(|user| !user.is_empty()),
         });

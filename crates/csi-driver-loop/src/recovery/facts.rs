@@ -39,6 +39,8 @@ pub(super) struct DriverPod {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) container: String,
+    /// Its arguments `--data-dir` and `--pool`.
+    pub(super) pools: Vec<String>,
 }
 
 /// The output of `csi-driver-loop list -o json`.
@@ -46,9 +48,7 @@ pub(super) struct DriverPod {
 pub(super) struct Listing {
     pub(super) node: String,
     pub(super) images: Vec<Image>,
-    #[serde(default)]
     pub(super) missing_disks: Vec<MissingDisk>,
-    #[serde(default)]
     pub(super) unreadable_pools: Vec<String>,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Image {
     pub(super) damaged: bool,
     /// None for a raw block volume.
     pub(super) fs: Option<String>,
-    pub(super) thin: Option<bool>,
+    pub(super) thin: bool,
     pub(super) created: Option<u64>,
     /// The PVC or VolumeSnapshot, as `namespace/name`.
     pub(super) claim: Option<String>,
@@ -125,7 +125,10 @@ impl Facts {
             "" => ["/spec/volumeName", "/spec/source/volumeSnapshotContentName"]
                 .iter()
                 .any(|pointer| user.text(pointer) == object.name()),
-            uid => user.uid() == uid,
+            // A surplus PV keeps the UID of a PVC that is bound to another PV.
+            uid => {
+                user.uid() == uid && ["", object.name()].contains(&user.text("/spec/volumeName"))
+            }
         })
     }
 

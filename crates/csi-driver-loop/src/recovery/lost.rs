@@ -52,7 +52,7 @@ pub(super) fn plan(facts: &Facts, node: &str, disks: &[String]) -> anyhow::Resul
             |driver: &&Driver| driver.listing.missing_disks.iter().any(|it| it.id == *disk);
         match facts.driver_on(node).filter(misses) {
             Some(driver) => {
-                plan.changes.push(Change::forget_disk(&driver.pod, disk, "which is lost"))
+                plan.changes.push(Change::forget_disk(&driver.pod, disk, "which is lost"));
             }
             None => plan.notes.push(format!("{node} does not miss a disk {disk}")),
         }
@@ -110,7 +110,7 @@ fn delete(facts: &Facts, object: &Object, plan: &mut Plan) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::examples::{check_interruptions, cluster, lines};
+    use crate::recovery::examples::{Edit, check_interruptions, cluster, lines};
 
     const DELETE: &str = "delete PVC default/lost, PV pvc-1";
     const FORGET: &str = "make node-1 forget the disk fast-1, which is lost";
@@ -154,7 +154,7 @@ mod tests {
     fn nothing_is_deleted_whose_image_may_exist() {
         let elsewhere = "skip PVC default/lost: its image is in pool default of node-2";
         let awaited = "skip PVC default/lost: its image may be on the missing disk";
-        let cases: [(fn(&mut Facts), &str); 9] = [
+        let cases: [(Edit, &str); 9] = [
             (|it| _ = it.add_image("node-2/fast-1/pvc-1", ""), elsewhere),
             (|it| it.add_image("node-2/pvc-1", "").damaged = true, elsewhere),
             (|it| it.add_image("node-1/pvc-1", "").damaged = true, KEPT),
@@ -222,5 +222,13 @@ mod tests {
             end.objects.keys().filter(|key| ![Kind::Node, Kind::Namespace].contains(&key.kind));
         assert_eq!(Vec::from_iter(left.map(ToString::to_string)), ["Pod default/unscheduled"]);
         assert!(end.drivers[0].listing.missing_disks.is_empty());
+    }
+
+    #[test]
+    fn a_surplus_volume_does_not_take_its_former_pvc_with_it() {
+        let mut facts = cluster(&["node-1"]);
+        facts.add_bound("node-2/pvc-2", "data");
+        facts.edit(Kind::Pvc, "data")["spec"]["volumeName"] = "pvc-1".into();
+        assert_eq!(lines(plan(&facts, "node-2", &[])), ["delete PV pvc-2"]);
     }
 }

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::facts::{Facts, Located, MOVE_DATA, MOVE_LABEL};
+use super::facts::{Facts, Image, Located, MOVE_DATA, MOVE_LABEL};
 use super::object::{Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
 
@@ -171,14 +171,18 @@ fn replacement(facts: &Facts, old: &Object, to: Located<'_>, policy: &str) -> Ob
 fn move_snapshot(content: &Object, to: Located<'_>) -> Change {
     let mut change = Change::new(String::new());
     change.patch(content, json!({"metadata": {"labels": {MANAGED_BY: to.pod.node}}}));
-    change.patch_status(content, json!({"snapshotHandle": to.image.id}));
+    // The image is complete. For a snapshot that is not ready, the snapshotter would ask the old node.
+    let Image { id, size, .. } = to.image;
+    let status =
+        json!({"snapshotHandle": id, "readyToUse": true, "restoreSize": size, "error": null});
+    change.patch_status(content, status);
     change
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::examples::{check_interruptions, cluster, lines};
+    use crate::recovery::examples::{Edit, check_interruptions, cluster, lines};
 
     const MOVE: &str = "move PVC default/data to pool default of node-2";
     const FORGET: &str = "make node-1 forget the disk fast-1, which has moved";
@@ -217,6 +221,7 @@ mod tests {
         assert_eq!(end.edit(Kind::Pvc, "data")["metadata"]["annotations"][SELECTED_NODE], "node-2");
         let content = end.edit(Kind::SnapshotContent, "snapcontent-1");
         assert_eq!(content["status"]["snapshotHandle"], "node-2/fast-1/snapshot-1");
+        assert_eq!(content["status"]["readyToUse"], true);
         assert_eq!(content["metadata"]["labels"][MANAGED_BY], "node-2");
         assert_eq!(end.all(Kind::ConfigMap).count(), 0);
         assert!(end.drivers[0].listing.missing_disks.is_empty());
@@ -245,7 +250,7 @@ mod tests {
         let skip = |reason: &str| {
             vec!["nothing to change".into(), format!("skip PVC default/data: {reason}")]
         };
-        let cases: [(fn(&mut Facts), Vec<String>); 8] = [
+        let cases: [(Edit, Vec<String>); 8] = [
             (|_| {}, vec![MOVE.into(), FORGET.into()]),
             (|it| it.remove_node("node-1"), vec![MOVE.into()]),
             (

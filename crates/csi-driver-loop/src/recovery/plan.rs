@@ -62,7 +62,7 @@ impl fmt::Display for Plan {
         lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
         lines.extend(self.skipped.iter().map(|skipped| format!("skip {skipped}")));
         // Names from a disk could contain escape sequences.
-        let printable = |line: &String| format!("  {}", line.replace(char::is_control, "?"));
+        let printable = |line: &String| format!("  {}", crate::prompt::printable(line));
         out.write_str(&Vec::from_iter(lines.iter().map(printable)).join("\n"))
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::facts::{Facts, Image, Located};
+use super::facts::{Driver, Facts, Image, Listing, Located};
 use super::object::{Key, Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan};
 use crate::id::{DEFAULT, is_label};
@@ -28,6 +28,8 @@ struct Candidate<'a> {
     located: Located<'a>,
     /// Whether the operator or an interrupted run has chosen this image for the name.
     is_chosen: bool,
+    /// Why it cannot be used. It still keeps an older image from getting the name.
+    problem: Option<String>,
 }
 
 impl FromStr for Assignment {
@@ -46,7 +48,12 @@ pub(super) fn plan(
     except: &[String],
 ) -> anyhow::Result<Plan> {
     // Otherwise an old, retained image could get the PVC of a newer image on a silent node.
-    facts.check_reachable(|_| true)?;
+    facts.check_readable(|_| true)?;
+    let may_hide_images = |driver: &Driver| {
+        let Listing { images, missing_disks, .. } = &driver.listing;
+        !missing_disks.is_empty() || images.iter().any(|image| image.damaged)
+    };
+    let may_hide_images = facts.drivers.iter().any(may_hide_images);
     let mut plan = Plan::default();
     let mut changes = Vec::new();
     let mut namespaces = BTreeSet::new();
@@ -57,11 +64,17 @@ pub(super) fn plan(
         let is_tie = rivals
             .get(1)
             .is_some_and(|second| second.is_chosen || rank(second) == rank(&rivals[0]));
-        for (index, Candidate { located, .. }) in rivals.iter().enumerate() {
+        for (index, Candidate { located, problem, .. }) in rivals.iter().enumerate() {
+            if let Some(problem) = problem {
+                plan.skip(&located.image.id, problem);
+                continue;
+            }
             let change = match key.kind {
                 _ if is_tie => Err(format!("cannot choose between several images for {key}")),
                 _ if index > 0 => Err(format!("{key} belongs to {}", rivals[0].located.image.id)),
-                Kind::Pvc => recover_volume(facts, &key, *located),
+                Kind::Pvc => {
+                    recover_volume(facts, &key, *located, may_hide_images || rivals.len() > 1)
+                }
                 _ => recover_snapshot(facts, &key, *located),
             };
             match change {
@@ -70,7 +83,7 @@ pub(super) fn plan(
                     namespaces.insert(key.namespace.clone());
                 }
                 Err(reason) => {
-                    plan.skip(&located.image.id, format!("{reason}; use --assign or --except"))
+                    plan.skip(&located.image.id, format!("{reason}; use --assign or --except"));
                 }
             }
         }
@@ -84,8 +97,8 @@ pub(super) fn plan(
     plan.changes.extend(changes);
     for driver in facts.drivers.iter().filter(|driver| driver.pod.driver == facts.driver) {
         let missing = driver.listing.missing_disks.iter().map(|disk| &disk.pool);
-        for pool in BTreeSet::from_iter(missing.chain(&driver.listing.unreadable_pools)) {
-            let reason = "a disk is missing or unreadable, and may have more or newer images";
+        for pool in BTreeSet::from_iter(missing) {
+            let reason = "a disk is missing, and may have more or newer images";
             plan.skip(format!("pool {pool} of {}", driver.pod.node), reason);
         }
     }
@@ -109,16 +122,23 @@ fn candidates<'a>(
     let owners = facts.owners();
     let moving = HashMap::<_, _>::from_iter(facts.moves().map(|(_, pv)| (pv.image_name(), pv)));
     // A PVC names its PV, or the provisioner is about to create a PV with the PVC's UID.
-    let pvcs = HashMap::<_, _>::from_iter(facts.all(Kind::Pvc).map(|pvc| {
+    let mut pvcs = HashMap::<_, Vec<_>>::new();
+    for pvc in facts.all(Kind::Pvc) {
         let volume = Some(pvc.text("/spec/volumeName")).filter(|name| !name.is_empty());
-        (volume.map_or_else(|| format!("pvc-{}", pvc.uid()), str::to_owned), pvc)
-    }));
+        let volume = volume.map_or_else(|| format!("pvc-{}", pvc.uid()), str::to_owned);
+        pvcs.entry(volume).or_default().push(pvc);
+    }
 
     let mut candidates = BTreeMap::<_, Vec<_>>::new();
     for (name, copies) in images {
         let id = &copies[0].image.id;
         let assigned = assign.iter().rfind(|assignment| assignment.image == name);
         let owner = owners.get(name).copied().or(moving.get(name));
+        let image = copies[0].image;
+        let kind = if image.kind == "snapshot" { Kind::Snapshot } else { Kind::Pvc };
+        let key_of =
+            |user: &String| split_user(user).map(|(namespace, name)| kind.key(namespace, name));
+        let recorded = copies.iter().find_map(|copy| key_of(copy.image.claim.as_ref()?));
         let mut chosen = None;
         if let Some(owner) = owner {
             let (user, uid) = owner.user();
@@ -144,27 +164,33 @@ fn candidates<'a>(
             if chosen.is_none() {
                 continue;
             }
-        } else if let Some(pvc) = pvcs.get(name) {
-            if pvc.text("/spec/volumeName").is_empty() {
+        } else if let Some(pvcs) = pvcs.get(name) {
+            if let Some(pvc) = pvcs.iter().find(|pvc| pvc.text("/spec/volumeName").is_empty()) {
                 plan.notes.push(format!("{id} is being provisioned for {}", pvc.key()));
                 continue;
             }
-            chosen = Some(pvc.key());
-        }
-        let located = match Located::only(&copies, &facts.driver) {
-            Ok(located) => located,
-            Err(reason) => {
-                plan.skip(id, reason);
-                continue;
+            // A user in any namespace can write the name of a PV into a PVC.
+            if assigned.is_none() {
+                chosen =
+                    pvcs.iter().map(|pvc| pvc.key()).find(|key| Some(key) == recorded.as_ref());
+                if chosen.is_none() {
+                    let key = pvcs[0].key();
+                    plan.skip(
+                        id,
+                        format!("{key} asks for it, but is not its recorded PVC; use --assign"),
+                    );
+                    continue;
+                }
             }
-        };
-        let kind = if located.image.kind == "snapshot" { Kind::Snapshot } else { Kind::Pvc };
-        let key_of =
-            |user: &String| split_user(user).map(|(namespace, name)| kind.key(namespace, name));
+        }
+        let (located, problem) = (copies[0], Located::only(&copies, &facts.driver).err());
         let chosen = chosen.or_else(|| key_of(&assigned?.user));
         let is_chosen = chosen.is_some();
-        match chosen.or_else(|| key_of(located.image.claim.as_ref()?)) {
-            Some(key) => candidates.entry(key).or_default().push(Candidate { located, is_chosen }),
+        match chosen.or(recorded) {
+            Some(key) => {
+                candidates.entry(key).or_default().push(Candidate { located, is_chosen, problem });
+            }
+            None if problem.is_some() => plan.skip(id, problem.unwrap_or_default()),
             None => plan.skip(
                 id,
                 format!("it does not record its {}; use --assign or --except", kind.api().1),
@@ -176,7 +202,14 @@ fn candidates<'a>(
 
 /// The PVC is tied to the PV's name first. Otherwise the PVC could be bound to a new volume meanwhile,
 /// and Kubernetes would delete the recovered volume as a surplus one.
-fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change, String> {
+///
+/// `may_be_wrong` says that another image may belong to the PVC. Deleting the PVC must then keep the image.
+fn recover_volume(
+    facts: &Facts,
+    key: &Key,
+    from: Located<'_>,
+    may_be_wrong: bool,
+) -> Result<Change, String> {
     let Located { pod, image } = from;
     let name = image_name(&image.id);
     let pvc = facts.get(key);
@@ -187,6 +220,7 @@ fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change,
         check_pvc(facts, pvc, image)?;
     }
     let (class_name, policy) = choose_class(facts, pvc, image)?;
+    let policy = if may_be_wrong { "Retain" } else { policy };
     let class = facts.get(&Kind::StorageClass.key("", class_name));
     let verb = if pvc.is_some() { "bind the existing" } else { "create" };
     let mut change = Change::new(format!(
@@ -277,7 +311,7 @@ fn choose_class<'a>(
         [
             pool.unwrap_or(DEFAULT) == image.pool,
             has_file_system(class, image),
-            Some(is_thin) == image.thin,
+            is_thin == image.thin,
         ]
     };
     let deletes = |class: &Object| class.text("/reclaimPolicy") == "Delete";
@@ -375,7 +409,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::recovery::examples::{DRIVER, check_interruptions, cluster, lines};
+    use crate::recovery::examples::{DRIVER, Edit, check_interruptions, cluster, lines};
 
     const CREATE: &str = "create PVC default/data with node-1/pvc-1 (16Mi, ext4, ";
     const NOTHING: &str = "nothing to change";
@@ -423,7 +457,7 @@ mod tests {
 
     #[test]
     fn which_image_gets_which_name() {
-        let cases: [(fn(&mut Facts), &[&str]); 19] = [
+        let cases: [(Edit, &[&str]); 22] = [
             (|_| {}, &[CREATE]),
             (
                 |it| image(it).claim = Some("shop/db".into()),
@@ -439,6 +473,24 @@ mod tests {
             (
                 |it| _ = it.add_image("node-2/pvc-0", "default/data"),
                 &[NOTHING, "several", "several"],
+            ),
+            (
+                |it| {
+                    it.add_image("node-2/pvc-1", "default/data");
+                    it.add_image("node-2/pvc-0", "default/data").created = Some(1);
+                },
+                &[NOTHING, "outdated copy", "belongs to node-1/pvc-1"],
+            ),
+            (
+                |it| {
+                    add_pending(it, "loop")["spec"]["volumeName"] = "pvc-1".into();
+                    image(it).claim = Some("prod/db".into());
+                },
+                &[NOTHING, "PVC default/data asks for it, but is not its recorded PVC"],
+            ),
+            (
+                |it| it.drivers[1].listing.unreadable_pools.push("fast".into()),
+                &["cannot be read", "node-2: pool fast", "unmount it first"],
             ),
             (|it| it.drivers[0].pod.driver = "second.example".into(), &[NOTHING]),
             (|it| it.add_bound("node-1/pvc-1", "data"), &[NOTHING]),
@@ -489,12 +541,16 @@ mod tests {
 
     #[test]
     fn a_guessed_storage_class_never_turns_retain_into_delete() {
-        let cases: [(fn(&mut Facts), &str); 8] = [
+        let cases: [(Edit, &str); 9] = [
             (|_| {}, r#""loop", reclaim policy Delete"#),
             (|it| add_class(it, "safe", "Retain", json!({})), r#""loop", reclaim policy Retain"#),
             (
                 |it| add_class(it, "a", "Retain", json!({"thin": "true"})),
                 r#""loop", reclaim policy Delete"#,
+            ),
+            (
+                |it| it.add_image("node-2/pvc-0", "default/data").created = Some(1),
+                r#""loop", reclaim policy Retain"#,
             ),
             (|it| image(it).pool = "renamed".into(), r#""loop", reclaim policy Retain"#),
             (

@@ -71,7 +71,7 @@ impl Store {
             return Ok((self.space.reserve(if facts.thin { when_thin } else { size })?, false));
         };
         if self.space.may_share_with(&from.store.space) {
-            from.store.index.refresh(from.kind, &from.image.name)?;
+            from.store.index.refresh(from.kind, &from.image.name);
             let source =
                 from.store.index.footprint(from.kind, &from.image.name).unwrap_or_default();
             match self.space.reserve(source.cost_of_sharing((!facts.thin).then_some(size))) {
@@ -112,7 +112,7 @@ impl Store {
             Ok(())
         };
         let created = self.images(kind).create(name, facts, fill);
-        self.index.refresh(kind, name)?;
+        self.index.refresh(kind, name);
         created
     }
 }

@@ -26,7 +26,7 @@ impl Store {
         if let Err(error) = image.take_space(self.space.spare()?) {
             tracing::warn!(volume = image.id, error = error.message(), "preallocation failed");
         }
-        self.index.refresh(ImageKind::Volume, &image.name)?;
+        self.index.refresh(ImageKind::Volume, &image.name);
         // The note has to say so before the first write.
         self.index.set_used(&image.name, Use::Attaching);
         let attached = self.commit().and_then(|()| self.attach_image(image, settings));
@@ -156,7 +156,7 @@ impl Store {
         match Attachment::of(&self.images(ImageKind::Volume).path(volume))? {
             Some(attachment) => self.index.set_used(volume, Use::Attached(attachment)),
             None => {
-                self.index.refresh(ImageKind::Volume, volume)?;
+                self.index.refresh(ImageKind::Volume, volume);
                 self.space.mark_change();
                 if self.index.used(volume) != Use::Elsewhere {
                     self.index.set_used(volume, Use::Idle);

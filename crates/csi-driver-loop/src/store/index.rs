@@ -126,10 +126,15 @@ impl Index {
     }
 
     /// Reads one image again. Returns whether it has changed.
-    pub(crate) fn refresh(&self, kind: ImageKind, name: &str) -> Result<bool, Status> {
+    pub(crate) fn refresh(&self, kind: ImageKind, name: &str) -> bool {
         let _reading = self.reading.lock();
-        let entry = self.images(kind).entry(name)?;
-        Ok(self.state.lock().apply((kind, name.to_owned()), entry))
+        let entry = match self.images(kind).entry(name) {
+            // The last known size and time are better than none.
+            Err(_) if self.has(kind, name) => return false,
+            Err(_) => self.images(kind).entry_or_damaged(name),
+            Ok(entry) => entry,
+        };
+        self.state.lock().apply((kind, name.to_owned()), entry)
     }
 
     /// Finds what has changed without a call. For an idle pool, it looks only at two directories.
@@ -145,18 +150,18 @@ impl Index {
             match image.used {
                 Use::Attached(attachment) => attached.push((key.1.clone(), attachment)),
                 _ if !image.is_settled || image.entry.facts.is_none() => {
-                    _ = due.insert(key.clone())
+                    _ = due.insert(key.clone());
                 }
                 _ => {}
             }
         }
         for (kind, name) in due {
-            self.refresh(kind, &name)?;
+            self.refresh(kind, &name);
         }
         for (name, attachment) in attached {
             // The last write comes before the end of the attachment.
             let has_ended = !attachment.is_current();
-            let is_written = self.refresh(ImageKind::Volume, &name)?;
+            let is_written = self.refresh(ImageKind::Volume, &name);
             let mut state = self.state.lock();
             let Some(image) = state.entries.get_mut(&(ImageKind::Volume, name)) else { continue };
             changes.has_writes |= is_written;

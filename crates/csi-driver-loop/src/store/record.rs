@@ -17,6 +17,8 @@ use crate::disk::notes::{Note, Noted, Stamps};
 use crate::disk::verdict::is_superseded;
 use crate::id::{is_disk, new_disk};
 use crate::images::{ImageKind, Stamp};
+use crate::space::Account;
+use crate::space::needs::needed;
 use crate::system::replace_file;
 
 /// While pods write, the generation advances this often. That bounds the age of a block-level copy
@@ -110,7 +112,8 @@ impl Store {
 
     pub(super) fn checkpoint(&self, has_writes: bool) -> Result<(), Status> {
         let mut written = self.record.written.lock();
-        written.is_outdated |= has_writes;
+        // The release of the last volume may have recorded these writes meanwhile.
+        written.is_outdated = (written.is_outdated || has_writes) && self.index.has_attached();
         let is_due = written.is_outdated && written.time.elapsed() > CHECKPOINT_INTERVAL;
         self.write(&mut written, is_due)
     }
@@ -141,8 +144,14 @@ impl Store {
         if self.record.is_closed.swap(true, Ordering::SeqCst) {
             return;
         }
+        self.space.leave(&self.pool, needed(&self.index.footprints()));
+        if self.is_renamed().unwrap_or(false) {
+            written.note.was_renamed = true;
+            self.save(&written.note);
+        }
         // The disk was unmounted under a pod, but can still be written.
-        if (written.is_outdated || self.index.update().is_ok_and(|it| it.has_writes))
+        if self.index.has_attached()
+            && (written.is_outdated || self.index.update().is_ok_and(|it| it.has_writes))
             && self.has_own_files().unwrap_or(false)
         {
             self.advance(&mut written);
@@ -198,11 +207,11 @@ impl Store {
         let Some(disk) = self.record.disk_id().map(str::to_owned) else { return };
         let number = self.record.generation().max(written.note.generation) + 1;
         let is_tentative = self.record.is_tentative();
-        let mut next = Generation { disk, number, is_tentative, birth: 0 };
+        let mut next = Generation { disk, number, is_tentative, ..Generation::default() };
         match next.write(&self.dir) {
             Ok(()) => *self.record.generation.lock() = Some(next),
             Err(error) => {
-                tracing::debug!(pool = self.pool, %error, "cannot advance the generation")
+                tracing::debug!(pool = self.pool, %error, "cannot advance the generation");
             }
         }
         let current = self.record.generation.lock().clone();
@@ -231,11 +240,22 @@ impl Store {
             && self.has_own_files()?)
     }
 
+    /// Whether the images still exist, and their directory has got another name on the same mount.
+    fn is_renamed(&self) -> Result<bool, Status> {
+        let (host, [volumes, snapshots]) =
+            (&self.setup.host, ImageKind::ALL.map(|it| self.images(it)));
+        Ok(!(volumes.is_empty()? && snapshots.is_empty()?)
+            && host.place(self.dir.shown())?.mount.id == self.mount_id
+            && !open_dir(host, self.dir.shown())?.map_or(Ok(false), |dir| volumes.is_in(&dir))?)
+    }
+
     /// A lost file `disk-id` is written again.
     fn has_own_files(&self) -> Result<bool, Status> {
         let own = self.record.generation.lock().clone();
         let is_own_generation = match (own, Generation::read(&self.dir)?) {
-            (Some(own), Some(found)) => own.birth == found.birth && own.number <= found.number,
+            (Some(own), Some(found)) => {
+                own.birth.is_same(found.birth) && own.number <= found.number
+            }
             (own, found) => own.is_none() && found.is_none(),
         };
         let disk = read_disk_id(&self.dir)?;
