@@ -161,7 +161,9 @@ def start() -> None:
     # All clusters have the same address, so kubectl and helm would mix up what they remember of them.
     os.environ["KUBECACHEDIR"] = str(WORK / "cache")
     # As on the nodes of kind, no new loop devices appear.
-    shell(f"cp --archive --one-file-system /dev {WORK}; rm -f {WORK}/dev/loop[0-9]*; mount --bind {WORK}/dev /dev")
+    # A driver outside this cluster may remove a loop device during the copy.
+    shell(f"cp --archive --one-file-system /dev {WORK} || test -c {WORK}/dev/null")
+    shell(f"rm -f {WORK}/dev/loop[0-9]*; mount --bind {WORK}/dev /dev")
     shell("ip link set lo up; ip link add name pods type bridge; ip link set pods up")
     # Otherwise the bridge takes the MAC address of a port, which changes as pods come and go.
     shell("ip link set pods address 02:00:00:00:00:01")

@@ -12,7 +12,7 @@
 {{- /* Whether the driver gets the node's /proc, through which it opens the pools on the node. The values of older
 releases lack the key, and images before 0.2.0 cannot do that. */}}
 {{- define "csi-driver-loop.followsHost" }}
-{{- $old := regexMatch ":v?0\\.1\\.[0-9]" (include "csi-driver-loop.image" .) }}
+{{- $old := include "csi-driver-loop.isBefore020" . }}
 {{- if and (dig "followHostMounts" true .Values.AsMap) (not $old) }}yes{{ end }}
 {{- end }}
 

@@ -11,11 +11,16 @@ other registries and with a digest. */}}
 {{- end }}
 
 {{- define "sidecars.containers" }}
+{{- /* The images record their PVC or VolumeSnapshot, for the metrics and for `recover-volumes`. */}}
+{{- $recordsNames := not (include "csi-driver-loop.isBefore020" .) }}
 - name: provisioner
   image: {{ .Values.images.provisioner }}
   args:
     - --csi-address=/csi/csi.sock
     - --node-deployment
+    {{- if $recordsNames }}
+    - --extra-create-metadata
+    {{- end }}
     - --strict-topology
     - --immediate-topology=false
     - --enable-capacity
@@ -63,6 +68,9 @@ other registries and with a digest. */}}
   args:
     - --csi-address=/csi/csi.sock
     - --node-deployment
+    {{- if $recordsNames }}
+    - --extra-create-metadata
+    {{- end }}
   env:
     - name: NODE_NAME
       valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
