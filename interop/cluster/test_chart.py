@@ -238,7 +238,8 @@ def test_second_installation(loop_driver):
     changed = 'StorageClass second has "ext4", which cannot change to "xfs"; choose a new storageClass.name'
     expect_refusal(changed, "upgrade", "second", CHART, *options, "--set=storageClass.fsType=xfs")
     helm("upgrade", "second", CHART, *options, "--set=storageClass.fsType=xfs,storageClass.name=second-xfs")
-    helm("uninstall", "second", "--wait")
+    # A driver that still runs would create its directory again.
+    helm("uninstall", "second", "--wait", "--cascade=foreground")
     shutil.rmtree(DATA / "second")
 
 
