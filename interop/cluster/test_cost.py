@@ -18,7 +18,7 @@ POOL = Path("/var/lib/disks/second")
 SCRAPES, INTERVAL = 8, 15
 
 
-def test_cpu_with_1000_volumes():
+def test_cpu_and_memory_with_1000_volumes():
     """All that the driver does counts: its look at the disks, health checks and scrapes."""
     for number in range(1000):
         image = DATA / f"volumes/pvc-{number:036}.img"
@@ -31,10 +31,11 @@ def test_cpu_with_1000_volumes():
         assert scrape().count("\ncsi_loop_volume_") == 2000
         time.sleep(INTERVAL)
     share = (cpu_seconds() - before) / (time.monotonic() - start)
+    megabytes = resident_bytes("csi-driver-loop") / 1e6
     for file in DATA.glob("volumes/*"):
         file.unlink()
-    print(f"{share:.2%} of a core")
-    assert share <= 0.01
+    print(f"{share:.2%} of a core, {megabytes:.1f} MB")
+    assert share <= 0.01 and megabytes <= 16
 
 
 @pytest.mark.timeout(900)
