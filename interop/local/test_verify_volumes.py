@@ -95,7 +95,7 @@ def results(report):
 
 
 def files(folder):
-    return [path for path in folder.rglob("*") if path.is_file() and path.name != "disk-id"]
+    return [path for path in folder.rglob("*") if path.is_file() and path.name not in ("disk-id", "generation")]
 
 
 def test_each_rule_has_a_fault(ours):
