@@ -155,7 +155,7 @@ impl Capacity for Driver {
         };
         let (mut free, mut largest) = (0, 0);
         for store in stores {
-            let available = store.space.room()?.capacity();
+            let available = store.space.free_space()?.capacity();
             free = free.max(available);
             largest = largest.max(available.min(store.space.largest_file()));
         }

@@ -43,7 +43,7 @@ pub(crate) struct List {
     /// List this pool, instead of the driver's pools; can be repeated
     #[arg(long, value_name = "NAME=DIR")]
     pool: Vec<PoolSetting>,
-    /// List the driver's pools in addition to those of --data-dir and --pool
+    /// List the driver's pools in addition to the pools in --data-dir and --pool
     #[arg(long)]
     all: bool,
     /// Name of this node; by default that of the driver

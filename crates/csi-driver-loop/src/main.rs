@@ -120,7 +120,7 @@ async fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// A refusal is no crash, so it gets no backtrace.
+/// Prints an error without a backtrace, because most errors here are expected refusals.
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     let result = result.inspect_err(|error| eprintln!("error: {error:#}"));
     result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

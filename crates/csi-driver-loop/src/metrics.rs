@@ -11,10 +11,10 @@ type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
 
 const OF_POOLS: [Gauge<Seen>; 9] = [
     ("up", "Whether pods can write to its volumes", |it| Some(it.health.state.is_up().into())),
-    ("size_bytes", "Size of its disk", |it| Some(it.room?.size)),
-    ("free_bytes", "Free space of its disk", |it| Some(it.room?.free)),
-    ("available_bytes", "Free space for new volumes", |it| Some(it.room?.capacity())),
-    ("keep_free_bytes", "Space that stays free for the kubelet", |it| Some(it.room?.kept)),
+    ("size_bytes", "Size of its disk", |it| Some(it.free_space?.size)),
+    ("free_bytes", "Free space of its disk", |it| Some(it.free_space?.free)),
+    ("available_bytes", "Free space for new volumes", |it| Some(it.free_space?.capacity())),
+    ("keep_free_bytes", "Space that stays free for the kubelet", |it| Some(it.free_space?.kept)),
     ("allocated_bytes", "What its volumes and snapshots take", |it| {
         Some(it.usage.as_ref()?.allocated)
     }),

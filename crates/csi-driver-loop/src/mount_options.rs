@@ -63,7 +63,7 @@ impl TriedOptions {
     }
 }
 
-/// The inner result is that of the options. `mount` would resolve the path of the image again, so it
+/// The inner result says whether the options work. `mount` would resolve the image path again, so it
 /// gets a device.
 fn try_on(image: &Pinned, options: &[String]) -> Result<Result<(), Status>, Status> {
     let settings = Settings { sector_size: 4096, is_read_only: false, is_temporary: true };

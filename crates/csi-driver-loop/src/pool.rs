@@ -20,7 +20,7 @@ use self::peers::Peers;
 use self::watcher::Watcher;
 use crate::disk::verdict::Verdict;
 use crate::setting::PoolSetting;
-use crate::space::Room;
+use crate::space::FreeSpace;
 use crate::store::usage::Usage;
 use crate::store::{Setup, Store};
 
@@ -61,7 +61,7 @@ pub(crate) struct Health {
 pub(crate) struct Seen {
     pub(crate) health: Health,
     pub(crate) store: Option<Arc<Store>>,
-    pub(crate) room: Option<Room>,
+    pub(crate) free_space: Option<FreeSpace>,
     pub(crate) usage: Option<Arc<Usage>>,
     /// When the disk has to have answered, while it is being asked.
     deadline: Option<Instant>,
@@ -119,7 +119,7 @@ impl From<Status> for Health {
 
 impl Seen {
     pub(crate) fn closed(health: Health) -> Self {
-        Self { health, store: None, room: None, usage: None, deadline: None }
+        Self { health, store: None, free_space: None, usage: None, deadline: None }
     }
 
     fn starting(dir: &Path) -> Self {

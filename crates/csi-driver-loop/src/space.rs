@@ -51,7 +51,7 @@ pub(crate) struct Space {
 
 /// The bytes of a file system.
 #[derive(Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct FreeSpace {
     /// As `df` shows it.
     pub(crate) size: u64,
     /// As `df` shows it.
@@ -140,13 +140,13 @@ impl Space {
     }
 
     /// Reads no image.
-    pub(crate) fn room(&self) -> Result<Room, Status> {
-        self.room_with(&self.ledger.books.lock())
+    pub(crate) fn free_space(&self) -> Result<FreeSpace, Status> {
+        self.free_space_with(&self.ledger.books.lock())
     }
 
     /// Bytes that an existing volume may take to fill its holes. The ledger counts those already.
     pub(crate) fn spare(&self) -> Result<u64, Status> {
-        self.measure().map(|room| room.free.saturating_sub(room.kept))
+        self.measure().map(|free_space| free_space.free.saturating_sub(free_space.kept))
     }
 
     /// Fails with RESOURCE_EXHAUSTED if there is no space for so many more bytes.
@@ -154,15 +154,15 @@ impl Space {
         let bytes = bytes.max(1);
         let (deadline, mut books) = (Instant::now() + PATIENCE, self.ledger.books.lock());
         loop {
-            let room = self.room_with(&books)?;
-            if bytes <= room.available() {
+            let free_space = self.free_space_with(&books)?;
+            if bytes <= free_space.available() {
                 books.reserved += bytes;
                 return Ok(Reservation { space: self, bytes });
             }
             // What a running operation has just allocated counts twice until it ends.
-            let may_fit = bytes <= Room { reserved: 0, ..room }.available();
+            let may_fit = bytes <= FreeSpace { reserved: 0, ..free_space }.available();
             if !may_fit || self.ledger.released.wait_until(&mut books, deadline).timed_out() {
-                return Err(self.too_little(bytes, room));
+                return Err(self.too_little(bytes, free_space));
             }
         }
     }
@@ -202,29 +202,29 @@ impl Space {
 
     /// The needs come first. A pod's write lowers the free space before the index lowers the need,
     /// so the result errs on the safe side.
-    fn room_with(&self, books: &Books) -> Result<Room, Status> {
+    fn free_space_with(&self, books: &Books) -> Result<FreeSpace, Status> {
         let absent = self.ledger.absent.lock().values().sum();
         let needed = needed(&books.footprints()).saturating_add(absent);
-        Ok(Room { needed, reserved: books.reserved, ..self.measure()? })
+        Ok(FreeSpace { needed, reserved: books.reserved, ..self.measure()? })
     }
 
-    fn measure(&self) -> Result<Room, Status> {
+    fn measure(&self) -> Result<FreeSpace, Status> {
         let disk = fstatvfs(self.dir.dir()).at(self.dir.shown())?;
         let kept = disk.f_blocks.saturating_mul(self.keep_free.into()).div_ceil(100);
         let [size, free, kept] =
             [disk.f_blocks, disk.f_bavail, kept].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        Ok(Room { size, free, kept, needed: 0, reserved: 0 })
+        Ok(FreeSpace { size, free, kept, needed: 0, reserved: 0 })
     }
 
-    fn too_little(&self, bytes: u64, room: Room) -> Status {
-        let (free, dir) = (room.available(), &self.dir);
+    fn too_little(&self, bytes: u64, free_space: FreeSpace) -> Status {
+        let (free, dir) = (free_space.available(), &self.dir);
         Status::resource_exhausted(format!(
             "{bytes} bytes are needed, but only {free} are free for new volumes in {dir}"
         ))
     }
 }
 
-impl Room {
+impl FreeSpace {
     /// The size of the largest new volume.
     pub(crate) fn capacity(&self) -> u64 {
         Some(self.available() / SIZE_UNIT * SIZE_UNIT).filter(|size| *size >= MIN_SIZE).unwrap_or(0)
@@ -258,9 +258,9 @@ impl Reservation<'_> {
         let more = bytes.saturating_sub(self.bytes);
         if more > 0 {
             let mut books = self.space.ledger.books.lock();
-            let room = self.space.room_with(&books)?;
-            if more > room.available() {
-                return Err(self.space.too_little(more, room));
+            let free_space = self.space.free_space_with(&books)?;
+            if more > free_space.available() {
+                return Err(self.space.too_little(more, free_space));
             }
             books.reserved += more;
             self.bytes += more;
@@ -270,7 +270,7 @@ impl Reservation<'_> {
 
     /// Whether the free space still covers this reservation and the needs of all volumes.
     pub(crate) fn is_covered(&self) -> Result<bool, Status> {
-        self.space.room().map(|room| room.taken() <= room.free)
+        self.space.free_space().map(|free_space| free_space.taken() <= free_space.free)
     }
 
     /// Ends the reservation for bytes that the file system has allocated.

@@ -24,7 +24,7 @@ pub(crate) enum DiskCommand {
     /// Make a pool use the copy of a disk that is in its directory now
     ///
     /// Run it in the driver's container when a pool is refused as a possibly outdated copy, and the
-    /// original disk is lost or unwanted. The original is refused from then on. No image is changed.
+    /// previous disk is lost or unwanted. The driver then refuses that disk. No image is changed.
     ConfirmDisk {
         /// Name of the pool, such as `default`
         pool: String,

@@ -130,7 +130,7 @@ fn compare(evidence: &Evidence, note: &Note) -> Verdict {
         let problem = format!("is an old copy: expected generation {expected}, got {number}");
         return Verdict::Stale(refusal(evidence, &problem));
     }
-    // A copy of the blocks keeps the birth. It is surely a copy if the original still works.
+    // A copy of the blocks keeps the birth. It is surely a copy if the previous disk still works.
     if is_original(evidence, note) && evidence.previous.values().all(|it| *it == Previous::Dead) {
         return Verdict::Here;
     }
@@ -291,7 +291,7 @@ mod tests {
             ("a blank disk", &[BLANK], "here"),
             ("another disk", &[OTHER_DISK], "here"),
             ("a current copy", &[COPY], "here"),
-            ("a current copy over the original", &[COPY, WAS_ON_ROOT], "here"),
+            ("a current copy over its source", &[COPY, WAS_ON_ROOT], "here"),
             ("a current copy that is bound in its place", &[COPY, BOUND], "here"),
             ("a copy after a kill", &[COPY, NEWER], "here"),
             ("a copy without an unfinished image", &[COPY, CREATING, NO_IMAGE], "here"),

@@ -59,7 +59,7 @@ impl Watcher {
         let dir = self.pool.dir.display();
         let health = if !store.is_writable()? {
             State::ReadOnly.because(format!("{dir} is read-only"))
-        } else if store.space.room()?.is_full() {
+        } else if store.space.free_space()?.is_full() {
             State::Full.because(format!("{dir} is full"))
         } else {
             State::Ready.because("")
@@ -76,8 +76,8 @@ impl Watcher {
         }
         let usage = usage.filter(|usage| usage.version == store.index.version());
         let usage = usage.unwrap_or_else(|| Arc::new(store.usage()));
-        let room = Some(store.space.room()?);
-        Ok(Seen { health, store: Some(store), room, usage: Some(usage), deadline: None })
+        let free_space = Some(store.space.free_space()?);
+        Ok(Seen { health, store: Some(store), free_space, usage: Some(usage), deadline: None })
     }
 
     fn can_keep(&self, store: &Store) -> Result<bool, Status> {
