@@ -64,7 +64,11 @@ impl HostArgs {
         };
         let find = || match ancestor_outside(proc)? {
             Some(process) => Host::of(&process, true),
-            None => Host::of(Path::new("/proc/self"), false),
+            None => {
+                let proc = proc.display();
+                tracing::warn!(%proc, "no parent process has other mounts; using our own mounts");
+                Host::of(Path::new("/proc/self"), false)
+            }
         };
         // `runc exec` ends right after it has started a process, which then gets another parent.
         let mut host = find();
