@@ -1,0 +1,129 @@
+"""A small client of the API server, with one connection for each thread."""
+
+import http.client
+import json
+import ssl
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+from harness.processes import Failure
+
+Json = dict[str, Any]
+
+# The ports of the API servers, on the loopback device of the test's network namespace
+PORTS = [6443, 6444]
+STORAGE, SNAPSHOTS = "storage.k8s.io/v1", "snapshot.storage.k8s.io/v1"
+# By kind: the API version, the resource, and whether it has a namespace
+KINDS = {
+    "Namespace": ("v1", "namespaces", False),
+    "Node": ("v1", "nodes", False),
+    "Secret": ("v1", "secrets", True),
+    "Event": ("v1", "events", True),
+    "Pod": ("v1", "pods", True),
+    "PersistentVolume": ("v1", "persistentvolumes", False),
+    "PersistentVolumeClaim": ("v1", "persistentvolumeclaims", True),
+    "Lease": ("coordination.k8s.io/v1", "leases", True),
+    "CSIDriver": (STORAGE, "csidrivers", False),
+    "CSINode": (STORAGE, "csinodes", False),
+    "CSIStorageCapacity": (STORAGE, "csistoragecapacities", True),
+    "StorageClass": (STORAGE, "storageclasses", False),
+    "VolumeAttachment": (STORAGE, "volumeattachments", False),
+    "VolumeAttributesClass": (STORAGE, "volumeattributesclasses", False),
+    "VolumeSnapshot": (SNAPSHOTS, "volumesnapshots", True),
+    "VolumeSnapshotClass": (SNAPSHOTS, "volumesnapshotclasses", False),
+    "VolumeSnapshotContent": (SNAPSHOTS, "volumesnapshotcontents", False),
+    "CustomResourceDefinition": ("apiextensions.k8s.io/v1", "customresourcedefinitions", False),
+}
+HEADERS = {"Authorization": "Bearer admin"}
+TLS = ssl._create_unverified_context()
+
+
+class ApiError(Failure):
+    def __init__(self, request: str, status: int, text: str) -> None:
+        super().__init__(f"{request}: {status}: {text[:500]}")
+        self.status = status
+
+
+class Api:
+    """Objects of a kind that has a namespace are in `namespace`."""
+
+    def __init__(self, namespace: str = "default", port: int = PORTS[0]) -> None:
+        self.namespace, self.port = namespace, port
+        self._local = threading.local()
+
+    def path(self, kind: str, name: str = "") -> str:
+        version, resource, has_namespace = KINDS[kind]
+        prefix = "/api/v1" if version == "v1" else f"/apis/{version}"
+        namespace = f"/namespaces/{self.namespace}" if has_namespace else ""
+        return f"{prefix}{namespace}/{resource}/{name}".removesuffix("/")
+
+    def create(self, kind: str, name: str, metadata: Json | None = None, **fields: Any) -> Json:
+        head = {"apiVersion": KINDS[kind][0], "kind": kind, "metadata": {**(metadata or {}), "name": name}}
+        return self.request("POST", self.path(kind), head | fields)
+
+    def get(self, kind: str, name: str) -> Json:
+        """Returns an empty object if there is none with this name."""
+        return self._unless_missing("GET", self.path(kind, name))
+
+    def items(self, kind: str, query: str = "") -> list[Json]:
+        return self.request("GET", f"{self.path(kind)}?{query}")["items"]
+
+    def patch(self, kind: str, name: str, change: Json) -> Json:
+        """Sends a merge patch, to the status if the patch has one."""
+        return self.request("PATCH", self.path(kind, name) + ("/status" if "status" in change else ""), change)
+
+    def delete(self, kind: str, name: str) -> Json:
+        """Returns an empty object if there is none with this name."""
+        return self._unless_missing("DELETE", self.path(kind, name))
+
+    def watch(self, kind: str, version: str = "") -> Iterator[Json]:
+        """Yields events until the server ends the watch. Without a version, it begins with the existing objects."""
+        path = f"{self.path(kind)}?watch=true&allowWatchBookmarks=true&resourceVersion={version}"
+        with closing(http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS)) as connection:
+            connection.request("GET", path, headers=HEADERS)
+            response = connection.getresponse()
+            if response.status != 200:
+                raise ApiError(f"GET {path}", response.status, response.read().decode())
+            yield from map(json.loads, response)
+
+    def request(self, method: str, path: str, body: Json | None = None) -> Json:
+        media_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        content = None if body is None else json.dumps(body).encode()
+        connection = getattr(self._local, "connection", None)
+        # The server closes idle connections, which only the next request notices.
+        may_be_closed = connection is not None
+        connection = connection or http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS, timeout=70)
+        self._local.connection = None
+        try:
+            connection.request(method, path, content, HEADERS | {"Content-Type": media_type})
+            response = connection.getresponse()
+            text = response.read().decode()
+        except (ConnectionError, ssl.SSLError):
+            connection.close()
+            if may_be_closed:
+                return self.request(method, path, body)
+            raise
+        self._local.connection = connection
+        if response.status >= 300:
+            raise ApiError(f"{method} {path}", response.status, text)
+        return json.loads(text) if text.startswith("{") else {"text": text}
+
+    def _unless_missing(self, method: str, path: str) -> Json:
+        try:
+            return self.request(method, path)
+        except ApiError as error:
+            if error.status == 404:
+                return {}
+            raise
+
+
+def field(value: Any, *path: str | int) -> Any:
+    """The value at a path such as `"status", "phase"`, or None."""
+    for key in path:
+        try:
+            value = value[key]
+        except (KeyError, IndexError, TypeError):
+            return None
+    return value
