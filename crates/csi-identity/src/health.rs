@@ -5,7 +5,7 @@
 //! | `/healthz` | Probe says ready | 500, as livenessprobe |
 //! | `/livez` | the plugin answers, whatever it says; unless it says that a restart helps | 503 |
 //! | `/readyz` | Probe says ready, and the agent's checks pass | 503 |
-//! | `/healthz/leader-election` | always: a replica without a Lease waits, and needs no restart | |
+//! | `/healthz/leader-election` | the controllers work or wait for a Lease, or there are none | 500 |
 //! | `/registrationz` | the kubelet has registered the plugin | 404 without a socket, else 503 |
 //! | `/metrics` | always | |
 
@@ -124,7 +124,10 @@ impl Health {
             "/healthz" if self.healthz_of_registration => registration_socket(status()),
             "/healthz" | "/livez" => self.probe(path).await,
             "/readyz" => self.add_checks(self.probe(path).await),
-            "/healthz/leader-election" => ok(),
+            "/healthz/leader-election" => match self.prober.controller_problem.lock().clone() {
+                Some(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason),
+                None => ok(),
+            },
             "/registrationz" => registration(status()),
             path if path == self.metrics_path => {
                 self.prober.refresh();

@@ -77,6 +77,12 @@ impl Monitor {
         self.registration.subscribe()
     }
 
+    /// Makes `/healthz/leader-election` fail with this reason, or pass again with `None`. The other
+    /// health endpoints are about the plugin, and do not change.
+    pub fn set_controller_problem(&self, reason: Option<String>) {
+        *self.prober.controller_problem.lock() = reason;
+    }
+
     pub(crate) fn with_prober(prober: Prober) -> Self {
         Self { prober: Arc::new(prober), registration: watch::Sender::default() }
     }

@@ -36,6 +36,8 @@ pub(crate) struct Prober {
     history: Mutex<History>,
     readiness: watch::Sender<Option<Readiness>>,
     pub(crate) faults: watch::Sender<Option<String>>,
+    /// Why the controllers in this process cannot work.
+    pub(crate) controller_problem: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
