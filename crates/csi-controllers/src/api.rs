@@ -1,5 +1,6 @@
 //! The API server and its objects.
 
+pub(crate) mod cause;
 pub(crate) mod client;
 pub(crate) mod conditions;
 pub(crate) mod error;

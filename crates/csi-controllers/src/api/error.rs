@@ -7,6 +7,7 @@ use csi_identity::code_name;
 use kube::core::Status;
 use tonic::Code;
 
+use crate::api::cause::Cause;
 use crate::api::missing::is_missing_api;
 
 /// Why the work on an object did not finish, and so what happens next.
@@ -30,6 +31,9 @@ pub(crate) enum Error {
     /// Report it, and try again after a backoff.
     #[error("{0}")]
     Failed(String),
+    /// The same, because another object is not ready. `status` needs the cause.
+    #[error("{1}")]
+    Blocked(Cause, String),
     /// The same, because of a missing right.
     #[error("API server: {0}")]
     Forbidden(String),

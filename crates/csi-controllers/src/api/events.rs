@@ -13,7 +13,9 @@ use kube::{Api, Client};
 use serde_json::json;
 use tokio::sync::mpsc;
 
+use crate::api::cause::{self, Cause};
 use crate::api::client::create;
+use crate::api::error::Error;
 
 /// Limits of the API server, in bytes.
 const MAX_NAME: usize = 253;
@@ -34,6 +36,7 @@ pub(crate) struct Events(mpsc::Sender<Note>);
 struct Note {
     about: ObjectReference,
     kind: Kind,
+    cause: Option<Cause>,
     reason: &'static str,
     text: String,
     time: Time,
@@ -56,23 +59,26 @@ impl Events {
 
     pub(crate) fn normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
         if self.0.capacity() > MAX_WAITING / 2 {
-            self.send(about, Kind::Normal, reason, text);
+            self.send(about, Kind::Normal, None, reason, text);
         }
     }
 
-    pub(crate) fn warning(
-        &self,
-        about: ObjectReference,
-        reason: &'static str,
-        text: &impl ToString,
-    ) {
-        self.send(about, Kind::Warning, reason, &text.to_string());
+    pub(crate) fn warning(&self, about: ObjectReference, reason: &'static str, error: &Error) {
+        let cause = if let Error::Blocked(cause, _) = error { *cause } else { Cause::Other };
+        self.send(about, Kind::Warning, Some(cause), reason, &error.to_string());
     }
 
-    fn send(&self, about: ObjectReference, kind: Kind, reason: &'static str, text: &str) {
+    fn send(
+        &self,
+        about: ObjectReference,
+        kind: Kind,
+        cause: Option<Cause>,
+        reason: &'static str,
+        text: &str,
+    ) {
         let (text, time) = (shorten(text).to_owned(), Time(Timestamp::now()));
         // A warning is in the log too, and comes again with the next attempt.
-        _ = self.0.try_send(Note { about, kind, reason, text, time });
+        _ = self.0.try_send(Note { about, kind, cause, reason, text, time });
     }
 }
 
@@ -107,7 +113,7 @@ impl Writer {
 
     /// The same event always has the same name, so that nothing has to be remembered.
     fn event(&self, note: Note) -> Event {
-        let Note { about, kind, reason, text, time: now } = note;
+        let Note { about, kind, cause, reason, text, time: now } = note;
         let mut hasher = DefaultHasher::new();
         (&about.uid, kind, reason, &text, &self.instance).hash(&mut hasher);
         let object = about.name.as_deref().unwrap_or_default();
@@ -120,6 +126,8 @@ impl Writer {
                     hasher.finish()
                 )),
                 namespace: Some(about.namespace.clone().unwrap_or_else(|| "default".to_owned())),
+                annotations: cause
+                    .map(|it| [(cause::ANNOTATION.to_owned(), it.name().to_owned())].into()),
                 ..ObjectMeta::default()
             },
             count: Some(1),

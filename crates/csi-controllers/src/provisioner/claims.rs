@@ -187,7 +187,11 @@ impl Worker for Claims {
         match result {
             Ok(true) => stats.created.succeed(&labels, start.elapsed()),
             Err(
-                Error::Failed(_) | Error::Forbidden(_) | Error::MissingApi(_) | Error::Driver(..),
+                Error::Failed(_)
+                | Error::Blocked(..)
+                | Error::Forbidden(_)
+                | Error::MissingApi(_)
+                | Error::Driver(..),
             ) => {
                 stats.created.fail(&labels);
             }

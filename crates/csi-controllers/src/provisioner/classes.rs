@@ -6,6 +6,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, ObjectMeta};
 use kube::{Api, ResourceExt};
 
+use crate::api::cause::Cause;
 use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::runtime::context::Context;
@@ -43,7 +44,10 @@ impl Classes {
         match self.api.get_opt(name).await? {
             Some(class) if self.driver.owns_class(&class) => Ok(class),
             Some(class) => Err(format!("StorageClass {name} is for {}", class.provisioner).into()),
-            None => Err(format!("StorageClass {name} does not exist").into()),
+            None => Err(Error::Blocked(
+                Cause::DependencyMissing,
+                format!("StorageClass {name} does not exist"),
+            )),
         }
     }
 

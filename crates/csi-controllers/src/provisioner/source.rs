@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use kube::{Api, Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
+use crate::api::cause::Cause;
 use crate::api::error::Error;
 use crate::api::key::{Id, Key};
 use crate::api::missing::get_if_exists;
@@ -92,7 +93,7 @@ impl Source {
             Kind::Snapshot => {
                 let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
                 let Some(snapshot) = get_if_exists(&snapshots, name).await? else {
-                    return Err(format!("VolumeSnapshot {name} does not exist").into());
+                    return Err(missing(format!("VolumeSnapshot {name} does not exist")));
                 };
                 let content = content_of(client, &snapshot).await?;
                 let owner = content.as_ref().map(|it| driver.owner_of_content(&it.spec.driver, it));
@@ -103,7 +104,7 @@ impl Source {
                 let claims =
                     Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
                 let Some(claim) = claims.get_opt(name).await? else {
-                    return Err(format!("claim {name} does not exist").into());
+                    return Err(missing(format!("claim {name} does not exist")));
                 };
                 let volume = volume_of(client, &claim).await?;
                 let is_here =
@@ -161,28 +162,33 @@ fn check_snapshot(
     snapshot: &VolumeSnapshot,
     content: Option<&Content>,
     target: Target<'_>,
-) -> Result<String, String> {
+) -> Result<String, Error> {
     let name = snapshot.name_any();
     let Target { driver, size, mode, .. } = target;
     if !driver.can(ControllerCapability::CreateDeleteSnapshot) {
-        return Err("the driver has no snapshots".to_owned());
+        return Err("the driver has no snapshots".into());
     }
     if is_leaving(snapshot, RESTORE_FINALIZER) {
-        return Err(format!("VolumeSnapshot {name} is being deleted"));
+        return Err(format!("VolumeSnapshot {name} is being deleted").into());
     }
     let content = content.filter(|it| it.spec.user.uid == snapshot.metadata.uid);
     let status = snapshot.status.clone().unwrap_or_default();
     let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
     let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
-        return Err(format!("VolumeSnapshot {name} is not ready"));
+        return Err(Error::Blocked(
+            Cause::SnapshotNotReady,
+            format!("VolumeSnapshot {name} is not ready"),
+        ));
     };
     if driver.owner_of_content(&content.spec.driver, content) == Owner::OtherDriver {
-        return Err(format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver));
+        return Err(
+            format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver).into()
+        );
     }
     let min_size = status.restore_size.as_ref().and_then(quantity::to_bytes).unwrap_or_default();
     if size < min_size {
         let min_size = quantity::from_bytes(min_size).0;
-        return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}"));
+        return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}").into());
     }
     let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
     let may_change =
@@ -190,7 +196,7 @@ fn check_snapshot(
     if has_other_mode && !may_change && !target.may_convert {
         return Err(format!(
             "VolumeSnapshot {name} has another volume mode, and its content no annotation {ALLOW_MODE_CHANGE}: \"true\""
-        ));
+        ).into());
     }
     Ok(handle)
 }
@@ -200,14 +206,14 @@ fn check_claim(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,
     target: Target<'_>,
-) -> Result<String, String> {
+) -> Result<String, Error> {
     let name = claim.name_any();
     let Target { driver, size, mode, .. } = target;
     if !driver.can(ControllerCapability::CloneVolume) {
-        return Err("the driver cannot clone volumes".to_owned());
+        return Err("the driver cannot clone volumes".into());
     }
     if is_leaving(claim, CLONE_FINALIZER) {
-        return Err(format!("claim {name} is being deleted"));
+        return Err(format!("claim {name} is being deleted").into());
     }
     let owner = volume.map(|it| driver.owner_of_volume(it));
     let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
@@ -215,26 +221,30 @@ fn check_claim(
     });
     let is_bound = claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound"));
     let Some(volume) = volume.filter(|_| is_bound) else {
-        return Err(format!("claim {name} has no volume yet"));
+        return Err(missing(format!("claim {name} has no volume yet")));
     };
     if InTree::of_volume(volume).is_some() {
-        return Err(format!("claim {name} has an in-tree volume, which cannot be cloned"));
+        return Err(format!("claim {name} has an in-tree volume, which cannot be cloned").into());
     }
     let csi = volume.csi.as_ref().filter(|_| owner != Some(Owner::OtherDriver));
     let Some(csi) = csi else {
-        return Err(format!("the volume of claim {name} belongs to another driver"));
+        return Err(format!("the volume of claim {name} belongs to another driver").into());
     };
     if volume.volume_mode.as_deref().unwrap_or("Filesystem") != mode {
-        return Err(format!("claim {name} has another volume mode"));
+        return Err(format!("claim {name} has another volume mode").into());
     }
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let min_size =
         requests.and_then(|it| quantity::to_bytes(it.get("storage")?)).unwrap_or_default();
     if size < min_size {
         let min_size = quantity::from_bytes(min_size).0;
-        return Err(format!("claim {name} needs a copy of at least {min_size}"));
+        return Err(format!("claim {name} needs a copy of at least {min_size}").into());
     }
     Ok(csi.volume_handle.clone())
+}
+
+fn missing(reason: String) -> Error {
+    Error::Blocked(Cause::DependencyMissing, reason)
 }
 
 #[cfg(test)]
@@ -322,6 +332,7 @@ mod tests {
                     may_convert: false,
                 },
             )
+            .map_err(|error| error.to_string())
         };
         let ok = Ok("snap-7".to_owned());
         assert_eq!(check(2, "Filesystem", NOTHING), ok);
@@ -405,6 +416,7 @@ mod tests {
                     may_convert: false,
                 },
             )
+            .map_err(|error| error.to_string())
         };
         assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));
         let cases: [Case; 7] = [

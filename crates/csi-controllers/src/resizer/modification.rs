@@ -84,9 +84,11 @@ impl Modification {
         let names = names_for_driver(&Key::of(claim), &name);
         let names = names.into_iter().filter(|_| config.extra_modify_metadata);
         let mutable_parameters = parameters?.into_iter().chain(names).collect();
-        let volume_id = access::csi_volume(volume)?.1.volume_handle;
-        let secrets =
-            secrets::read(client, secrets::annotated(volume, MODIFY_SECRET).as_ref()).await?;
+        let csi = access::csi_volume(volume)?.1;
+        // Older PVs lack the annotations, and their drivers expect the secret for expansion.
+        let secret = secrets::annotated(volume, MODIFY_SECRET).or(csi.controller_expand_secret_ref);
+        let secrets = secrets::read(client, secret.as_ref()).await?;
+        let volume_id = csi.volume_handle;
         let request = ControllerModifyVolumeRequest { volume_id, secrets, mutable_parameters };
 
         let claim = &patch_status(client, claim, patch(claim, class, Progress::Begun)).await?;

@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use super::objects::{Metadata, Time};
 use super::reader::{CORE, List, ReadError, Reader};
+use crate::api::cause::{self, Cause};
 
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
 const NOT_ROUTINE: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
@@ -24,6 +25,8 @@ pub(super) struct Event {
     pub(super) volume: Option<String>,
     /// The latest one.
     pub(super) message: String,
+    /// Only the warnings of our own controllers have it, and not those of older releases.
+    pub(super) cause: Option<Cause>,
     pub(super) is_warning: bool,
     pub(super) count: u32,
     pub(super) first: Option<Timestamp>,
@@ -78,6 +81,7 @@ impl Events {
             reason: object.reason,
             volume,
             message,
+            cause: object.metadata.annotations.get(cause::ANNOTATION).map(|it| Cause::parse(it)),
             is_warning: object.r#type == "Warning",
             count: object.count.map_or(1, i32::unsigned_abs),
             first: object.first_timestamp.0.or(created),

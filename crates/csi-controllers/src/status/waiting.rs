@@ -4,25 +4,26 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
 use super::events::Event;
+use crate::api::cause::Cause;
 
 /// Without an error, a wait up to this long is ordinary work.
 pub(super) const PATIENCE_SECONDS: i64 = 60;
-/// Parts of errors that healthy drivers cause too. They count only when the wait gets long.
-const PASSING_ERRORS: [&str; 10] = [
+/// The gRPC codes that healthy drivers return too, as the upstream sidecars and as we print them.
+const TRANSIENT_CODES: [&str; 4] =
+    ["code = DeadlineExceeded", "DEADLINE_EXCEEDED", "code = Aborted", "ABORTED"];
+/// "Still in use": the PVC of a force-deleted pod can be deleted before the volume is unmounted.
+const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
+/// Parts of transient errors that have no [`Cause`], because Kubernetes, an upstream sidecar or an
+/// older release of ours reported them.
+const TRANSIENT_TEXTS: [&str; 6] = [
     "the object has been modified",
     "is still attached to node",
-    "code = DeadlineExceeded",
-    "DEADLINE_EXCEEDED",
-    "code = Aborted",
-    "ABORTED",
-    // The class or the source was created together with the claim.
+    // The StorageClass or the source was created together with the PVC.
     "storageclass.storage.k8s.io \"",
     " not bound",
     "must have a status of Bound",
     "has no volume yet",
 ];
-/// "Still in use": the claim of a pod that was deleted by force can go before the volume is unmounted.
-const PASSING_DELETION_ERRORS: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
 
 /// An object that waits.
 #[derive(Debug, Serialize)]
@@ -118,14 +119,19 @@ impl Wait {
 
     pub(super) fn with_error(self, error: Option<&str>) -> Self {
         let Some(error) = error else { return self };
+        self.with_cause(guess_cause(error), error)
+    }
+
+    fn with_cause(self, cause: Cause, error: &str) -> Self {
         let is_deletion = self.waiting.operation == Operation::Delete;
-        let more = PASSING_DELETION_ERRORS.iter().filter(|_| is_deletion);
-        let is_passing = PASSING_ERRORS.iter().chain(more).any(|it| error.contains(it));
-        let limit = match is_passing {
+        let more = TRANSIENT_DELETION_CODES.iter().filter(|_| is_deletion);
+        let is_transient = TRANSIENT_CODES.iter().chain(more).any(|code| error.contains(code));
+        let limit = match cause {
             // The snapshot is judged by itself, and its upload can take hours.
-            _ if awaits_snapshot(error) => Limit::Never,
-            true => self.limit,
-            false => Limit::Now,
+            Cause::SnapshotNotReady => Limit::Never,
+            Cause::DependencyMissing => self.limit,
+            Cause::Other if is_transient => self.limit,
+            Cause::Other => Limit::Now,
         };
         self.because(limit, error)
     }
@@ -144,7 +150,10 @@ impl Wait {
         // Kubernetes repeats that it waits for the driver, so a warning says more than a newer event.
         match own().max_by_key(|it| (it.is_warning, it.last)) {
             _ if self.limit == Limit::Now => self,
-            Some(event) if event.is_warning => self.with_error(Some(&event.message)),
+            Some(event) if event.is_warning => {
+                let cause = event.cause.unwrap_or_else(|| guess_cause(&event.message));
+                self.with_cause(cause, &event.message)
+            }
             Some(event) if self.waiting.reason.is_empty() => {
                 let limit = self.limit;
                 self.because(limit, &event.message)
@@ -180,13 +189,26 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
     }
 }
 
-/// Whether a provisioner, ours or the original, says that the source of a restore is not ready.
-fn awaits_snapshot(error: &str) -> bool {
+/// The cause of an error that has only a text. See [`TRANSIENT_TEXTS`] for who writes those.
+fn guess_cause(error: &str) -> Cause {
     let words: Vec<_> = error.rsplitn(6, ' ').collect();
-    matches!(
-        words[..],
-        ["Ready", "not", "is", _, "snapshot", ..] | ["ready", "not", "is", _, "VolumeSnapshot", ..]
-    )
+    match words[..] {
+        ["Ready", "not", "is", _, "snapshot", ..]
+        | ["ready", "not", "is", _, "VolumeSnapshot", ..] => Cause::SnapshotNotReady,
+        ["exist", "not", "does", _, "StorageClass" | "VolumeSnapshot" | "claim"] => {
+            Cause::DependencyMissing
+        }
+        // external-provisioner passes on the API server's error for a missing source.
+        [
+            "found",
+            "not",
+            _,
+            "volumesnapshots.snapshot.storage.k8s.io" | "persistentvolumeclaims",
+            ..,
+        ] => Cause::DependencyMissing,
+        _ if TRANSIENT_TEXTS.iter().any(|text| error.contains(text)) => Cause::DependencyMissing,
+        _ => Cause::Other,
+    }
 }
 
 #[cfg(test)]

@@ -118,6 +118,7 @@ impl Attempts {
                 self.outages % 150 == 10
             }
             Error::Pending(_)
+            | Error::Blocked(..)
             | Error::Forbidden(_)
             | Error::MissingApi(_)
             | Error::Driver(..)
