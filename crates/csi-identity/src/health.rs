@@ -124,7 +124,7 @@ impl Health {
             "/healthz" if self.healthz_of_registration => registration_socket(status()),
             "/healthz" | "/livez" => self.probe(path).await,
             "/readyz" => self.add_checks(self.probe(path).await),
-            "/healthz/leader-election" => match self.prober.controller_problem.lock().clone() {
+            "/healthz/leader-election" => match self.prober.controller_problem.borrow().clone() {
                 Some(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason),
                 None => ok(),
             },

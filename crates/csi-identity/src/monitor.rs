@@ -80,7 +80,7 @@ impl Monitor {
     /// Makes `/healthz/leader-election` fail with this reason, or pass again with `None`. The other
     /// health endpoints are about the plugin, and do not change.
     pub fn set_controller_problem(&self, reason: Option<String>) {
-        *self.prober.controller_problem.lock() = reason;
+        self.prober.controller_problem.send_replace(reason);
     }
 
     pub(crate) fn with_prober(prober: Prober) -> Self {

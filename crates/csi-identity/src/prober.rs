@@ -37,7 +37,7 @@ pub(crate) struct Prober {
     readiness: watch::Sender<Option<Readiness>>,
     pub(crate) faults: watch::Sender<Option<String>>,
     /// Why the controllers in this process cannot work.
-    pub(crate) controller_problem: Mutex<Option<String>>,
+    pub(crate) controller_problem: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug)]
