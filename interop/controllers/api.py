@@ -78,15 +78,19 @@ class Api:
         """Returns an empty object if there is none with this name."""
         return self._unless_missing("DELETE", self.path(kind, name))
 
-    def watch(self, kind: str, version: str = "") -> Iterator[Json]:
-        """Yields events until the server ends the watch. Without a version, it begins with the existing objects."""
+    def watch(self, kind: str, version: str = "", containing: str = "") -> Iterator[Json]:
+        """Yields bookmarks and the events that contain a text, until the server ends the watch.
+
+        Without a version, the watch begins with the existing objects.
+        """
         path = f"{self.path(kind)}?watch=true&allowWatchBookmarks=true&resourceVersion={version}"
         with closing(http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS)) as connection:
             connection.request("GET", path, headers=HEADERS)
             response = connection.getresponse()
             if response.status != 200:
                 raise ApiError(f"GET {path}", response.status, response.read().decode())
-            yield from map(json.loads, response)
+            wanted = (containing.encode(), b'"type":"BOOKMARK"', b'"type":"ERROR"')
+            yield from (json.loads(line) for line in response if any(text in line for text in wanted))
 
     def request(self, method: str, path: str, body: Json | None = None) -> Json:
         media_type = "application/merge-patch+json" if method == "PATCH" else "application/json"

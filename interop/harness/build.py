@@ -100,19 +100,28 @@ def tutorial_driver(name: str, change_manifest: Callable[[str], str] = str) -> P
 
 
 def releases() -> None:
-    """Builds each release as its own users do."""
-    target = TARGET / "releases"
+    """Builds the csi-driver-loop of each release."""
     for release in RELEASES:
-        source = BUILT / release
-        if (source / "csi-driver-loop").exists():
-            continue
+        released(release, "csi-driver-loop", "--package=csi-driver-loop")
+
+
+def released_cli(release: str) -> Path:
+    """The csi-identity of a release, with the controllers."""
+    return released(release, "csi-identity", "--package=csi-identity-cli", "--features=kubernetes")
+
+
+def released(release: str, program: str, *selection: str) -> Path:
+    """Builds a program of a release as its own users do, unless it has been built before."""
+    source, target = BUILT / release, TARGET / "releases"
+    if not (source / program).exists():
         source.mkdir(exist_ok=True)
         archive = subprocess.run(["git", "archive", release], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         # With the old file times, cargo would take the build of one release for that of another.
         subprocess.run(["tar", "--extract", "--touch"], cwd=source, input=archive.stdout, check=True)
-        command = ["cargo", "build", "--quiet", "--locked", "--release", "--package=csi-driver-loop"]
+        command = ["cargo", "build", "--quiet", "--locked", "--release", *selection]
         subprocess.run([*command, f"--target-dir={target}"], cwd=source, check=True)
-        shutil.copy(target / "release/csi-driver-loop", source)
+        shutil.copy(target / "release" / program, source)
+    return source / program
 
 
 def with_kubernetes(command: str, *arguments: Argument) -> None:

@@ -1,0 +1,86 @@
+"""Finds the objects that have not reached the state that their users ask for."""
+
+from collections.abc import Iterator
+
+from controllers.api import Json, field
+from controllers.history import Problem
+from controllers.kubernetes import Kubernetes
+from controllers.storage import GIB
+from controllers.view import ATTACHMENT, CONTENT, PV, PVC, SNAPSHOT, describe, handle, is_live, name, phase, short, uid
+from controllers.workload import gibibytes, is_changing, requested_size
+from controllers.world import World
+
+
+def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
+    wanted = kubernetes.wanted_attachments()
+    checks = {
+        PVC: lambda it: _pvc(world, it),
+        PV: lambda it: _pv(world, it),
+        ATTACHMENT: lambda it: _attachment(world, it, wanted.get(name(it))),
+        SNAPSHOT: lambda it: _snapshot(world, it),
+        CONTENT: lambda it: _content(world, it),
+    }
+    for kind in world.view.kinds:
+        for it in world.view.all(kind):
+            # A PV that is deleted stays as long as its PVC does.
+            if reason := checks[kind](it) if is_live(it) or kind == PV else "is not deleted":
+                yield Problem("convergence", f"{kind} {reason}: {describe(kind, it)}", (short(name(it)),))
+    for missing in wanted.keys() - set(map(name, world.view.all(ATTACHMENT))):
+        pv, node = wanted[missing]
+        yield Problem("convergence", f"a pod on {node} waits for {name(pv)} to leave another node", (name(pv),))
+
+
+def is_binder_behind(world: World) -> bool:
+    """Whether an object waits for the PV binder of Kubernetes, which the controllers cannot help."""
+    pvcs = {uid(it): it for it in world.view.all(PVC)}
+    for pv in world.view.all(PV):
+        pvc = pvcs.get(pv["spec"]["claimRef"]["uid"])
+        if phase(pv) == "Pending" or (phase(pv) == "Bound" and not pvc):
+            return True
+    return False
+
+
+def _pvc(world: World, pvc: Json) -> str:
+    if phase(pvc) == "Pending":
+        return "is not bound"
+    # A user has force-deleted the PV.
+    if not (pv := world.view.get(PV, pvc["spec"]["volumeName"])):
+        return ""
+    if not (disk := world.storage.disks.get(handle(pv))):
+        return "has no disk"
+    if phase(pvc) != "Bound" or is_changing(pvc):
+        return "does not have its size or its attributes class"
+    if disk.size < gibibytes(requested_size(pvc)) * GIB:
+        return f"has a disk of only {disk.size // GIB} GiB"
+    tier = pvc["spec"].get("volumeAttributesClassName", "").partition("-")[2]
+    return f"has a disk with the attributes {disk.attributes}" if disk.attributes.get("tier", "") != tier else ""
+
+
+def _pv(world: World, pv: Json) -> str:
+    claim = pv["spec"]["claimRef"]
+    pvc = world.view.get(PVC, claim["name"])
+    return "" if uid(pvc) == claim["uid"] else "outlives its PVC"
+
+
+def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None) -> str:
+    if not wanted:
+        return "outlives its pod"
+    if not field(attachment, "status", "attached"):
+        return "is not attached"
+    pv, node = wanted
+    disk, machines = world.storage.disks.get(handle(pv)), world.nodes[node].machines
+    # Only ListVolumes shows that a new machine lacks the disk.
+    expected = machines[-1:] if world.plan.lists_attachments else machines
+    return "" if disk and not disk.nodes.isdisjoint(expected) else f"is not attached to {machines[-1]} in the storage"
+
+
+def _snapshot(world: World, snapshot: Json) -> str:
+    if not field(snapshot, "status", "readyToUse"):
+        return "is not ready"
+    content = world.view.get(CONTENT, snapshot["status"]["boundVolumeSnapshotContentName"])
+    return "" if field(content, "status", "snapshotHandle") in world.storage.snapshots else "is not in the storage"
+
+
+def _content(world: World, content: Json) -> str:
+    reference = content["spec"]["volumeSnapshotRef"]
+    return "" if uid(world.view.get(SNAPSHOT, reference["name"])) == reference["uid"] else "outlives its VolumeSnapshot"

@@ -1,0 +1,214 @@
+"""Injects faults between the parts. Each fault of `plan.FAULTS` is a method of `Faults`."""
+
+import random
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+
+from controllers import outage
+from controllers.api import PORTS, Json
+from controllers.history import preferred_zone
+from controllers.storage import Call, Refusal
+from controllers.world import TIMEOUT, Replica, World
+
+# The status, content type and body of responses that do not come from an API server
+GATEWAY_ERRORS = [
+    (404, "text/html", "<html><body><h1>404 Not Found</h1></body></html>"),
+    (404, "text/plain", "default backend - 404"),
+    (404, "application/json", '{"message": "no route matched", "code": 404}'),
+    (502, "text/html", "<html><body><h1>502 Bad Gateway</h1></body></html>"),
+    (503, "application/json", '{"error": "no healthy upstream"}'),
+]
+# After these codes, the outcome of a call is unknown.
+UNKNOWN_OUTCOMES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
+# Seconds for which a driver stays unready after its replica has handed over all Leases
+UNREADY_AFTER_HANDOVER = 10
+
+
+class Faults:
+    def __init__(self, world: World, check: Callable[[Call], None]) -> None:
+        """`check` sees each call just before the storage carries it out."""
+        self.world, self.plan, self._check = world, world.plan, check
+        self.rng = random.Random(f"faults {world.plan.seed}")
+        self.count = 0
+        # The replica whose driver stays unready until it has handed over
+        self.unready: Replica | None = None
+        self.has_lost_etcd = False
+        # The disks and snapshots that have a call running, by name
+        self.busy: set[str] = set()
+        self._call_rng = random.Random(f"calls {world.plan.seed}")
+        # By replica: the settings of its running faults, for the gateway and for `_intercept`
+        self._active: dict[str, list[Json]] = {name: [] for name in world.replicas}
+        self._breaks = dict.fromkeys(world.replicas, 0)
+        self._end_unreadiness: Callable[[], None] = lambda: None
+        for replica in world.replicas.values():
+            replica.driver.intercept = partial(self._intercept, replica)
+
+    def inject(self) -> None:
+        if self.plan.faults:
+            [fault] = self.rng.choices(list(self.plan.faults), list(self.plan.faults.values()))
+            getattr(self, fault)(self._victim())
+            self.count += 1
+
+    def begin_lasting_faults(self) -> None:
+        if self.plan.stays_slow:
+            delay = round(self.rng.uniform(0.3, 1.2), 1)
+            for replica in self.world.replicas.values():
+                self._begin(replica, "the API servers stay slow", {"LastingDelay": delay})
+        if self.plan.stays_unready:
+            self.unready = self._victim()
+            self._end_unreadiness = self._begin(self.unready, "the driver stays unready", {"Unready": True})
+        if self.plan.loses_etcd:
+            outage.request(self.plan.seed)
+
+    def step(self) -> None:
+        """Follows the outage of the second API server, and the handover from an unready replica."""
+        world = self.world
+        if not self.plan.loses_etcd:
+            world.gateway.use_servers(outage.usable_servers())
+        elif not self.has_lost_etcd and outage.CUT.exists():
+            self.has_lost_etcd = True
+            world.gateway.use_servers(PORTS[:1], keeps_connections=True)
+            world.history.note("fault   server 2 has lost etcd, and gets no new connections", is_general=True)
+            for replica in world.replicas:
+                world.history.disturb(replica)
+        if self.unready and not self.unready_roles():
+            since = max(world.gateway.terms[role][-1].began for role in world.roles)
+            if time.monotonic() > since + UNREADY_AFTER_HANDOVER:
+                self.unready = None
+                self._end_unreadiness()
+
+    def unready_roles(self) -> list[str]:
+        """The roles that the ready replica has yet to take over."""
+        unready = self.unready
+        return [it for it in self.world.roles if unready and self.world.gateway.leader(it) in ("", unready.name)]
+
+    def late_watches(self, replica: Replica) -> None:
+        self._for_a_while(replica, "late watches", {"WatchDelay": self.rng.choice([0.5, 2, 6])})
+
+    def stalled_watches(self, replica: Replica) -> None:
+        self._for_a_while(replica, "stalled watches", {"Stalled": True})
+
+    def broken_watches(self, replica: Replica) -> None:
+        self._breaks[replica.name] += 1
+        self._for_a_while(replica, "broken watches", {}, 0)
+
+    def lost_responses(self, replica: Replica) -> None:
+        settings = {"LossRate": self.rng.choice([0.2, 0.5, 1]), "SparesLeases": self.rng.random() < 0.7}
+        self._for_a_while(replica, "lost responses", settings)
+
+    def gateway_errors(self, replica: Replica) -> None:
+        settings: Json = dict(zip(("ErrorStatus", "ErrorType", "ErrorBody"), self.rng.choice(GATEWAY_ERRORS)))
+        settings |= {"ErrorRate": self.rng.choice([0.2, 0.5, 1]), "SparesLeases": self.rng.random() < 0.7}
+        self._for_a_while(replica, "gateway errors", settings)
+
+    def slow_server(self, replica: Replica) -> None:
+        self._for_a_while(replica, "slow API servers", {"Delay": self.rng.choice([0.5, 1.5, 4, 12])})
+
+    def driver_timeouts(self, replica: Replica) -> None:
+        self._for_a_while(replica, "driver timeouts", {"TimeoutRate": self.rng.choice([0.3, 1])})
+
+    def driver_errors(self, replica: Replica) -> None:
+        self._for_a_while(replica, "driver errors", {"FailureRate": self.rng.choice([0.3, 1])})
+
+    def driver_not_ready(self, replica: Replica) -> None:
+        self._for_a_while(replica, "the driver is not ready", {"Unready": True})
+
+    def kill_driver(self, replica: Replica) -> None:
+        replica.driver_kills.append(time.monotonic())
+        self._for_a_while(replica, "the driver is killed", {"Killed": True}, self.rng.choice([0.5, 3, 14]))
+
+    def kill_controllers(self, replica: Replica) -> None:
+        number = self.rng.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGTERM])
+        containers = self.rng.choice([replica.pod.containers, [self.rng.choice(replica.pod.containers)]])
+        self._for_a_while(replica, f"{number.name} for {', '.join(it.log.stem for it in containers)}", {}, 0)
+        for container in containers:
+            container.kill(number)
+
+    def _victim(self) -> Replica:
+        """Mostly a leader."""
+        leader = self.world.replicas.get(self.world.gateway.leader(self.rng.choice(self.world.roles)))
+        anyone = self.rng.choice(list(self.world.replicas.values()))
+        return leader if self.rng.random() < 0.8 and leader else anyone
+
+    def _for_a_while(self, replica: Replica, what: str, settings: Json, seconds: float | None = None) -> None:
+        seconds = self.rng.choice([2, 5, 10, 20]) if seconds is None else seconds
+        self.world.later(seconds, self._begin(replica, what, settings))
+
+    def _begin(self, replica: Replica, what: str, settings: Json) -> Callable[[], None]:
+        """Returns a function that ends the fault."""
+        history, active = self.world.history, self._active[replica.name]
+        shown = " ".join(f"{key}={value}" for key, value in settings.items() if key != "ErrorBody")
+        history.note(f"fault   {replica.name}: {what} {shown}", is_general=True)
+        disturbance = history.disturb(replica.name)
+        active.append(settings)
+        self._apply(replica)
+
+        def end() -> None:
+            active.remove(settings)
+            self._apply(replica)
+            disturbance.ended = time.monotonic()
+            if settings:
+                history.note(f"fault   {replica.name}: end of: {what}", is_general=True)
+
+        return end
+
+    def _settings(self, replica: Replica) -> Json:
+        return {key: value for settings in list(self._active[replica.name]) for key, value in settings.items()}
+
+    def _apply(self, replica: Replica) -> None:
+        settings = self._settings(replica)
+        delay = max(settings.get("Delay", 0), settings.get("LastingDelay", 0))
+        self.world.gateway.set_faults(replica.name, settings | {"Delay": delay, "Breaks": self._breaks[replica.name]})
+        replica.driver.is_ready = "Unready" not in settings
+        if "Killed" in settings:
+            replica.driver.stop()
+        else:
+            replica.driver.start()
+
+    def _intercept(self, replica: Replica, call: Call, carry_out: Callable[[], Json]) -> Json:
+        """As the CSI specification asks, only one call at a time works on a disk or a snapshot."""
+        storage, request = self.world.storage, call.request
+        if not replica.driver.is_ready:
+            raise Refusal("UNAVAILABLE", "the driver is not ready")
+        if call.method.startswith(("List", "Get")):
+            return self._misbehave(replica, call, carry_out, may_fail_finally=True)
+        with storage.lock:
+            target = storage.disks.get(request.get("volume_id", "")) or storage.snapshots.get(
+                request.get("snapshot_id", "")
+            )
+            name = request.get("name") or (target.name if target else "")
+            exists = any(it.name == name for it in (*storage.disks.values(), *storage.snapshots.values()))
+            is_for_dead_node = call.method == "CreateVolume" and not exists and self.world.is_dead(preferred_zone(call))
+            if name in self.busy:
+                raise Refusal("ABORTED", f"another call is running for {name}")
+            if name and not is_for_dead_node:
+                self.busy.add(name)
+        if is_for_dead_node:
+            time.sleep(TIMEOUT + 0.5)
+            raise Refusal("DEADLINE_EXCEEDED", "no response from the node")
+        try:
+            # A final error of a call that creates something promises that this thing does not exist.
+            return self._misbehave(replica, call, carry_out, may_fail_finally=not (exists and "name" in request))
+        finally:
+            self.busy.discard(name)
+
+    def _misbehave(self, replica: Replica, call: Call, carry_out: Callable[[], Json], may_fail_finally: bool) -> Json:
+        rng, settings = self._call_rng, self._settings(replica)
+        times_out, fails = (rng.random() < settings.get(rate, 0) for rate in ("TimeoutRate", "FailureRate"))
+        duration = TIMEOUT + rng.uniform(0.2, 3) if times_out else rng.uniform(0, self.plan.latency)
+        before = rng.uniform(0, duration)
+        has_effect = not (times_out or fails) or rng.random() < 0.5
+        time.sleep(before)
+        response = {}
+        if has_effect:
+            self._check(call)
+            response = carry_out()
+        time.sleep(duration - before)
+        if times_out:
+            raise Refusal("DEADLINE_EXCEEDED", "injected timeout")
+        if fails:
+            final = ["INTERNAL", "INTERNAL", "RESOURCE_EXHAUSTED"] if may_fail_finally and not has_effect else []
+            raise Refusal(rng.choice(UNKNOWN_OUTCOMES + final), "injected error")
+        return response

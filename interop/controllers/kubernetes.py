@@ -1,0 +1,142 @@
+"""Plays the scheduler, the attach/detach controller, and an operator who clears what no CSI controller is meant to."""
+
+import random
+import time
+
+from controllers.api import Json, field
+from controllers.view import (
+    ATTACHMENT,
+    CONTENT,
+    PV,
+    PVC,
+    SELECTED_NODE,
+    SNAPSHOT,
+    finalizers,
+    handle,
+    is_live,
+    is_retained,
+    name,
+    phase,
+    selected_node,
+    short,
+    uid,
+    zone,
+)
+from controllers.world import World, unless_outdated
+
+SOURCE_PROTECTION = "snapshot.storage.kubernetes.io/pvc-as-source-protection"
+BEING_DELETED = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
+
+
+class Kubernetes:
+    def __init__(self, world: World) -> None:
+        self.world, self.view = world, world.view
+        self.rng = random.Random(f"kubernetes {world.plan.seed}")
+        # The node of the pod that uses a PVC, by the PVC's UID. There are no Pod objects.
+        self.pods: dict[str, str] = {}
+        # When the kubelet has unmounted a volume that no pod needs, by the VolumeAttachment's UID
+        self._unmounted: dict[str, float] = {}
+
+    def step(self) -> None:
+        for part in (self._schedule, self._attach_and_detach):
+            with unless_outdated(self.world.history):
+                part()
+
+    def wanted_attachments(self) -> dict[str, tuple[Json, str]]:
+        """The PV and the node of each VolumeAttachment that a pod needs, by its name."""
+        wanted = {}
+        for pvc in self.view.all(PVC):
+            pv, node = self.view.get(PV, pvc["spec"].get("volumeName")), self.pods.get(uid(pvc))
+            if node and is_live(pvc) and is_live(pv):
+                wanted[self.world.attachment_name(handle(pv), node)] = pv, node
+        return wanted
+
+    def tidy_up(self) -> None:
+        """Removes what cannot converge because of what users have done."""
+        world, view = self.world, self.view
+        for pvc in view.all(PVC):
+            source = pvc["spec"].get("dataSource")
+            if (
+                source
+                and is_live(pvc)
+                and phase(pvc) == "Pending"
+                and not self._can_copy(source["kind"], source["name"])
+            ):
+                self._remove(PVC, pvc, "its source is gone")
+            # After a forced deletion of a VolumeSnapshot, the snapshot-controller does not remove its finalizer.
+            sources = [it["spec"]["source"]["persistentVolumeClaimName"] for it in view.all(SNAPSHOT) if _waits(it)]
+            if not is_live(pvc) and SOURCE_PROTECTION in finalizers(pvc) and name(pvc) not in sources:
+                others = [it for it in finalizers(pvc) if it != SOURCE_PROTECTION]
+                self._change(PVC, pvc, {"finalizers": others}, "remove the finalizer of the snapshot-controller from")
+        for snapshot in view.all(SNAPSHOT):
+            if is_live(snapshot) and _waits(snapshot) and not self._can_snapshot(snapshot):
+                self._remove(SNAPSHOT, snapshot, "its source is gone")
+        snapshots = set(map(uid, view.all(SNAPSHOT)))
+        for content in view.all(CONTENT):
+            if content["spec"]["volumeSnapshotRef"]["uid"] not in snapshots and finalizers(content):
+                if not field(content, "metadata", "annotations", BEING_DELETED):
+                    self._change(CONTENT, content, {"annotations": {BEING_DELETED: "yes"}}, "allow the deletion of")
+                elif is_live(content):
+                    self._remove(CONTENT, content, "its VolumeSnapshot is gone")
+        for pv in view.all(PV):
+            if phase(pv) == "Released" and not world.is_central and world.is_dead(zone(pv)):
+                world.history.note(f"user    force-delete {PV} {name(pv)}: its node is dead")
+                world.force_delete(PV, pv)
+            elif phase(pv) == "Released" and is_retained(pv) and is_live(pv):
+                self._remove(PV, pv, "it is released")
+
+    def _schedule(self) -> None:
+        nodes = [node.name for node in self.world.nodes.values() if node.is_registered]
+        for pvc in self.view.all(PVC):
+            if not is_live(pvc) or pvc["spec"].get("volumeName"):
+                continue
+            node = self.world.nodes.get(selected_node(pvc))
+            if node and node.is_dead and not node.is_registered:
+                self._change(PVC, pvc, {"annotations": {SELECTED_NODE: None}}, "remove the selected node of")
+            elif not node and nodes and not pvc["spec"]["storageClassName"].endswith("immediate"):
+                chosen = self.rng.choice(nodes)
+                self._change(PVC, pvc, {"annotations": {SELECTED_NODE: chosen}}, f"select {chosen} for")
+
+    def _attach_and_detach(self) -> None:
+        wanted, existing = self.wanted_attachments(), self.view.all(ATTACHMENT)
+        for attachment in filter(is_live, existing):
+            if name(attachment) in wanted:
+                self._unmounted.pop(uid(attachment), None)
+                continue
+            delay = self.rng.choice([0, self.rng.uniform(0, 6)])
+            if self._unmounted.setdefault(uid(attachment), time.monotonic() + delay) <= time.monotonic():
+                self._remove(ATTACHMENT, attachment, "no pod needs it")
+        names = set(map(name, existing))
+        for attachment, (pv, node) in wanted.items():
+            # A ReadWriteOnce volume has to leave its last node first.
+            if names.isdisjoint(self.world.attachment_name(handle(pv), it) for it in self.world.nodes):
+                self.world.history.note(f"user    create {ATTACHMENT} {short(attachment)} of {handle(pv)} on {node}")
+                source = {"persistentVolumeName": name(pv)}
+                spec = {"attacher": self.world.driver_name, "nodeName": node, "source": source}
+                self.world.create(ATTACHMENT, attachment, spec=spec)
+
+    def _can_copy(self, kind: str, source_name: str) -> bool:
+        source = self.view.get(kind, source_name)
+        if kind == SNAPSHOT:
+            return is_live(source)
+        pv = self.view.get(PV, field(source, "spec", "volumeName"))
+        return is_live(source) and is_live(pv)
+
+    def _can_snapshot(self, snapshot: Json) -> bool:
+        content = self.view.get(CONTENT, f"snapcontent-{uid(snapshot)}")
+        if content and content["spec"]["source"]["volumeHandle"] not in self.world.storage.disks:
+            return False
+        return self._can_copy(PVC, snapshot["spec"]["source"]["persistentVolumeClaimName"])
+
+    def _remove(self, kind: str, it: Json, reason: str) -> None:
+        self.world.history.note(f"user    delete {kind} {short(name(it))}: {reason}")
+        self.world.delete(kind, it)
+
+    def _change(self, kind: str, it: Json, metadata: Json, what: str) -> None:
+        self.world.history.note(f"user    {what} {kind} {name(it)}")
+        with unless_outdated(self.world.history):
+            self.world.patch(kind, it, {"metadata": metadata | {"resourceVersion": it["metadata"]["resourceVersion"]}})
+
+
+def _waits(snapshot: Json) -> bool:
+    return not field(snapshot, "status", "readyToUse")

@@ -1,0 +1,52 @@
+"""Cuts the second API server from etcd, for the seeds that ask for it.
+
+All seeds share the servers, so these seeds start as a group and have their outage together. The gateways of the other
+seeds avoid the server meanwhile. The command and the seeds communicate through files.
+"""
+
+import time
+from collections.abc import Collection
+
+from controllers.api import PORTS
+from controllers.control_plane import ControlPlane, is_ready
+from harness.cluster import WORK
+
+ANNOUNCED, CUT = WORK / "outage-announced", WORK / "outage-cut"
+# Seconds in which the other seeds leave the server
+NOTICE = 3
+
+
+def request(seed: int) -> None:
+    """Says that a seed has reached the time of its outage."""
+    (WORK / f"outage-{seed}").touch()
+
+
+def usable_servers() -> list[int]:
+    """The ports for a seed that is not in the group."""
+    return PORTS[:1] if ANNOUNCED.exists() else PORTS
+
+
+class Outages:
+    def __init__(self, control_plane: ControlPlane) -> None:
+        self._control_plane = control_plane
+        self.group: set[int] = set()
+        self._announced = 0.0
+
+    def can_begin(self) -> bool:
+        return not self.group and not ANNOUNCED.exists()
+
+    def step(self, running: Collection[int]) -> None:
+        self.group &= set(running)
+        if not self.group:
+            if CUT.exists():
+                CUT.unlink()
+                self._control_plane.restart_second_server()
+            elif ANNOUNCED.exists() and is_ready(PORTS[1]):
+                ANNOUNCED.unlink()
+        elif not ANNOUNCED.exists():
+            if all((WORK / f"outage-{seed}").exists() for seed in self.group):
+                ANNOUNCED.touch()
+                self._announced = time.monotonic()
+        elif not CUT.exists() and time.monotonic() > self._announced + NOTICE:
+            self._control_plane.cut_second_server_from_etcd()
+            CUT.touch()

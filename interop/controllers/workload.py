@@ -1,0 +1,267 @@
+"""What users and machines do to the objects. Each operation of `plan.OPERATIONS` is a method of `Workload`."""
+
+import copy
+import itertools
+import random
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from controllers.api import ApiError, Json, field
+from controllers.driver import ZONE
+from controllers.kubernetes import Kubernetes
+from controllers.view import ATTACHMENT, PV, PVC, SNAPSHOT, handle, is_live, name, phase, short, uid, zone
+from controllers.world import TIERS, Node, World, unless_outdated
+
+T = TypeVar("T")
+MAX_PVCS, MAX_SNAPSHOTS = 12, 5
+# The operations that a deployment with only provisioners has
+ON_NODES = {"create_pvc", "delete_pvc", "annotate", "delete_pv", "recreate_pvc", "recreate_pv", "lose_node"}
+ON_NODES |= {"force_delete_pvc", "force_delete_pv"}
+
+
+class Impossible(Exception):
+    """No object suits the operation."""
+
+
+class Workload:
+    def __init__(self, world: World, kubernetes: Kubernetes) -> None:
+        self.world, self.view, self.pods = world, world.view, kubernetes.pods
+        self.rng = random.Random(f"workload {world.plan.seed}")
+        self.weights = {name: it for name, it in world.plan.operations.items() if world.is_central or name in ON_NODES}
+        self.count = 0
+        self._numbers = itertools.count(1)
+
+    def step(self) -> None:
+        """Does one operation."""
+        for operation in self.rng.choices(list(self.weights), list(self.weights.values()), k=10):
+            try:
+                with unless_outdated(self.world.history):
+                    getattr(self, operation)()
+            except Impossible:
+                continue
+            self.count += 1
+            return
+
+    def delete_all(self) -> None:
+        self.pods.clear()
+        for kind in (SNAPSHOT, PVC):
+            for it in filter(is_live, self.view.all(kind)):
+                self._delete(kind, it)
+
+    def create_pvc(self, pvc_name: str = "", **spec: object) -> None:
+        self._require(len(self.view.all(PVC)) < MAX_PVCS)
+        classes = ["late"] * 4 + ["retain"]
+        # Without a scheduler to choose again, a PVC could wait for a dead node forever.
+        if not (self.world.is_central and self.world.plan.has_local_disks):
+            classes += ["immediate"] * 3
+        usual = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        spec = usual | {"storageClassName": f"{self.world.namespace}-{self.rng.choice(classes)}"} | spec
+        pvc_name = pvc_name or f"data-{next(self._numbers):02}"
+        source = f" from {source}" if (source := field(spec, "dataSource", "name")) else ""
+        self._note(f"create {PVC} {pvc_name} of class {spec['storageClassName']}{source}")
+        self.world.create(PVC, pvc_name, spec=spec)
+
+    def delete_pvc(self) -> None:
+        self._delete(PVC, self._pick(PVC, is_live))
+
+    def recreate_pvc(self) -> None:
+        pvc = self._pick(PVC)
+        self._force_delete(PVC, pvc)
+        self.create_pvc(name(pvc))
+
+    def force_delete_pvc(self) -> None:
+        self._force_delete(PVC, self._pick(PVC))
+
+    def start_pod(self) -> None:
+        pvc = self._pick(PVC, lambda it: _is_bound(it) and uid(it) not in self.pods)
+        pv = self.view.get(PV, pvc["spec"]["volumeName"])
+        node = self._choose([it for it in self._healthy_nodes() if it.zone == zone(pv)])
+        self._note(f"start a pod with {name(pvc)} on {node.name}")
+        self.pods[uid(pvc)] = node.name
+
+    def stop_pod(self) -> None:
+        pvc = self._pick(PVC, lambda it: uid(it) in self.pods)
+        self._note(f"stop the pod with {name(pvc)}")
+        del self.pods[uid(pvc)]
+
+    def annotate(self) -> None:
+        it = self._pick(kind := self.rng.choice(self.view.kinds))
+        self._note(f"annotate {kind} {short(name(it))}")
+        self.world.patch(kind, it, {"metadata": {"annotations": {"example.com/edit": str(self.count)}}})
+
+    def expand(self) -> None:
+        pvc = self._pick(PVC, _is_bound)
+        size = f"{gibibytes(requested_size(pvc)) + 1}Gi"
+        self._note(f"expand {name(pvc)} to {size}")
+        self.world.patch(PVC, pvc, {"spec": {"resources": {"requests": {"storage": size}}}})
+
+    def modify(self) -> None:
+        pvc, tier = self._pick(PVC, _is_bound), self.rng.choice(TIERS)
+        self._note(f"change the attributes of {name(pvc)} to {tier}")
+        self.world.patch(PVC, pvc, {"spec": {"volumeAttributesClassName": f"{self.world.namespace}-{tier}"}})
+
+    def clone(self) -> None:
+        pvc = self._pick(PVC, _is_bound)
+        self._copy({"kind": PVC, "name": name(pvc)}, storageClassName=pvc["spec"]["storageClassName"])
+
+    def create_snapshot(self) -> None:
+        self._require(self.world.has_snapshots and len(self.view.all(SNAPSHOT)) < MAX_SNAPSHOTS)
+        pvc = self._pick(PVC, _is_bound)
+        # Names are used again.
+        free = [it for it in (f"backup-{n}" for n in range(MAX_SNAPSHOTS)) if not self.view.get(SNAPSHOT, it)]
+        self._note(f"create {SNAPSHOT} {free[0]} of {name(pvc)}")
+        source = {"persistentVolumeClaimName": name(pvc)}
+        spec = {"volumeSnapshotClassName": f"{self.world.namespace}-snapshots", "source": source}
+        self.world.create(SNAPSHOT, free[0], spec=spec)
+
+    def restore(self) -> None:
+        snapshot = self._pick(SNAPSHOT, is_live)
+        self._copy({"apiGroup": "snapshot.storage.k8s.io", "kind": SNAPSHOT, "name": name(snapshot)})
+
+    def delete_snapshot(self) -> None:
+        self._delete(SNAPSHOT, self._pick(SNAPSHOT, is_live))
+
+    def force_delete_snapshot(self) -> None:
+        self._force_delete(SNAPSHOT, self._pick(SNAPSHOT))
+
+    def delete_pv(self) -> None:
+        self._delete(PV, self._pick(PV, lambda it: is_live(it) and self._is_past_binding(it)))
+
+    def force_delete_pv(self) -> None:
+        self._force_delete(PV, self._pick(PV, self._is_past_binding))
+
+    def recreate_pv(self) -> None:
+        """Like `kubectl replace --force`: unchanged, with another disk, or after the disk has moved to another node."""
+        world, storage = self.world, self.world.storage
+        pvc = world.api.get(PVC, name(self._pick(PVC, _is_bound)))
+        pv = world.api.get(PV, field(pvc, "spec", "volumeName") or "none")
+        self._require(_is_bound(pvc) and is_live(pv) and not is_changing(pvc) and handle(pv) in storage.disks)
+        old = storage.disks[handle(pv)]
+        change = self.rng.choice(["nothing", "handle", *["affinity"] * 2 * world.plan.has_local_disks])
+        node = self._choose([it for it in self._healthy_nodes() if change != "affinity" or it.zone != zone(pv)])
+        spec, new = copy.deepcopy(pv["spec"]), old
+        if change == "handle":
+            new = storage.add_disk(f"imported-{next(self._numbers)}", old.size, old.topology, old.host)
+            new.attributes, spec["csi"]["volumeHandle"] = dict(old.attributes), new.id
+        elif change == "affinity":
+            spec["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"] = [node.zone]
+        self._note(f"replace {PV} {name(pv)}, changing {change}: {new.id} in {zone({'spec': spec})}")
+        world.force_delete(PV, pv)
+        metadata = {key: pv["metadata"].get(key) for key in ("labels", "annotations", "finalizers")}
+        try:
+            world.create(PV, name(pv), metadata, spec=spec)
+        except ApiError:
+            # A provisioner with a late watch has written the PV again.
+            world.kept_disks.update({new.id} - {old.id})
+            raise
+        world.kept_disks.update({old.id} - {new.id})
+        if change == "affinity":
+            old.topology, old.host = {ZONE: node.zone}, old.host and node.machines[-1]
+            self.pods.pop(uid(pvc), None)
+
+    def force_delete_attachment(self) -> None:
+        attachment = self._pick(ATTACHMENT)
+        pv = self.view.get(PV, attachment["spec"]["source"]["persistentVolumeName"])
+        # Otherwise the pod stays, and gets a new VolumeAttachment.
+        if self.rng.random() < 0.7:
+            self.pods.pop(field(pv, "spec", "claimRef", "uid"), None)
+        self._force_delete(ATTACHMENT, attachment)
+
+    def lose_attachment(self) -> None:
+        # No controller can notice this without ListVolumes.
+        self._require(self.world.plan.lists_attachments)
+        with self.world.storage.lock:
+            disk = self._choose([it for it in self.world.storage.disks.values() if it.nodes])
+            self._note(f"the storage detaches {disk.id} from {', '.join(sorted(disk.nodes))}")
+            disk.nodes.clear()
+
+    def replace_node(self) -> None:
+        """Another machine gets the name of a node. The disks stay attached to the old machine."""
+        node = self._choose(self._healthy_nodes())
+        self.world.unregister(node)
+        node.machines.append(f"{node.name}-m{len(node.machines) + 1}")
+        self._note(f"replace the machine of {node.name} by {node.machines[-1]}", is_general=True)
+        self.world.later(self.rng.choice([0, self.rng.uniform(0, 5)]), lambda: self.world.register(node))
+
+    def lose_node(self) -> None:
+        """A node dies for good. The scheduler goes on choosing it until an operator deletes it."""
+        self._require(not any(node.is_dead for node in self.world.nodes.values()))
+        node = self._choose(self._healthy_nodes())
+        self._note(f"{node.name} dies", is_general=True)
+        node.is_dead = True
+        if replica := self.world.replicas.get(node.name):
+            replica.pod.stop()
+
+        def delete() -> None:
+            self._note(f"delete Node {node.name}", is_general=True)
+            self.world.unregister(node)
+            for pvc in [pvc for pvc, place in self.pods.items() if place == node.name]:
+                del self.pods[pvc]
+
+        self.world.later(self.rng.uniform(5, 20), delete)
+
+    def _copy(self, source: Json, **spec: str) -> None:
+        # The source may be expanded before the copy is made.
+        self.create_pvc(
+            dataSource=source, resources={"requests": {"storage": f"{100 * next(self._numbers)}Gi"}}, **spec
+        )
+
+    def _is_past_binding(self, pv: Json) -> bool:
+        pvc = self.view.get(PVC, pv["spec"]["claimRef"]["name"])
+        return phase(pv) == "Released" or (uid(pvc) == pv["spec"]["claimRef"]["uid"] and phase(pvc) == "Bound")
+
+    def _healthy_nodes(self) -> list[Node]:
+        return [node for node in self.world.nodes.values() if node.is_registered and not node.is_dead]
+
+    def _pick(self, kind: str, suits: Callable[[Json], bool] = bool) -> Json:
+        """Prefers the objects that the controllers are working on, as impatient users do."""
+        objects = list(filter(suits, self.view.all(kind)))
+        busy = [it for it in objects if _is_busy(kind, it)]
+        return self._choose(busy if busy and self.rng.random() < 0.6 else objects)
+
+    def _choose(self, choices: Sequence[T]) -> T:
+        self._require(bool(choices))
+        return self.rng.choice(choices)
+
+    def _require(self, condition: bool) -> None:
+        if not condition:
+            raise Impossible
+
+    def _delete(self, kind: str, it: Json) -> None:
+        self._note(f"delete {kind} {name(it)}")
+        self.world.delete(kind, it)
+
+    def _force_delete(self, kind: str, it: Json) -> None:
+        self._note(f"force-delete {kind} {short(name(it))}")
+        self.world.force_delete(kind, it)
+
+    def _note(self, text: str, *, is_general: bool = False) -> None:
+        self.world.history.note(f"user    {text}", is_general=is_general)
+
+
+def requested_size(pvc: Json) -> str:
+    return pvc["spec"]["resources"]["requests"]["storage"]
+
+
+def gibibytes(quantity: str) -> int:
+    return int(quantity[:-2]) * {"Gi": 1, "Ti": 1024}[quantity[-2:]]
+
+
+def is_changing(pvc: Json) -> bool:
+    """Whether a bound PVC waits for its size or its attributes."""
+    status = pvc["status"]
+    return (
+        field(status, "capacity", "storage") != requested_size(pvc)
+        or status.get("currentVolumeAttributesClassName") != pvc["spec"].get("volumeAttributesClassName")
+        or "modifyVolumeStatus" in status
+    )
+
+
+def _is_bound(pvc: Json) -> bool:
+    return is_live(pvc) and phase(pvc) == "Bound"
+
+
+def _is_busy(kind: str, it: Json) -> bool:
+    if kind in (PVC, PV):
+        return not _is_bound(it) or (kind == PVC and is_changing(it))
+    return not is_live(it) or not field(it, "status", "attached" if kind == ATTACHMENT else "readyToUse")

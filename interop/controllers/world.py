@@ -1,0 +1,204 @@
+"""The parts of one seed: its namespace, nodes, classes, storage, replicas and gateway."""
+
+import hashlib
+import heapq
+import itertools
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from controllers import outage
+from controllers.api import Api, ApiError, Json
+from controllers.control_plane import ROLES, has_snapshots, write_kubeconfig
+from controllers.driver import CAPABILITIES, LISTS_ATTACHMENTS, ZONE, Driver
+from controllers.gateway import Gateway
+from controllers.history import History
+from controllers.plan import Layout, Plan
+from controllers.sidecars import Container, Pod
+from controllers.storage import Storage
+from controllers.view import View, name, uid
+from harness.cluster import WORK
+
+# The limit of a call to the driver, in seconds
+TIMEOUT = 4
+FLAGS = [f"--timeout={TIMEOUT}s", "--retry-interval-start=500ms", "--retry-interval-max=4s"]
+ELECTION = ["--leader-election", "--leader-election-retry-period=3s"]
+RESYNC, RECONCILE, SWEEP = "30s", "--reconcile-sync=5s", "--snapshot-orphan-sweep-interval=15s"
+SIDECAR_FLAGS = {
+    "provisioner": [SWEEP],
+    "attacher": [f"--resync={RESYNC}", RECONCILE],
+    "resizer": [f"--resync-period={RESYNC}"],
+    "snapshotter": [f"--resync-period={RESYNC}"],
+}
+TIERS = ["silver", "gold"]
+
+
+@dataclass
+class Node:
+    name: str
+    zone: str
+    # The driver's IDs of the machines that have had this name. The last one has it now.
+    machines: list[str]
+    is_dead: bool = False
+    # Whether it has a Node and a CSINode
+    is_registered: bool = False
+
+
+@dataclass
+class Replica:
+    name: str
+    driver: Driver
+    pod: Pod
+    # By role. An agent has all roles.
+    containers: dict[str, Container] = field(default_factory=dict)
+    # When its driver was killed
+    driver_kills: list[float] = field(default_factory=list)
+
+
+class World:
+    def __init__(self, plan: Plan, logs: Path, *, upstream: bool) -> None:
+        self.plan, self.upstream = plan, upstream
+        self.namespace = f"s{plan.seed}"
+        self.driver_name = f"{self.namespace}.example.com"
+        self.api, self.history, self.storage = Api(self.namespace), History(), Storage()
+        self.view = View(self.api, self.driver_name, self.history)
+        self.is_central = not plan.layout.is_on_nodes
+        self.has_snapshots = self.is_central and has_snapshots()
+        self.roles = [it for it in ROLES if it != "snapshotter" or has_snapshots()] if self.is_central else ROLES[:1]
+        # The disks that users have taken out of Kubernetes
+        self.kept_disks: set[str] = set()
+        self._agenda: list[tuple[float, int, Callable[[], object]]] = []
+        self._numbers = itertools.count()
+        self._fixtures: list[tuple[str, str]] = []
+
+        names = [f"{self.namespace}-n{number}" for number in (1, 2, 3)]
+        self.nodes = {it: Node(it, it if plan.has_local_disks else "zone-1", [f"{it}-m1"]) for it in names}
+        self._create_fixtures()
+        replicas = ["a", "b"] if self.is_central else names
+        self.gateway = Gateway(replicas, outage.usable_servers(), self.history)
+        self._directory = WORK / self.namespace
+        self._directory.mkdir()
+        self.replicas = {it: self._replica(it, logs) for it in replicas}
+
+    def start(self) -> None:
+        plan = self.plan
+        topology = ["--strict-topology"] * plan.has_strict_topology
+        for replica in self.replicas.values():
+            replica.driver.start()
+            pod = replica.pod
+            if plan.layout is Layout.SIDECARS:
+                for role in self.roles:
+                    flags = [*FLAGS, *ELECTION, *SIDECAR_FLAGS[role], *(topology if role == "provisioner" else [])]
+                    replica.containers[role] = pod.sidecar(role, *flags, upstream=self.upstream)
+            elif plan.layout is Layout.NODE_SIDECARS:
+                flags = [*FLAGS, *topology, "--node-deployment", "--node-deployment-base-delay=2s"]
+                replica.containers["provisioner"] = pod.sidecar("provisioner", *flags, upstream=self.upstream)
+            else:
+                flags = [*FLAGS, f"--resync={RESYNC}"]
+                if self.is_central:
+                    flags += [*ELECTION, *topology, RECONCILE, SWEEP]
+                else:
+                    flags += [f"--state-dir={self._directory / replica.name}", "--enable-capacity=false"]
+                if plan.layout is Layout.GATED_AGENT:
+                    flags += ["--gate-on-readiness", "--probe-interval=2s"]
+                replica.containers = dict.fromkeys(self.roles, pod.agent(self.roles, *flags))
+
+    def close(self) -> None:
+        """Removes the objects, which would slow down later seeds."""
+        for replica in self.replicas.values():
+            replica.pod.stop()
+        for kind in self.view.kinds:
+            for it in self.view.all(kind):
+                self.force_delete(kind, it)
+        for node in self.nodes.values():
+            self.unregister(node)
+        for kind, fixture in self._fixtures:
+            self.api.delete(kind, fixture)
+
+    def later(self, seconds: float, action: Callable[[], object]) -> None:
+        heapq.heappush(self._agenda, (time.monotonic() + seconds, next(self._numbers), action))
+
+    def run_agenda(self, *, completely: bool = False) -> None:
+        while self._agenda and (completely or self._agenda[0][0] <= time.monotonic()):
+            heapq.heappop(self._agenda)[2]()
+
+    def register(self, node: Node) -> None:
+        self.api.create("Node", node.name, {"labels": {ZONE: node.zone}})
+        driver = {"name": self.driver_name, "nodeID": node.machines[-1], "topologyKeys": [ZONE]}
+        self.api.create("CSINode", node.name, spec={"drivers": [driver]})
+        node.is_registered = True
+
+    def unregister(self, node: Node) -> None:
+        node.is_registered = False
+        self.api.delete("CSINode", node.name)
+        self.api.delete("Node", node.name)
+
+    def node_of(self, machine: str) -> Node:
+        return next(node for node in self.nodes.values() if machine in node.machines)
+
+    def is_dead(self, zone: str) -> bool:
+        """Whether a topology segment consists of a dead node."""
+        return zone in self.nodes and self.nodes[zone].is_dead
+
+    def attachment_name(self, disk: str, node: str) -> str:
+        return f"csi-{hashlib.sha256(f'{disk}{self.driver_name}{node}'.encode()).hexdigest()}"
+
+    def create(self, kind: str, object_name: str, metadata: Json | None = None, **fields: object) -> None:
+        self.view.update(kind, self.api.create(kind, object_name, metadata, **fields))
+
+    def patch(self, kind: str, it: Json, change: Json) -> None:
+        self.view.update(kind, self.api.patch(kind, name(it), change))
+
+    def delete(self, kind: str, it: Json) -> None:
+        """Leaves a newer object with the same name alone."""
+        with unless_outdated(self.history):
+            self.api.request("DELETE", self.api.path(kind, name(it)), {"preconditions": {"uid": uid(it)}})
+
+    def force_delete(self, kind: str, it: Json) -> None:
+        self.delete(kind, it)
+        with unless_outdated(self.history):
+            last = self.api.patch(kind, name(it), {"metadata": {"uid": uid(it), "finalizers": None}})
+            self.view.update(kind, last, is_gone=True).forced = time.monotonic()
+
+    def _create_fixtures(self) -> None:
+        def create(kind: str, suffix: str, **fields: object) -> None:
+            self.api.create(kind, f"{self.namespace}-{suffix}", None, **fields)
+            self._fixtures.append((kind, f"{self.namespace}-{suffix}"))
+
+        self.api.create("Namespace", self.namespace)
+        for node in self.nodes.values():
+            self.register(node)
+        usual = {"provisioner": self.driver_name, "allowVolumeExpansion": True}
+        create("StorageClass", "immediate", **usual)
+        create("StorageClass", "late", **usual, volumeBindingMode="WaitForFirstConsumer")
+        create("StorageClass", "retain", **usual, volumeBindingMode="WaitForFirstConsumer", reclaimPolicy="Retain")
+        for tier in TIERS:
+            create("VolumeAttributesClass", tier, driverName=self.driver_name, parameters={"tier": tier})
+        if self.has_snapshots:
+            create("VolumeSnapshotClass", "snapshots", driver=self.driver_name, deletionPolicy="Delete")
+
+    def _replica(self, replica: str, logs: Path) -> Replica:
+        socket = self._directory / f"{replica}.sock"
+        driver = Driver(self.driver_name, self.storage, socket, replica)
+        if self.is_central:
+            driver.capabilities = CAPABILITIES + LISTS_ATTACHMENTS * self.plan.lists_attachments
+        else:
+            node = self.nodes[replica]
+            driver.capabilities, driver.node_id = ["CREATE_DELETE_VOLUME"], node.machines[-1]
+            driver.topology = {ZONE: node.zone}
+        kubeconfig = write_kubeconfig(self._directory / f"{replica}.kubeconfig", self.gateway.ports[replica])
+        pod = Pod(replica, self.namespace, socket, logs, kubeconfig, "" if self.is_central else replica)
+        return Replica(replica, driver, pod)
+
+
+@contextmanager
+def unless_outdated(history: History) -> Generator[None]:
+    """Ends the block if the API server refuses a write because the object has changed since the view showed it."""
+    try:
+        yield
+    except ApiError as error:
+        if error.status not in (403, 404, 409, 422):
+            raise
+        history.note(f"refused {error}")
