@@ -242,7 +242,8 @@ impl Controller for Driver {
         if let Some(error) = state.errors.pop_front() {
             return Err(error);
         }
-        state.attributes = request.into_inner().mutable_parameters;
+        let request = request.into_inner();
+        (state.attributes, state.secrets) = (request.mutable_parameters, request.secrets);
         Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
 
@@ -292,10 +293,12 @@ impl Controller for Driver {
         request: Request<ControllerExpandVolumeRequest>,
     ) -> Result<Response<ControllerExpandVolumeResponse>, Status> {
         let request = self.enter("ControllerExpandVolume", request).await?;
-        let capacity_bytes = request.capacity_range.unwrap().required_bytes;
-        if capacity_bytes > 100 << 30 {
+        let required_bytes = request.capacity_range.unwrap().required_bytes;
+        if required_bytes > 100 << 30 {
             return Err(Status::out_of_range("too large"));
         }
+        // It has only whole GiB.
+        let capacity_bytes = ((required_bytes + (1 << 30) - 1) >> 30) << 30;
         let node_expansion_required = false;
         let answer = ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required };
         Ok(Response::new(answer))

@@ -206,3 +206,38 @@ async fn a_volume_in_use_waits_for_its_pod() {
         eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
     }
 }
+
+#[tokio::test]
+async fn quotas_count_the_requested_size_if_the_driver_rounds_up() {
+    let cluster = start_with(&[ControllerCapability::ExpandVolume], "1500Mi").await;
+    cluster.run_controllers();
+    eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("2Gi"))).await;
+    let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
+    assert_eq!(claim["status"]["capacity"]["storage"], "2Gi");
+    assert_eq!(claim["status"]["allocatedResources"]["storage"], "1500Mi");
+}
+
+#[tokio::test]
+async fn a_modification_has_its_own_secret_or_the_secret_for_expansion() {
+    let annotations = json!({
+        "volume.kubernetes.io/controller-modify-secret-name": "modify",
+        "volume.kubernetes.io/controller-modify-secret-namespace": "default",
+    });
+    for (annotations, expected) in [(annotations, "modify"), (json!({}), "expand")] {
+        let cluster = start_with(&[ControllerCapability::ModifyVolume], "1Gi").await;
+        for name in ["modify", "expand"] {
+            let metadata = json!({"namespace": "default", "name": name});
+            cluster.api.put("secrets", json!({"metadata": metadata, "data": {name: "c2VjcmV0"}}));
+        }
+        let class = json!({"metadata": {"name": "gold"}, "driverName": driver::NAME});
+        cluster.api.put("volumeattributesclasses", class);
+        let csi = json!({"controllerExpandSecretRef": {"namespace": "default", "name": "expand"}});
+        let volume = json!({"metadata": {"annotations": annotations}, "spec": {"csi": csi}});
+        cluster.api.patch("persistentvolumes", "data", &volume);
+        let claim = json!({"spec": {"volumeAttributesClassName": "gold"}});
+        cluster.api.patch("persistentvolumeclaims", "data", &claim);
+        cluster.run_controllers();
+        eventually("the call", || cluster.driver.count("ControllerModifyVolume") > 0).await;
+        assert_eq!(cluster.driver.secrets(), [(expected.to_owned(), "secret".to_owned())].into());
+    }
+}

@@ -158,9 +158,14 @@ pub(super) fn patch(
         Progress::Finished => (None, vec![]),
     };
     let is_finished = progress == Progress::Finished;
+    // The driver may have rounded the size up. Quotas count the size that was requested.
+    let requested = match progress {
+        Progress::NodePending | Progress::Finished => allocated(claim).unwrap_or(size),
+        _ => size,
+    };
     // The kubelet's error holds as long as the size is the same.
     let replaced =
-        if is_allocated(claim, size) && !is_finished { &CONDITIONS[..3] } else { &CONDITIONS };
+        if is_allocated(claim, requested) && !is_finished { &CONDITIONS[..3] } else { &CONDITIONS };
     let conditions = conditions::replace(claim, replaced, new);
     let mut patch = json!({
         "metadata": {
@@ -169,7 +174,7 @@ pub(super) fn patch(
         },
         "status": {
             "conditions": conditions,
-            "allocatedResources": {STORAGE: size},
+            "allocatedResources": {STORAGE: requested},
             "allocatedResourceStatuses": {STORAGE: state},
         },
     });
@@ -269,7 +274,8 @@ mod tests {
         for (size, stays) in [("2048Mi", true), ("1500Mi", false)] {
             let size = Quantity(size.to_owned());
             assert_eq!(is_refused_by_node(&claim, &size), stays);
-            for progress in [Progress::Begun, Progress::NodePending] {
+            // The result of a call belongs to the allocated size, also if the driver has rounded it.
+            for (progress, stays) in [(Progress::Begun, stays), (Progress::NodePending, true)] {
                 assert_eq!(
                     patch(&claim, &size, progress).to_string().contains("NodeResizeError"),
                     stays
