@@ -121,7 +121,10 @@ impl TopologyRequest<'_> {
                 places
             }
         };
-        let mut preferred: Vec<_> = allowed.iter().cloned().collect();
+        let mut allowed: Vec<_> = allowed.into_iter().collect();
+        // In the order of external-provisioner, because it decides which topology a PVC prefers.
+        allowed.sort_by_key(Segments::len);
+        let mut preferred = allowed.clone();
         if preferred.is_empty() {
             return Ok(None);
         }
@@ -133,7 +136,7 @@ impl TopologyRequest<'_> {
             None => spread(self.claim) as usize % preferred.len(),
         };
         preferred.rotate_left(first);
-        Ok(Some(Places { allowed: allowed.into_iter().collect(), preferred }))
+        Ok(Some(Places { allowed, preferred }))
     }
 }
 
@@ -376,7 +379,7 @@ mod tests {
         // One half of the cluster says less about where it is.
         let nodes = ["a z1 r1", "b z2 -", "c - -"];
         let found = choose(None, json!([]), false, &nodes).unwrap();
-        assert!(found.starts_with("z1/r1 z1 z2, first "), "{found}");
+        assert!(found.starts_with("z1 z2 z1/r1, first "), "{found}");
         let error = choose(None, json!([]), false, &["c - -"]).unwrap_err();
         assert!(error.starts_with("the driver has no topology on any node yet"), "{error}");
         assert!(error.ends_with("Topology=false or --immediate-topology=false"), "{error}");
