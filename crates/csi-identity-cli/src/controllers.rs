@@ -78,7 +78,9 @@ impl Controllers {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
         if let Some(master) = self.master {
-            let url = || master.parse().with_context(|| format!("invalid --master {master:?}"));
+            // Everything before the last @ may be a password.
+            let host = master.rsplit('@').next().unwrap_or_default();
+            let url = || master.parse().with_context(|| format!("invalid --master {host:?}"));
             options.api_server.get_or_insert(Config::new(url()?)).cluster_url = url()?;
         }
         let plugin = csi_identity::Options { endpoint, agent, ..Default::default() };

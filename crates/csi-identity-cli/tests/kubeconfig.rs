@@ -9,7 +9,7 @@ use std::thread;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::program::{Output, Program, free_port};
+use crate::program::{Output, Program, free_port, run};
 
 /// A server or proxy that refuses everything, and passes on the head of each request.
 fn listen() -> (String, Receiver<String>) {
@@ -117,4 +117,56 @@ fn errors_name_their_cause_and_no_types_or_secrets() {
             assert!(!output.stderr.contains(word), "{output:#?}");
         }
     }
+}
+
+#[test]
+fn a_password_in_the_server_url_is_not_printed() {
+    let port = free_port();
+    for (login, text) in [
+        ("http://me:secret", "Connection refused"),
+        ("http://me:secret@secret", "Connection refused"),
+        ("http://me:secret/secret", "invalid server"),
+        ("http://me:secret?secret", "invalid server"),
+        ("http://me:secret#secret", "invalid server"),
+        ("http://me:secret secret", "invalid server"),
+        ("ftp://me:secret", "invalid server"),
+        ("me:secret", "invalid server"),
+    ] {
+        let home = Home::new(&format!("{login}@127.0.0.1:{port}"), json!({}));
+        let output = home.start("-vv status", &[]).wait();
+        output.expect(2, &[text]);
+        assert!(!output.stderr.contains("secret"), "{output:#?}");
+    }
+}
+
+#[test]
+fn files_and_the_output_of_a_login_have_a_size_limit() {
+    let closed = format!("http://127.0.0.1:{}", free_port());
+    for (user, args) in [
+        (json!({}), "status --kubeconfig /dev/zero"),
+        (json!({"tokenFile": "/dev/zero"}), "status"),
+        (json!({"client-certificate": "/dev/zero"}), "status"),
+        (plugin("exec /bin/cat /dev/zero"), "status"),
+        (json!({}), "verify --endpoint=/missing/csi.sock --volumes --secrets /dev/zero"),
+    ] {
+        let output = Home::new(&closed, user).start(args, &[]).wait();
+        output.expect(2, &["too large: expected at most 16 MiB"]);
+    }
+    let output = run("serve --endpoint=/missing/csi.sock --config /dev/zero");
+    output.expect(2, &["cannot read /dev/zero: the file is too large: expected at most 1 MiB"]);
+}
+
+#[test]
+fn a_kubeconfig_may_be_utf16_and_have_relative_paths() {
+    let (server, heads) = listen();
+    let home = Home::new(&server, json!({"tokenFile": "token"}));
+    home.write(".kube/token", "mine");
+    let file = home.0.path().join(".kube/config");
+    let text = format!("\u{feff}{}", fs::read_to_string(&file).unwrap());
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+    for bytes in [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), text.clone().into_bytes()] {
+        fs::write(&file, bytes).unwrap();
+        home.status(&[]).expect(2, &["RBAC forbids all lists"]);
+    }
+    assert!(heads.try_recv().unwrap().contains("Bearer mine"));
 }

@@ -75,6 +75,7 @@ pub(crate) struct Server {
 impl Server {
     /// Refuses what can never work.
     pub(crate) fn new(mut config: Config) -> Result<Arc<Self>, ConnectError> {
+        config.cluster_url = kubeconfig::without_login(&config.cluster_url)?;
         if !matches!(config.cluster_url.scheme_str(), Some("http" | "https")) {
             return Err(ConnectError::address(&config.cluster_url.to_string()));
         }

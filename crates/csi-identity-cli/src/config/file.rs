@@ -1,11 +1,10 @@
 //! Reads a configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, anyhow, ensure};
-use csi_identity::Check;
+use anyhow::{Context, anyhow};
+use csi_identity::{Check, read_limited};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_saphyr::{UserMessageFormatter, render_options};
@@ -13,7 +12,7 @@ use serde_saphyr::{UserMessageFormatter, render_options};
 use super::{Settings, text};
 
 /// The size limit of a ConfigMap.
-const MAX_SIZE: u64 = 1 << 20;
+const MAX_MIB: u32 = 1;
 
 /// A valid configuration file.
 #[derive(Debug)]
@@ -67,11 +66,5 @@ impl File {
 }
 
 pub(super) fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let name = path.display();
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_SIZE + 1).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read {name}"))?;
-    ensure!(bytes.len() as u64 <= MAX_SIZE, "{name} is too large: expected at most 1 MiB");
-    Ok(bytes)
+    read_limited(path, MAX_MIB).with_context(|| format!("cannot read {}", path.display()))
 }

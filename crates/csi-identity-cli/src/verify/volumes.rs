@@ -1,12 +1,15 @@
 //! The flags of `csi-identity verify --volumes`
 
-use std::fs;
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use csi_identity::parse_duration;
+use csi_identity::{parse_duration, read_limited};
 use csi_testkit::verify::volumes::Options;
+
+/// The size limit of each file with classes or secrets.
+const MAX_FILE_MIB: u32 = 16;
 
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "With volumes")]
@@ -55,7 +58,9 @@ impl Volumes {
         }
         let mut options = Options::default();
         for file in self.classes.iter().chain(&self.secrets) {
-            let read = fs::read_to_string(file).and_then(|text| options.classes.read(&text));
+            let text =
+                read_limited(file, MAX_FILE_MIB).and_then(|bytes| io::read_to_string(&*bytes));
+            let read = text.and_then(|text| options.classes.read(&text));
             read.with_context(|| format!("cannot use {}", file.display()))?;
         }
         options.inline = self.inline.clone();

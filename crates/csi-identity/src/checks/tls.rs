@@ -19,6 +19,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use crate::read_limited;
+
+const MAX_CA_FILE_MIB: u32 = 16;
+
 /// How a check decides whether to trust its server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Tls {
@@ -65,7 +69,7 @@ impl Tls {
 
 fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let failed = |reason: String| io::Error::other(format!("CA file {}: {reason}", file.display()));
-    let text = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
+    let text = read_limited(file, MAX_CA_FILE_MIB).map_err(|error| failed(error.to_string()))?;
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text);
     let certificates = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>();
     match certificates.map_err(|error| failed(error.to_string()))? {

@@ -17,6 +17,9 @@ pub struct ConnectError(pub(super) String);
 
 impl ConnectError {
     pub(super) fn address(server: &str) -> Self {
+        // Everything before the last @ may be a password.
+        let server =
+            server.rsplit_once('@').map_or(server.to_owned(), |(_, host)| format!("***@{host}"));
         Self(format!("invalid server {server:?}: expected a URL such as https://HOST:PORT"))
     }
 

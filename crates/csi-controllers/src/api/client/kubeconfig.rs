@@ -1,16 +1,19 @@
 //! Finds the cluster as kubectl does.
 //!
-//! kube parses the files. Its own search fails at a missing file, and at an empty entry in `NO_PROXY`.
+//! kube parses the files. Its own search fails at a missing file and at an empty entry in `NO_PROXY`,
+//! and it reads files of any size.
 
 use std::env;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use csi_identity::read_limited;
+use http::Uri;
 use kube::Config;
 use kube::config::{Kubeconfig, KubeconfigError};
 
 use super::error::ConnectError;
-use super::login::data_or_file;
+use super::login::{MAX_FILE_MIB, data_or_file};
 use super::tls::certificates;
 
 /// Finds the API server and the credentials for it, as kubectl does.
@@ -61,36 +64,82 @@ fn merge(files: &[PathBuf], may_be_missing: bool) -> Result<Option<Kubeconfig>, 
             };
             ConnectError(format!("cannot read kubeconfig {}: {cause}", file.display()))
         };
-        let mut next = match Kubeconfig::read_from(file) {
-            Err(KubeconfigError::ReadConfig(error, _))
-                if may_be_missing && error.kind() == ErrorKind::NotFound =>
-            {
-                continue;
+        let text = match read_text(file) {
+            Err(error) if may_be_missing && error.kind() == ErrorKind::NotFound => continue,
+            result => {
+                result.map_err(|error| failed(KubeconfigError::ReadConfig(error, file.clone())))?
             }
-            result => result.map_err(failed)?,
         };
-        drop_empty_values(&mut next, file);
+        let mut next = Kubeconfig::from_yaml(&text).map_err(failed)?;
+        normalize(&mut next, file.parent().unwrap_or(file));
         merged = Some(merged.unwrap_or_default().merge(next).map_err(failed)?);
     }
     Ok(merged)
 }
 
-/// For client-go they are not set. kubectl and templates write them.
-fn drop_empty_values(file: &mut Kubeconfig, path: &Path) {
-    // kube has put the folder of the kubeconfig before each path.
-    let empty = path.parent().unwrap_or(path).join("");
-    let drop_path = |path: &mut Option<String>| _ = path.take_if(|it| empty.as_os_str() == &**it);
+/// Reads UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
+fn read_text(file: &Path) -> io::Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit))
+            .collect::<Result<_, _>>()
+            .ok()
+    };
+    let text = match read_limited(file, MAX_FILE_MIB)?.as_slice() {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => str::from_utf8(rest).ok().map(str::to_owned),
+    };
+    text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "expected UTF-8 or UTF-16"))
+}
+
+/// As in client-go, paths are relative to the kubeconfig's `directory`, and empty values are not set.
+fn normalize(file: &mut Kubeconfig, directory: &Path) {
+    let resolve = |path: &mut Option<String>| {
+        let given = path.take().filter(|it| !it.is_empty());
+        *path = given.map(|it| directory.join(it).to_string_lossy().into_owned());
+    };
     file.current_context.take_if(|it| it.is_empty());
     for cluster in file.clusters.iter_mut().filter_map(|it| it.cluster.as_mut()) {
-        drop_path(&mut cluster.certificate_authority);
+        resolve(&mut cluster.certificate_authority);
     }
     for user in file.auth_infos.iter_mut().filter_map(|it| it.auth_info.as_mut()) {
-        drop_path(&mut user.client_certificate);
-        drop_path(&mut user.client_key);
-        drop_path(&mut user.token_file);
+        resolve(&mut user.client_certificate);
+        resolve(&mut user.client_key);
+        resolve(&mut user.token_file);
+        // A command without a slash is searched in PATH.
+        if let Some(exec) = &mut user.exec
+            && exec.command.as_ref().is_some_and(|command| command.contains('/'))
+        {
+            resolve(&mut exec.command);
+        }
         user.username.take_if(|it| it.is_empty());
         user.impersonate.take_if(|it| it.is_empty());
     }
+}
+
+/// Removes the user and password from a server's URL, so that no error or log line can show them.
+pub(super) fn without_login(url: &Uri) -> Result<Uri, ConnectError> {
+    let invalid = || ConnectError::address(&url.to_string());
+    let Some(authority) = url.authority().map(|it| it.as_str()) else { return Ok(url.clone()) };
+    // A password with /, ? or # ends the host early.
+    if authority.contains(':') && url.path_and_query().is_some_and(|it| it.as_str().contains('@')) {
+        return Err(invalid());
+    }
+    let Some((_, host)) = authority.rsplit_once('@') else { return Ok(url.clone()) };
+    tracing::warn!(
+        "the user and password in the server's URL are ignored; put them into the kubeconfig's user"
+    );
+    let mut parts = url.clone().into_parts();
+    parts.authority = Some(host.parse().map_err(|_| invalid())?);
+    Uri::from_parts(parts).map_err(|_| invalid())
+}
+
+/// Parses a server's URL, and removes its user and password.
+fn parse_server(server: &str) -> Result<Uri, ConnectError> {
+    // The parser drops everything after #, and would keep the start of such a password as the port.
+    let is_cut = server.split_once('#').is_some_and(|(_, rest)| rest.contains('@'));
+    let url = server.parse().ok().filter(|_| !is_cut);
+    without_login(&url.ok_or_else(|| ConnectError::address(server))?)
 }
 
 fn select(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
@@ -104,7 +153,7 @@ fn select(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
     let user = file.auth_infos.into_iter().find(|it| Some(&it.name) == context.user.as_ref());
 
     let server = cluster.server.as_deref().unwrap_or_default();
-    let mut config = Config::new(server.parse().map_err(|_| ConnectError::address(server))?);
+    let mut config = Config::new(parse_server(server)?);
     if let Some(namespace) = given(&context.namespace) {
         config.default_namespace = namespace;
     }

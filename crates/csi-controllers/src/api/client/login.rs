@@ -2,13 +2,13 @@
 
 mod plugin;
 
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use csi_identity::read_limited;
 use http::HeaderValue;
 use kube::config::AuthInfo;
 use rustls::crypto::CryptoProvider;
@@ -20,6 +20,8 @@ use tokio::time::Instant;
 use super::error::ConnectError;
 use super::tls::client_certificate;
 
+/// The size limit of a kubeconfig, of each file that it names, and of a login plugin's output.
+pub(super) const MAX_FILE_MIB: u32 = 16;
 /// How often files are read.
 const FILE_LIFETIME: Duration = Duration::from_secs(60);
 /// Also after a refusal or a failure, so that a burst of requests causes one login.
@@ -161,7 +163,7 @@ pub(super) fn data_or_file(
             .decode(data.replace(['\r', '\n'], ""))
             .map_err(|_| format!("invalid {key}-data: expected Base64")),
         (None, Some(file)) => {
-            fs::read(file).map_err(|it| format!("cannot read {key} {file}: {it}"))
+            read_limited(file, MAX_FILE_MIB).map_err(|it| format!("cannot read {key} {file}: {it}"))
         }
         (None, None) => return Ok(None),
     };

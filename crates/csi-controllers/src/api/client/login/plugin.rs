@@ -3,7 +3,7 @@
 //! kube can do that too, but it blocks a thread without a limit, and runs the plugin for each client.
 
 use std::io::{self, ErrorKind, IsTerminal};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -11,9 +11,11 @@ use k8s_openapi::jiff::Timestamp;
 use kube::config::{ExecConfig, ExecInteractiveMode, Kubeconfig};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use super::MAX_FILE_MIB;
 use crate::api::client::error::ConnectError;
 
 /// The status of an ExecCredential.
@@ -73,7 +75,7 @@ pub(super) async fn run(exec: &ExecConfig, limit: Duration) -> Result<Answer, Co
         command.env_remove(name);
     }
     // Its stderr stays ours, for prompts and for its own errors.
-    let output = timeout(limit, async { command.spawn()?.wait_with_output().await }).await;
+    let output = timeout(limit, limited_output(command)).await;
     Err(ConnectError(match output {
         Ok(Ok(output)) if output.status.success() => match Answer::parse(&output.stdout) {
             Some(answer) => return Ok(answer),
@@ -84,10 +86,26 @@ pub(super) async fn run(exec: &ExecConfig, limit: Duration) -> Result<Answer, Co
             Some(hint) if error.kind() == ErrorKind::NotFound => {
                 format!("not found: {}", hint.split_whitespace().collect::<Vec<_>>().join(" "))
             }
+            _ if error.kind() == ErrorKind::FileTooLarge => {
+                format!("its output is too large: expected at most {MAX_FILE_MIB} MiB")
+            }
             _ => format!("cannot run it: {error}"),
         },
         Err(_) => format!("no answer within {limit:?}"),
     }))
+}
+
+async fn limited_output(mut command: Command) -> io::Result<Output> {
+    let limit = u64::from(MAX_FILE_MIB) << 20;
+    let mut child = command.spawn()?;
+    let mut stdout = Vec::new();
+    if let Some(pipe) = child.stdout.take() {
+        pipe.take(limit + 1).read_to_end(&mut stdout).await?;
+    }
+    if stdout.len() as u64 > limit {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    Ok(Output { status: child.wait().await?, stdout, stderr: Vec::new() })
 }
 
 #[cfg(test)]
