@@ -13,6 +13,7 @@
 
 mod claims;
 mod events;
+mod installation;
 mod leaders;
 mod lifecycle;
 mod nodes;
@@ -20,7 +21,9 @@ mod objects;
 mod pods;
 mod reader;
 mod running;
+mod snapshots;
 mod topology;
+mod unusable;
 mod volumes;
 mod waiting;
 mod workloads;
@@ -33,6 +36,7 @@ use kube::Client;
 use serde::{Deserialize, Serialize};
 
 use self::claims::{Class, Classes};
+use self::installation::updating_daemon_set;
 pub use self::leaders::Leader;
 use self::leaders::Leases;
 use self::lifecycle::{ByDriver, Lifecycle};
@@ -44,6 +48,10 @@ use self::reader::{List, Reader, STORAGE};
 use self::topology::Topology;
 pub use self::waiting::{Operation, Waiting};
 pub use crate::identity::annotation::{Condition, Identity};
+
+/// The annotations of a CSIDriver that name a namespace of the driver: ours, and Helm's.
+const NAMESPACE_ANNOTATIONS: [&str; 2] =
+    ["csi-identity/namespace", "meta.helm.sh/release-namespace"];
 
 /// What the API server knows about drivers. Its texts come from the cluster: escape them for terminals.
 #[derive(Debug, Serialize)]
@@ -63,6 +71,10 @@ pub struct Driver {
     pub name: String,
     /// The number of nodes whose CSINode lists the driver.
     pub registered: Option<usize>,
+    /// If the driver is on no node: its DaemonSet as `namespace/name`, if that has deleted or created a
+    /// pod in the last minute.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub updating_daemon_set: Option<String>,
     /// The StorageClasses that use it.
     pub storage_classes: Vec<String>,
     /// One for each controller that has a Lease.
@@ -99,13 +111,14 @@ pub async fn read(
         // Provisioners that are not CSI drivers usually have a slash in their names.
         None => name.parse::<PluginName>().is_ok(),
     };
-    let (mut names, classes, topology) =
+    let (mut declared, classes, topology) =
         tokio::try_join!(declared_drivers(&reader), classes(&reader), Topology::read(&reader))?;
     let (mut nodes, leases, mut waits) = tokio::try_join!(
         Nodes::read(&reader, &topology, &is_wanted),
         Leases::read(&reader),
         Lifecycle::read(&reader, &classes, &topology, &is_wanted),
     )?;
+    let mut names: BTreeSet<_> = declared.keys().cloned().collect();
     names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
     // Nothing says whether a provisioner is a CSI driver. Others often have names such as nfs-client.
     let is_csi = |name: &&String| name.contains('.') && !waits.other_provisioners.contains(*name);
@@ -116,17 +129,35 @@ pub async fn read(
     names.extend(waits.drivers().cloned());
     names.extend(driver.map(PluginName::to_string));
 
-    let describe = |name: String| {
+    let mut drivers = Vec::new();
+    for name in names.into_iter().filter(|name| is_wanted(name)) {
         let own = nodes.as_mut().map(|it| it.by_driver.remove(&name).unwrap_or_default());
         let registered = own.as_ref().map(|own| own.iter().filter(|it| it.registered).count());
         let own = own.unwrap_or_default();
         let absent_from = driver.and(nodes.as_ref()).map(|it| it.other_than(&own));
         let classes = classes.iter().filter(|(_, class)| class.provisioner == name);
+        let storage_classes: Vec<_> = classes.map(|(class, _)| class.clone()).collect();
+        let mut namespaces = declared.remove(&name).unwrap_or_default();
+        namespaces
+            .extend(nodes.as_mut().and_then(|it| it.namespaces.remove(&name)).unwrap_or_default());
+        let is_needed = driver.is_some() || !storage_classes.is_empty();
+        let updating_daemon_set = match registered == Some(0) && own.is_empty() && is_needed {
+            true => updating_daemon_set(&reader, &name, &namespaces).await?,
+            false => None,
+        };
+        let node = own.iter().find(|it| it.registered && it.state != NodeState::NodeDown);
+        let leaders = match &leases {
+            Some(leases) => {
+                Some(leases.leaders(&reader, &name, namespaces, node.map(|it| &*it.name)).await?)
+            }
+            None => None,
+        };
         let take = |all: &mut ByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
-        Driver {
+        drivers.push(Driver {
             registered,
-            storage_classes: classes.map(|(class, _)| class.clone()).collect(),
-            leaders: leases.as_ref().map(|it| it.leaders(&name)),
+            updating_daemon_set,
+            storage_classes,
+            leaders,
             claims: take(&mut waits.claims),
             attachments: take(&mut waits.attachments),
             mounts: take(&mut waits.mounts),
@@ -135,19 +166,26 @@ pub async fn read(
             nodes: own,
             absent_from: absent_from.unwrap_or_default(),
             name,
-        }
-    };
-    let drivers = names.into_iter().filter(|name| is_wanted(name)).map(describe).collect();
+        });
+    }
     Ok(Report { drivers, unchecked: reader.finish()? })
 }
 
-async fn declared_drivers(reader: &Reader) -> Result<BTreeSet<String>, ReadError> {
+/// The CSIDriver objects, each with the namespaces that it names.
+async fn declared_drivers(
+    reader: &Reader,
+) -> Result<BTreeMap<String, BTreeSet<String>>, ReadError> {
     #[derive(Deserialize)]
     struct CsiDriver {
         metadata: Metadata,
     }
-    let mut names = BTreeSet::new();
-    let add = |it: CsiDriver| _ = names.insert(it.metadata.name);
+    let mut names = BTreeMap::new();
+    let add = |CsiDriver { mut metadata }| {
+        let namespaces =
+            NAMESPACE_ANNOTATIONS.iter().filter_map(|key| metadata.annotations.remove(*key));
+        let namespaces = namespaces.collect();
+        names.insert(metadata.name, namespaces);
+    };
     reader.objects(List::new(STORAGE, "csidrivers"), add).await?;
     Ok(names)
 }

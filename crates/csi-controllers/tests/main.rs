@@ -17,6 +17,7 @@ mod nodes;
 mod readiness;
 mod settings;
 mod snapshots;
+mod status;
 mod waiting;
 
 use std::time::Duration;

@@ -1,5 +1,10 @@
 //! `status` against an API server with fixed answers.
 
+mod snapshots;
+mod trust;
+mod unusable;
+mod updates;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -30,6 +35,8 @@ struct Cluster {
     objects: BTreeMap<&'static str, Vec<Value>>,
     /// Ends of paths.
     forbidden: Vec<&'static str>,
+    /// The plurals whose CRD is not installed.
+    missing: Vec<&'static str>,
 }
 
 impl Cluster {
@@ -54,7 +61,7 @@ impl Cluster {
         let running = |name| json!({"name": name, "ready": true, "state": state});
         let pod = json!({
             "cells": [pod, "Running", "2/2", "0"],
-            "metadata": {"name": pod},
+            "metadata": {"namespace": "storage", "name": pod},
             "spec": {"containers": [{"name": "agent", "args": ["--publish-identity"]}]},
             "status": {"containerStatuses": [running("agent"), running("other")]},
         });
@@ -215,7 +222,8 @@ impl Cluster {
         let token = query.split(['&', ' ']).find_map(|it| it.strip_prefix("continue="));
         let first = token.map_or(0, |it| it.parse().unwrap());
         let end = all.len().min(first + 2);
-        let columns = ["Name", "Status", "Ready", "Restarts"].map(|name| json!({"name": name}));
+        let columns = ["Name", "Status", "Ready", "Restarts", "Age", "Node"]
+            .map(|name| json!({"name": name}));
         let body = json!({
             "metadata": {"continue": (end < all.len()).then(|| end.to_string())},
             "columnDefinitions": columns,
@@ -224,7 +232,7 @@ impl Cluster {
         let code = match self.forbidden.iter().any(|end| path.ends_with(end)) {
             _ if !head.contains("Bearer fresh") => 401,
             true => 403,
-            false if path.contains("snapshot") && all.is_empty() => 404,
+            false if self.missing.contains(&plural) => 404,
             false => 200,
         };
         let answer = format!("HTTP/1.1 {code} \r\ndate: {DATE}\r\nconnection: close\r\n\r\n{body}");
@@ -463,7 +471,7 @@ fn creation_counts_from_when_the_driver_is_asked() {
     };
     let cases: [Case; 9] = [
         (|it| refuse(it, "1 disk.acme.io CSI driver is not installed"), 1, "not installed"),
-        (|it| it.last("pods")["spec"]["nodeName"] = json!("a"), 0, "its pod has a nodeName"),
+        (|it| it.last("pods")["spec"]["nodeName"] = json!("a"), 1, "its pod has a nodeName"),
         (
             |it| select(it, "a", NOW),
             0,
@@ -694,6 +702,20 @@ fn a_volume_may_stay_on_another_node_only_for_a_pod() {
 }
 
 #[test]
+fn an_attachment_that_the_storage_has_lost_is_a_problem() {
+    fn fail(cluster: &mut Cluster, message: &str) {
+        let error = json!({"message": message, "time": NOW});
+        cluster.last("volumeattachments")["status"]["attachError"] = error;
+    }
+    let cases: [Case; 3] = [
+        (|_| {}, 0, NOTHING),
+        (|it| fail(it, "taken"), 1, "the storage has lost the attachment: taken"),
+        (|it| fail(it, "DEADLINE_EXCEEDED"), 1, "pv-data on a waits for attachment"),
+    ];
+    check(|it| _ = it.attach("pv-data", "a"), &cases);
+}
+
+#[test]
 fn a_pod_that_finds_no_node_with_the_driver_is_stuck() {
     fn refuse(cluster: &mut Cluster, message: &str) {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
@@ -724,7 +746,15 @@ fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
         it.last(VOLUMES)["spec"]["nodeAffinity"] =
             json!({"required": {"nodeSelectorTerms": [term]}});
     };
-    let cases: [Case; 4] = [
+    let cases: [Case; 5] = [
+        (
+            |it| {
+                it.last("nodes")["object"]["metadata"]["labels"]["host"] = json!("fsn1");
+                it.add_pod("data", None);
+            },
+            0,
+            "10:00:00Z: no node has host=b",
+        ),
         (|_| {}, 0, "volume pv-data waits for a node: its node is gone: no node has host=b"),
         (
             |it| _ = it.add_pod("data", None),

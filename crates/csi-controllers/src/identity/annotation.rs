@@ -19,6 +19,7 @@ const WIDTH: usize = 100;
 /// All annotations of an object share 256 KiB.
 const MAX_TEXT: usize = 1024;
 const READY: &str = "ready";
+const STARTING: &str = "not_ready";
 
 /// What a driver on a node has published about itself. It may have been killed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -56,6 +57,11 @@ impl Identity {
         self.readiness.state == READY
     }
 
+    /// Whether Probe returned `ready=false`, and not an error.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.readiness.state == STARTING
+    }
+
     pub(crate) fn registration_is(&self, state: State) -> bool {
         self.registration.as_ref().is_some_and(|it| it.state == state.as_str())
     }
@@ -83,7 +89,7 @@ impl Condition {
     pub(crate) fn of_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
         let (state, reason) = match readiness {
             Readiness::Ready => (READY, ""),
-            Readiness::Starting(reason) => ("not_ready", reason.as_str()),
+            Readiness::Starting(reason) => (STARTING, reason.as_str()),
             Readiness::NotReady(reason) => ("broken", reason.as_str()),
         };
         Self::new(state, last.filter(|it| it.state == state).map_or(now, |it| it.since), reason)

@@ -14,6 +14,7 @@ use crate::api::{quantity, snapshots};
 
 /// Kubernetes writes the driver here when a claim grows.
 const RESIZER: &str = "volume.kubernetes.io/storage-resizer";
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// The scheduler looks at the free capacity only on nodes that fit the pod otherwise.
 const NO_CAPACITY: &str = "did not have enough free storage";
 
@@ -33,9 +34,11 @@ pub(super) type Claim = Object<Spec, Status>;
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Spec {
-    volume_name: String,
+    pub(super) volume_name: String,
+    pub(super) access_modes: Vec<String>,
     storage_class_name: Option<String>,
     volume_attributes_class_name: String,
+    data_source: Option<DataSource>,
     data_source_ref: Option<DataSource>,
     resources: Resources,
 }
@@ -46,6 +49,7 @@ struct DataSource {
     api_group: Option<String>,
     kind: String,
     name: String,
+    namespace: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -62,15 +66,43 @@ struct Size {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Status {
+    pub(super) phase: String,
     capacity: Size,
+    allocated_resource_statuses: BTreeMap<String, String>,
+    modify_volume_status: Modification,
     current_volume_attributes_class_name: String,
     conditions: Vec<Condition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Modification {
+    target_volume_attributes_class_name: String,
+    status: String,
+}
+
+/// Kubernetes takes the newest default StorageClass if there are several.
+pub(super) fn default_class(classes: &Classes) -> Option<&Class> {
+    let is_default = |class: &&Class| {
+        class.metadata.annotations.get(DEFAULT_CLASS).is_some_and(|value| value == "true")
+    };
+    classes.values().filter(is_default).max_by_key(|class| class.metadata.creation_timestamp.0)
 }
 
 impl Claim {
     /// As `namespace/name`.
     pub(super) fn name(&self) -> String {
-        format!("{}/{}", self.metadata.namespace, self.metadata.name)
+        self.metadata.key()
+    }
+
+    /// The VolumeSnapshot that it has yet to be restored from, as `namespace/name`.
+    pub(super) fn snapshot_to_restore(&self) -> Option<String> {
+        let source = self.spec.data_source_ref.as_ref().or(self.spec.data_source.as_ref())?;
+        let is_snapshot = source.api_group.as_deref() == Some(snapshots::GROUP)
+            && source.kind == "VolumeSnapshot";
+        let namespace = source.namespace.as_ref().unwrap_or(&self.metadata.namespace);
+        (is_snapshot && self.spec.volume_name.is_empty())
+            .then(|| format!("{namespace}/{}", source.name))
     }
 
     /// Its volume as far as the claim tells, for users who may not list PersistentVolumes.
@@ -93,7 +125,11 @@ impl Claim {
         }
         let mut wait = match self.spec.volume_name.is_empty() {
             true => self.creation(new, classes, pod),
-            false => self.expansion(new).or_else(|| self.modification(new))?,
+            false => {
+                // Both can be pending. The one that becomes stuck first is shown.
+                let changes = self.modification(new).into_iter().chain(self.expansion(new));
+                changes.max_by_key(|wait| wait.limit)?
+            }
         };
         wait.waiting.pod = pod.map(|it| it.name.clone());
         wait.waiting.node = self.annotation(SELECTED_NODE).map(str::to_owned);
@@ -115,15 +151,24 @@ impl Claim {
         if needs_node || PROVISIONERS.iter().all(|it| self.annotation(it).is_none()) {
             let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
             let refusal = pod.and_then(|it| it.refusal("", &wait.driver));
+            let is_immediate =
+                self.class(classes).is_some_and(|it| it.volume_binding_mode == "Immediate");
             return match pod.map(|it| &it.stage) {
+                Some(Stage::Unscheduled(_) | Stage::Mounting) if is_immediate => {
+                    let since = wait.waiting.since.max(self.metadata.last_write()).max(created);
+                    let reason = "the kube-controller-manager has not asked for a volume";
+                    wait.since(since).because(Limit::AfterPatience, reason)
+                }
                 Some(Stage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
                     wait.because(Limit::AfterPatience, reason)
                 }
                 Some(Stage::Unscheduled(reason)) => {
                     wait.because(refusal.map_or(Limit::Never, |it| it.limit), reason)
                 }
-                Some(Stage::Mounting) if needs_node => wait
-                    .because(Limit::Never, "its pod has a nodeName, so no scheduler selects one"),
+                Some(Stage::Mounting) if needs_node => wait.because(
+                    Limit::AfterPatience,
+                    "its pod has a nodeName, so no scheduler selects one",
+                ),
                 _ => wait.because(Limit::Never, ""),
             };
         }
@@ -155,7 +200,11 @@ impl Claim {
             None => new(Operation::Expand)
                 .since(self.written(Owned::has_size).or_else(|| began("Resizing"))),
         };
-        Some(wait.with_error(self.error("ControllerResizeError").or(self.error("NodeResizeError"))))
+        let error = self.error("ControllerResizeError").or(self.error("NodeResizeError"));
+        // Kubernetes before 1.31 says ControllerResizeFailed or NodeResizeFailed, and has no condition.
+        let state = self.status.allocated_resource_statuses.get("storage").map(String::as_str);
+        let refusal = state.filter(|it| it.ends_with("Infeasible") || it.ends_with("Failed"));
+        Some(wait.with_error(error.or(refusal)))
     }
 
     fn modification(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
@@ -165,18 +214,37 @@ impl Claim {
             !wanted.is_empty() && *wanted != self.status.current_volume_attributes_class_name;
         (is_bound && differs).then(|| {
             let wait = new(Operation::Modify).since(self.written(Owned::has_attributes));
+            let Modification { target_volume_attributes_class_name: target, status } =
+                &self.status.modify_volume_status;
+            let wait = match status.as_str() {
+                "Pending" if target == wanted => {
+                    let reason = format!(
+                        "VolumeAttributesClass {wanted} does not exist, or is for another driver"
+                    );
+                    wait.because(Limit::AfterPatience, &reason)
+                }
+                "Infeasible" if target == wanted => wait.because(
+                    Limit::Now,
+                    &format!("the driver refuses VolumeAttributesClass {wanted}"),
+                ),
+                _ => wait,
+            };
             wait.with_error(self.error("ModifyVolumeError"))
         })
     }
 
-    fn driver<'a>(&'a self, classes: &'a Classes) -> Option<&'a str> {
+    pub(super) fn driver<'a>(&'a self, classes: &'a Classes) -> Option<&'a str> {
         let mut keys = [MIGRATED_TO, RESIZER].into_iter().chain(PROVISIONERS);
         keys.find_map(|key| self.annotation(key))
             .or_else(|| Some(&self.class(classes)?.provisioner))
     }
 
     fn class<'a>(&self, classes: &'a Classes) -> Option<&'a Class> {
-        classes.get(self.annotation(STORAGE_CLASS).or(self.spec.storage_class_name.as_deref())?)
+        classes.get(self.class_name()?)
+    }
+
+    pub(super) fn class_name(&self) -> Option<&str> {
+        self.annotation(STORAGE_CLASS).or(self.spec.storage_class_name.as_deref())
     }
 
     /// When some fields were written, at the latest. Only `managedFields` records that.

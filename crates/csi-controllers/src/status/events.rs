@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use super::objects::{Metadata, Time};
 use super::reader::{CORE, List, ReadError, Reader};
+use super::waiting::is_recent;
 use crate::api::cause::{self, Cause};
 
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
@@ -107,7 +108,7 @@ pub(super) async fn failing_pods(reader: &Reader) -> Result<BTreeSet<String>, Re
     let mut pods = BTreeSet::new();
     let add = |it: Object| {
         let last = it.last_timestamp.0.or(it.metadata.creation_timestamp.0);
-        let is_recent =
+        let is_current =
             last.is_some_and(|it| reader.now().as_second() - it.as_second() <= REPEAT_SECONDS);
         // Tokens, Secrets and ConfigMaps of running pods fail often.
         let is_other = ["kube-api-access", "secret cache", "configmap cache"]
@@ -117,12 +118,33 @@ pub(super) async fn failing_pods(reader: &Reader) -> Result<BTreeSet<String>, Re
         let name = &it.involved_object.name;
         let is_valid = name.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
         let is_mount = ["FailedMount", "FailedMapVolume"].contains(&&*it.reason);
-        if is_mount && is_recent && is_valid && !is_other && !name.is_empty() {
+        if is_mount && is_current && is_valid && !is_other && !name.is_empty() {
             pods.insert(format!("{}/{name}", it.metadata.namespace));
         }
     };
     reader.objects(List::new(CORE, "events").or_own().fields(POD_WARNINGS), add).await?;
     Ok(pods)
+}
+
+/// The names of the objects of a kind that had an event with one of the `reasons` in the last minute.
+pub(super) async fn recent_subjects(
+    reader: &Reader,
+    namespace: &str,
+    kind: &str,
+    reasons: &[&str],
+) -> Result<BTreeSet<String>, ReadError> {
+    let mut names = BTreeSet::new();
+    for reason in reasons {
+        let add = |event: Object| {
+            let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
+            if event.reason == *reason && is_recent(last, reader.now()) {
+                names.insert(event.involved_object.name);
+            }
+        };
+        let fields = format!("involvedObject.kind={kind},reason={reason}");
+        reader.objects(List::new(CORE, "events").namespace(namespace).fields(&fields), add).await?;
+    }
+    Ok(names)
 }
 
 /// Takes the name out of `MountVolume.SetUp failed for volume "name" : cause`.

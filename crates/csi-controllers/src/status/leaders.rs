@@ -1,10 +1,14 @@
 //! Finds the replicas that hold the Leases of a driver, ours or those of the Go sidecars.
 
+use std::collections::BTreeSet;
+
 use clap::ValueEnum;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::installation::plugin_namespaces;
 use super::objects::{Metadata, Time};
+use super::pods::Pods;
 use super::reader::{List, ReadError, Reader};
 use super::waiting::PATIENCE_SECONDS;
 use crate::Controller;
@@ -16,6 +20,9 @@ const CLOCK_SLACK_SECONDS: i64 = 30;
 const NOT_READY: &str = "csi-identity/holder-not-ready";
 /// Names a replica with a ready driver that waits for the Lease.
 const SUCCESSOR: &str = "csi-identity/successor";
+
+/// Only administrators write here, so its Leases count for every driver.
+const SYSTEM: &str = "kube-system";
 
 /// The Lease of a controller.
 #[derive(Debug, Serialize)]
@@ -31,6 +38,9 @@ pub struct Leader {
     pub not_ready: bool,
     /// Whether it has no holder and is not just changing hands, which may take a minute.
     pub abandoned: bool,
+    /// Whether the pod whose driver is not ready has started or stopped in the last minute, as in a
+    /// rolling update. That is not a problem.
+    pub updating: bool,
 }
 
 pub(super) struct Leases {
@@ -63,32 +73,88 @@ impl Leases {
         Ok(is_allowed.then(|| Self { all, now: reader.now() }))
     }
 
-    pub(super) fn leaders(&self, driver: &str) -> Vec<Leader> {
-        let leader = |controller: &Controller| {
+    /// Any user can create a Lease with the right name, so a Lease counts only in the namespaces of the
+    /// driver. Those are the known `namespaces`, and those of the node plugins on the driver's `node`.
+    pub(super) async fn leaders(
+        &self,
+        reader: &Reader,
+        driver: &str,
+        mut namespaces: BTreeSet<String>,
+        node: Option<&str>,
+    ) -> Result<Vec<Leader>, ReadError> {
+        let candidates = |controller: &Controller| {
             let name = object_name(&controller.lease(driver));
-            // An earlier installation may have left one in another namespace.
-            let leases = self.all.iter().filter(|it| it.metadata.name == name);
-            let lease = leases.max_by_key(|it| it.expiry())?;
-            let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
-            let holder = lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty());
-            let named = lease.metadata.annotations.get(NOT_READY);
-            let is_overdue = self.now.as_second() - lease.expiry() > PATIENCE_SECONDS;
-            // A holder that is not ready lets go now and then, also if no other replica exists.
-            let is_given_up =
-                named.is_some() && !lease.metadata.annotations.contains_key(SUCCESSOR);
-            Some(Leader {
-                controller: controller.to_possible_value()?.get_name().to_owned(),
-                lease: format!("{}/{name}", lease.metadata.namespace),
-                not_ready: holder.is_some() && named == holder.as_ref(),
-                abandoned: holder.is_none() && (is_overdue || is_given_up),
-                holder,
-            })
+            self.all.iter().filter(move |lease| lease.metadata.name == name)
         };
-        Controller::value_variants().iter().filter_map(leader).collect()
+        let controllers = Controller::value_variants();
+        if let Some(node) = node
+            && !controllers.iter().flat_map(candidates).all(|lease| lease.is_in(&namespaces))
+        {
+            namespaces.extend(plugin_namespaces(reader, node).await?);
+        }
+        let mut leaders = Vec::new();
+        for controller in controllers {
+            let (own, mut others): (Vec<_>, Vec<_>) =
+                candidates(controller).partition(|lease| lease.is_in(&namespaces));
+            // An earlier installation may have left a Lease in another namespace.
+            let mut lease = own.into_iter().max_by_key(|lease| lease.expiry());
+            if lease.is_none() && namespaces.is_empty() {
+                // Nobody can create a Lease that is older than the real one.
+                others.sort_by_key(|lease| lease.metadata.creation_timestamp.0);
+                lease = (!others.is_empty()).then(|| others.remove(0));
+            }
+            for other in others {
+                let name = other.metadata.key();
+                reader.add_unchecked(format!(
+                    "Lease {name} is ignored: nothing shows that {driver} runs in that namespace"
+                ));
+            }
+            if let (Some(lease), Some(controller)) = (lease, controller.to_possible_value()) {
+                leaders.push(self.judge(reader, lease, controller.get_name()).await?);
+            }
+        }
+        Ok(leaders)
+    }
+
+    async fn judge(
+        &self,
+        reader: &Reader,
+        lease: &Lease,
+        controller: &str,
+    ) -> Result<Leader, ReadError> {
+        let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
+        let holder = lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty());
+        let named = lease.metadata.annotations.get(NOT_READY);
+        let not_ready = holder.is_some() && named == holder.as_ref();
+        let is_overdue = self.now.as_second() - lease.expiry() > PATIENCE_SECONDS;
+        // A holder that is not ready lets go now and then, also if no other replica exists.
+        let is_given_up = holder.is_none()
+            && named.is_some()
+            && !lease.metadata.annotations.contains_key(SUCCESSOR);
+        let mut updating = false;
+        if let Some(identity) = named.filter(|_| not_ready || (is_given_up && !is_overdue)) {
+            // The identity is the name of the pod and a random suffix.
+            let name = identity.split_once('_').map_or(identity.as_str(), |(name, _)| name);
+            let pod = format!("{}/{name}", lease.metadata.namespace);
+            updating =
+                Pods::read(reader, vec![(&pod, true)]).await?.change(&pod, None, None).is_some();
+        }
+        Ok(Leader {
+            controller: controller.to_owned(),
+            lease: lease.metadata.key(),
+            not_ready,
+            abandoned: holder.is_none() && (is_overdue || (is_given_up && !updating)),
+            updating,
+            holder,
+        })
     }
 }
 
 impl Lease {
+    fn is_in(&self, namespaces: &BTreeSet<String>) -> bool {
+        self.metadata.namespace == SYSTEM || namespaces.contains(&self.metadata.namespace)
+    }
+
     fn expiry(&self) -> i64 {
         let renewed = self.spec.renew_time.0.map_or(0, |it| it.as_second());
         renewed + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))

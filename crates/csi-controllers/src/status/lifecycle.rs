@@ -5,23 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
 use super::claims::{Claim, Classes};
-use super::events::Events;
-use super::reader::{CORE, List, ReadError, Reader, STORAGE};
-use super::running;
+use super::events::{Event, Events, REPEAT_SECONDS};
+use super::reader::{CORE, Custom, List, ReadError, Reader, STORAGE};
+use super::snapshots::{GROUP, SINGLE, Snapshots};
 use super::topology::{Health, Topology};
-use super::volumes::{Attachment, Content, PersistentVolume};
+use super::volumes::{Attachment, PersistentVolume};
 use super::waiting::{Limit, Operation, Wait, Waiting, reasons};
 use super::workloads::{Pod, Source, Stage, Volume, Workload};
+use super::{running, unusable};
 
-const SNAPSHOTS: [&str; 1] = ["/apis/snapshot.storage.k8s.io/v1"];
-const GROUPS: [&str; 3] = [
-    "/apis/groupsnapshot.storage.k8s.io/v1",
-    "/apis/groupsnapshot.storage.k8s.io/v1beta2",
-    "/apis/groupsnapshot.storage.k8s.io/v1beta1",
-];
+const CLAIMS: &str = "persistentvolumeclaims";
 
 /// What waits, by driver and oldest first. None if the objects are forbidden.
 pub(super) type ByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
@@ -62,18 +59,43 @@ impl Lifecycle {
         }
         let users = users(&pods);
 
+        let (mut single, groups) =
+            tokio::try_join!(Snapshots::read(reader, &SINGLE), Snapshots::read(reader, &GROUP))?;
+
         // The volumes that those pods use, according to the claim and to the PersistentVolume
         let (mut presumed, mut known) = (ByClaim::new(), ByClaim::new());
         let mut other_provisioners = BTreeSet::new();
-        let claims =
-            waits(reader, List::new(CORE, "persistentvolumeclaims").or_own(), |it: Claim| {
-                let user = users.get_key_value(&*it.name());
-                presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
-                wanted(it.wait(classes, user.map(|(_, pod)| *pod)))
-            });
+        // The drivers of PVCs, according to the PVs that name them
+        let mut reserved = ByClaim::new();
+        // The drivers of the PVCs that are a snapshot's source, and of the snapshots that a PVC restores
+        let mut sources: BTreeMap<_, _> =
+            single.sources.values().map(|it| (it.clone(), None)).collect();
+        let mut restored = BTreeMap::new();
+        // The snapshot of each restore, by the name of the PVC
+        let mut restores = BTreeMap::new();
+        let claims = waits(reader, List::new(CORE, CLAIMS).or_own(), |it: Claim| {
+            let user = users.get_key_value(&*it.name());
+            presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
+            let driver = || it.driver(classes).map(str::to_owned);
+            if let Some(source) = sources.get_mut(&it.name()) {
+                *source = driver();
+            }
+            if let Some(snapshot) = it.snapshot_to_restore() {
+                restored.extend(driver().map(|driver| (snapshot.clone(), driver)));
+                restores.insert(it.name(), snapshot);
+            }
+            let pod = user.map(|(_, pod)| *pod);
+            let waits =
+                unusable::of_claim(&it, classes, pod).into_iter().chain(it.wait(classes, pod));
+            // The wait that becomes stuck first is shown, and the unusable PVC wins a tie.
+            let wait = waits.rev().max_by_key(|wait| wait.limit);
+            wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
+        });
         let volumes =
             waits(reader, List::new(CORE, "persistentvolumes"), |it: PersistentVolume| {
                 let user = it.claim().and_then(|claim| users.get_key_value(&*claim));
+                reserved.extend(user.zip(it.volume()).map(|((claim, _), it)| (*claim, it.driver)));
+                let user = user.filter(|_| it.is_bound());
                 known.extend(user.map(|(claim, _)| (*claim, it.volume())));
                 if it.volume().is_none() {
                     other_provisioners.extend(it.provisioner().map(str::to_owned));
@@ -86,15 +108,33 @@ impl Lifecycle {
             attached.extend(it.settled().filter(|_| !users.is_empty()));
             wanted(it.wait())
         });
-        let snapshots = async {
-            let mut all = Vec::new();
-            let mut add = |it: Content| all.extend(wanted(it.wait()));
-            let is_allowed = reader.custom(&SNAPSHOTS, "volumesnapshotcontents", &mut add).await?;
-            reader.custom(&GROUPS, "volumegroupsnapshotcontents", &mut add).await?;
-            Ok((is_allowed || !all.is_empty()).then_some(all))
-        };
-        let (mut claims, volumes, mut attachments, snapshots) =
-            tokio::try_join!(claims, volumes, attachments, snapshots)?;
+        let (mut claims, volumes, mut attachments) =
+            tokio::try_join!(claims, volumes, attachments)?;
+
+        if let Some(claims) = &mut claims {
+            let missing = users.iter().filter(|(name, pod)| {
+                pod.is_starting()
+                    && !presumed.contains_key(*name)
+                    && !reader.may_have_missed(CLAIMS, name)
+            });
+            claims
+                .extend(missing.map(|(name, pod)| unusable::of_missing_claim(name, classes, pod)));
+            assign_drivers(reader, claims, "PVC", |name| reserved.get(name).cloned());
+            claims.retain(|wait| is_wanted(&wait.driver));
+        }
+        let mut snapshots = std::mem::take(&mut single.waits);
+        assign_drivers(reader, &mut snapshots, "VolumeSnapshot", |name| {
+            let source = single.sources.get(name).and_then(|claim| sources.get(claim)?.clone());
+            // A PVC does not say whether its provisioner is a CSI driver.
+            let is_csi = |name: &String| name.contains('.') && !other_provisioners.contains(name);
+            source.or_else(|| restored.get(name).cloned()).filter(is_csi)
+        });
+        let mut groups = groups.waits;
+        assign_drivers(reader, &mut groups, "VolumeGroupSnapshot", |_| None);
+        snapshots.append(&mut groups);
+        snapshots.retain(|wait| is_wanted(&wait.driver));
+        let snapshots =
+            (single.contents != Custom::Forbidden || !snapshots.is_empty()).then_some(snapshots);
         presumed.append(&mut known);
         let used = used_volumes(&pods, &presumed, is_wanted);
 
@@ -115,7 +155,13 @@ impl Lifecycle {
         mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
         let explain = |wait: Wait| {
             let own = events.of(&wait.uid);
-            with_lost_node(wait, topology).explained(own)
+            let wait = with_lost_node(wait, topology).explained(own);
+            match restores.get(&wait.waiting.name) {
+                Some(snapshot) if wait.waiting.operation == Operation::Provision => {
+                    judge_restore(wait, snapshot, &single, own, now)
+                }
+                _ => wait,
+            }
         };
         if let Some(claims) = &mut claims {
             claims.retain_mut(|it| is_in_demand(it, &events));
@@ -161,13 +207,71 @@ async fn waits<T: DeserializeOwned>(
     Ok(is_allowed.then_some(all))
 }
 
-/// The first pod of each claim. One that wants to start comes before one that is deleted.
+/// Gives a driver to each wait that has none. The others are removed, and reported as unchecked.
+fn assign_drivers(
+    reader: &Reader,
+    waits: &mut Vec<Wait>,
+    kind: &str,
+    driver_of: impl Fn(&str) -> Option<String>,
+) {
+    for wait in waits.iter_mut().filter(|wait| wait.driver.is_empty()) {
+        wait.driver = driver_of(&wait.waiting.name).unwrap_or_default();
+    }
+    let mut stuck =
+        waits.iter().filter(|wait| wait.driver.is_empty() && wait.is_stuck(reader.now()));
+    if let Some(Wait { waiting: Waiting { name, reason, .. }, .. }) = stuck.next() {
+        let more = match stuck.count() {
+            0 => String::new(),
+            more => format!(" (and {more} more without a known driver)"),
+        };
+        reader
+            .add_unchecked(format!("the driver of {kind} {name}, which is stuck: {reason}{more}"));
+    }
+    waits.retain(|wait| !wait.driver.is_empty());
+}
+
+/// A restore may wait for any time, but only as long as its VolumeSnapshot is really not ready.
+fn judge_restore(
+    wait: Wait,
+    snapshot: &str,
+    all: &Snapshots,
+    events: &[Event],
+    now: Timestamp,
+) -> Wait {
+    let warned =
+        events.iter().filter(|event| event.is_warning).filter_map(|event| event.last).max();
+    let is_old = warned.is_some_and(|time| now.as_second() - time.as_second() > REPEAT_SECONDS);
+    match all.listed {
+        Custom::Missing => {
+            let reason =
+                "it restores a VolumeSnapshot, but the CRD volumesnapshots is not installed";
+            wait.because(Limit::Now, reason)
+        }
+        Custom::Listed
+            if wait.limit == Limit::Never && is_old && !all.unready.contains(snapshot) =>
+        {
+            let reason = format!(
+                "VolumeSnapshot {snapshot} is no longer pending, but the provisioner has not retried"
+            );
+            wait.because(Limit::AfterPatience, &reason)
+        }
+        _ => wait,
+    }
+}
+
+/// One pod of each claim: the one that is furthest from running, or else one that is deleted.
 fn users(pods: &[Workload]) -> ByClaim<'_, &Workload> {
+    let progress = |pod: &Workload| match pod.stage {
+        Stage::Unscheduled(_) => 0,
+        Stage::Mounting => 1,
+        Stage::Mounted => 2,
+        Stage::Stopping | Stage::Unmounting => 3,
+    };
     let mut users = ByClaim::new();
     let pods = pods.iter().filter(|it| it.stage != Stage::Stopping);
     for (claim, pod) in pods.flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
         let user = users.entry(claim).or_insert(pod);
-        if user.stage == Stage::Unmounting {
+        if progress(pod) < progress(user) {
             *user = pod;
         }
     }
@@ -184,7 +288,9 @@ fn used_volumes<'a>(
 ) -> Vec<Use<'a>> {
     let sources = pods.iter().flat_map(|pod| pod.volumes.iter().map(move |it| (pod, it)));
     let all = sources.filter_map(|(pod, source)| match source {
-        Source::Claim(name) => Some((pod, volumes.get(&**name)?.as_ref()?, &**name)),
+        Source::Claim(name) | Source::Ephemeral(name, _) => {
+            Some((pod, volumes.get(&**name)?.as_ref()?, &**name))
+        }
         Source::Inline(volume) => Some((pod, volume, &*volume.name)),
     });
     all.filter(|(_, volume, _)| is_wanted(&volume.driver)).collect()
@@ -244,7 +350,8 @@ async fn mounts(
 
 /// Adds the bound claims whose pod the scheduler refuses because of their driver.
 fn add_refusals(claims: &mut Vec<Wait>, used: &[Use]) {
-    let mut seen = BTreeSet::new();
+    let unusable = claims.iter().filter(|it| it.waiting.operation == Operation::Use);
+    let mut seen: BTreeSet<_> = unusable.map(|it| it.waiting.name.clone()).collect();
     // The name of an inline volume has no namespace.
     let all = used.iter().filter(|(.., name)| name.contains('/'));
     let all = all.filter_map(|(pod, volume, claim)| pod.refusal(claim, &volume.driver));

@@ -7,7 +7,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::objects::Metadata;
-use super::pods::{Pods, Writer};
+use super::pods::{Change, Pods, Writer};
 use super::reader::{List, ReadError, Reader, STORAGE};
 use super::topology::{Health, Topology};
 use super::waiting::PATIENCE_SECONDS;
@@ -25,6 +25,9 @@ pub struct Node {
     pub state: NodeState,
     /// Why it is not [`NodeState::Ready`].
     pub reason: String,
+    /// Whether the state is a normal step of a rolling update, and has not lasted too long. It is not
+    /// a problem then.
+    pub updating: bool,
     /// What the driver has published. Left out if it is known to be out of date.
     pub identity: Option<Identity>,
 }
@@ -50,6 +53,8 @@ pub enum NodeState {
 
 pub(super) struct Nodes {
     pub(super) by_driver: BTreeMap<String, Vec<Node>>,
+    /// The namespaces of the pods that each driver's annotations name.
+    pub(super) namespaces: BTreeMap<String, BTreeSet<String>>,
     names: Vec<String>,
 }
 
@@ -96,10 +101,14 @@ impl Nodes {
         if !reader.objects(List::new(STORAGE, "csinodes"), add).await? {
             return Ok(None);
         }
-        let pods = entries.iter().filter_map(|(.., entry)| entry.identity()?.pod.as_deref());
+        let pods = entries.iter().filter_map(|(.., entry)| {
+            let is_well = entry.judge(Health::Ready, Some(Writer::Running)).0 == NodeState::Ready;
+            Some((entry.identity()?.pod.as_deref()?, !is_well))
+        });
         let pods = Pods::read(reader, pods.collect()).await?;
 
         let mut by_driver = BTreeMap::<_, Vec<_>>::new();
+        let mut namespaces = BTreeMap::<_, BTreeSet<_>>::new();
         for (driver, name, entry) in entries {
             let writer =
                 entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change()));
@@ -108,12 +117,20 @@ impl Nodes {
                 continue;
             }
             let (state, reason) = entry.judge(topology.health(&name), writer);
+            let pod = entry.identity().and_then(|it| it.pod.as_deref());
+            let ran_at = entry.identity().map(Identity::last_change);
+            let updating =
+                entry.is_updating(state, pod.and_then(|it| pods.change(it, Some(&name), ran_at)));
+            if let Some((namespace, _)) = pod.and_then(|it| it.split_once('/')) {
+                namespaces.entry(driver.clone()).or_default().insert(namespace.to_owned());
+            }
             let is_current = !matches!(state, NodeState::Stale | NodeState::NodeDown);
             let identity = entry.annotation.and_then(Result::ok).filter(|_| is_current);
-            let node = Node { name, registered: entry.is_listed, state, reason, identity };
+            let node =
+                Node { name, registered: entry.is_listed, state, reason, updating, identity };
             by_driver.entry(driver).or_default().push(node);
         }
-        Ok(Some(Self { by_driver, names }))
+        Ok(Some(Self { by_driver, namespaces, names }))
     }
 
     pub(super) fn other_than(&self, nodes: &[Node]) -> Vec<String> {
@@ -143,6 +160,18 @@ impl CsiNode {
 impl Entry {
     fn identity(&self) -> Option<&Identity> {
         self.annotation.as_ref()?.as_ref().ok()
+    }
+
+    /// A pod that stops may show any state. A pod that starts may be slow, but its errors count.
+    fn is_updating(&self, state: NodeState, change: Option<Change>) -> bool {
+        use NodeState::*;
+        match (change, state) {
+            (Some(Change::Replaced), NotReady | NotRegistered | Stale) => true,
+            (Some(Change::Started), NotReady | NotRegistered) => {
+                self.identity().is_some_and(|identity| !has_failed(identity))
+            }
+            _ => false,
+        }
     }
 
     /// Bad news is believed as it is. "Ready" needs the Node and the pod to confirm it.
@@ -177,4 +206,16 @@ impl Entry {
             (Writer::Running, _) => (Ready, String::new()),
         }
     }
+}
+
+/// Whether a report shows more than a driver that is still starting.
+fn has_failed(identity: &Identity) -> bool {
+    let registered =
+        identity.registration.as_ref().filter(|_| identity.registration_is(State::Registered));
+    let has_worked = registered.is_some_and(|it| it.since < identity.readiness.since);
+    let is_refused =
+        [State::Refused, State::Blocked].into_iter().any(|it| identity.registration_is(it));
+    is_refused
+        || registered.is_some_and(|it| !it.reason.is_empty())
+        || !identity.is_ready() && (has_worked || !identity.is_starting())
 }

@@ -23,9 +23,18 @@ pub(super) struct Metadata {
     pub(super) uid: String,
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) finalizers: Vec<String>,
+    pub(super) owner_references: Vec<Owner>,
     pub(super) creation_timestamp: Time,
     pub(super) deletion_timestamp: Time,
+    pub(super) deletion_grace_period_seconds: Option<i64>,
     pub(super) managed_fields: Vec<Manager>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Owner {
+    pub(super) uid: String,
+    pub(super) controller: bool,
 }
 
 /// A time that any program may have written. None if it is missing or out of range, as 9999-12-31 is.
@@ -79,6 +88,21 @@ struct OwnedSpec {
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         Ok(Self(Option::<String>::deserialize(input)?.and_then(|it| it.parse().ok())))
+    }
+}
+
+impl Metadata {
+    /// As `namespace/name`, or only the name if the object has no namespace.
+    pub(super) fn key(&self) -> String {
+        match self.namespace.as_str() {
+            "" => self.name.clone(),
+            namespace => format!("{namespace}/{}", self.name),
+        }
+    }
+
+    /// When any program last changed the object.
+    pub(super) fn last_write(&self) -> Option<Timestamp> {
+        self.managed_fields.iter().filter_map(|manager| manager.time.0).max()
     }
 }
 

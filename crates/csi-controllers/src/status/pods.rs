@@ -1,4 +1,4 @@
-//! Finds out whether the process that wrote an annotation still runs.
+//! Finds out whether the process that wrote an annotation still runs, or its pod is being replaced.
 //!
 //! It sends no heartbeat, so that an idle node writes nothing. The kubelet's report on its pod takes
 //! that place.
@@ -6,11 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use super::objects::Object;
+use super::events::recent_subjects;
+use super::objects::{Object, Time};
 use super::reader::{CORE, List, ReadError, Reader};
+use super::waiting::{PATIENCE_SECONDS, is_recent};
 
 /// For more pods than this, one list of their namespace is faster than a request for each.
 const MAX_SINGLE_PODS: usize = 200;
@@ -29,14 +31,39 @@ pub(super) enum Writer {
     Unknown(&'static str),
 }
 
-/// The pods that annotations name, by namespace and name. Forbidden namespaces are missing.
-pub(super) struct Pods(BTreeMap<String, BTreeMap<String, Seen>>);
+/// What has happened to a pod in the last minute, as in a rolling update.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Change {
+    /// It was created, or its containers started for the first time.
+    Started,
+    /// Its deletion began, or a new pod has taken its place.
+    Replaced,
+}
+
+/// The pods that annotations or Leases name. Forbidden namespaces are missing.
+pub(super) struct Pods(BTreeMap<String, Namespace>);
+
+/// A pod to read, as `namespace/name`, and whether its details are needed even if it looks healthy.
+pub(super) type Wanted<'a> = (&'a str, bool);
+
+struct Namespace {
+    pods: BTreeMap<String, Seen>,
+    /// The pods that the kubelet has begun to stop in the last minute. Only read if a pod is gone.
+    stopped: BTreeSet<String>,
+    /// The name without its random suffix, and the node, of each pod that is less than a minute old.
+    new: BTreeSet<(String, String)>,
+}
 
 enum Seen {
     /// All its containers are ready, and none was ever restarted.
     Undisturbed,
-    /// The containers that may have written the annotation.
-    Containers(Vec<ContainerStatus>),
+    Unreadable,
+    Details {
+        /// The containers that may have written the annotation.
+        containers: Vec<ContainerStatus>,
+        created: Option<Timestamp>,
+        change: Option<Change>,
+    },
 }
 
 type Pod = Object<Spec, Status>;
@@ -83,16 +110,19 @@ struct ContainerState {
 #[serde(rename_all = "camelCase")]
 struct Details {
     reason: Option<String>,
-    started_at: Option<Timestamp>,
-    finished_at: Option<Timestamp>,
+    #[serde(default)]
+    started_at: Time,
+    #[serde(default)]
+    finished_at: Time,
 }
 
 impl Pods {
-    /// Reads pods that are given as `namespace/name`.
-    pub(super) async fn read(reader: &Reader, pods: Vec<&str>) -> Result<Self, ReadError> {
-        let mut wanted = BTreeMap::<_, BTreeSet<_>>::new();
-        for (namespace, name) in pods.into_iter().filter_map(split) {
-            wanted.entry(namespace).or_default().insert(name);
+    pub(super) async fn read(reader: &Reader, pods: Vec<Wanted<'_>>) -> Result<Self, ReadError> {
+        let mut wanted = BTreeMap::<_, BTreeMap<_, bool>>::new();
+        for (pod, needs_details) in pods {
+            if let Some((namespace, name)) = split(pod) {
+                *wanted.entry(namespace).or_default().entry(name).or_default() |= needs_details;
+            }
         }
         let mut found = BTreeMap::new();
         for (namespace, names) in wanted {
@@ -108,16 +138,44 @@ impl Pods {
         let Some((namespace, name)) = pod.and_then(split) else {
             return Writer::Unknown("it names no pod; set POD_NAME in its container");
         };
-        match self.0.get(namespace).map(|pods| pods.get(name)) {
-            None => Writer::Unknown("its pod cannot be read"),
+        match self.0.get(namespace).map(|it| it.pods.get(name)) {
+            None | Some(Some(Seen::Unreadable)) => Writer::Unknown("its pod cannot be read"),
             Some(None) => Writer::PodGone,
             Some(Some(Seen::Undisturbed)) => Writer::Running,
-            Some(Some(Seen::Containers(all))) => match all.iter().find_map(|it| it.end(ran_at)) {
-                Some(end) => Writer::Ended(end),
-                None if all.is_empty() => Writer::Ended("its pod is not running".to_owned()),
-                None if all.iter().all(|it| it.ready) => Writer::Running,
-                None => Writer::Unready,
-            },
+            Some(Some(Seen::Details { containers: all, .. })) => {
+                match all.iter().find_map(|it| it.end(ran_at)) {
+                    Some(end) => Writer::Ended(end),
+                    None if all.is_empty() => Writer::Ended("its pod is not running".to_owned()),
+                    None if all.iter().all(|it| it.ready) => Writer::Running,
+                    None => Writer::Unready,
+                }
+            }
+        }
+    }
+
+    /// The latest change of a pod on a `node`, in which a process ran at the time `ran_at`.
+    pub(super) fn change(
+        &self,
+        pod: &str,
+        node: Option<&str>,
+        ran_at: Option<Timestamp>,
+    ) -> Option<Change> {
+        let (namespace, name) = split(pod)?;
+        let Namespace { pods, stopped, new } = self.0.get(namespace)?;
+        match pods.get(name) {
+            Some(Seen::Undisturbed | Seen::Unreadable) => None,
+            // The process ran in an earlier pod with the same name.
+            Some(Seen::Details { change: Some(_), created, .. })
+                if created.zip(ran_at).is_some_and(|(created, ran_at)| created > ran_at) =>
+            {
+                Some(Change::Replaced)
+            }
+            Some(Seen::Details { change, .. }) => *change,
+            None => {
+                let has_successor = node
+                    .is_some_and(|node| new.contains(&(stem(name).to_owned(), node.to_owned())));
+                (has_successor || stopped.contains(name)).then_some(Change::Replaced)
+            }
         }
     }
 }
@@ -125,7 +183,8 @@ impl Pods {
 impl Pod {
     /// Keeps the containers that have the flag. A configuration file turns the option on in the
     /// container that registers the driver. Keeps all if the driver sets the option in its code.
-    fn into_entry(self) -> (String, Seen) {
+    fn into_entry(self, now: Timestamp) -> (String, Seen) {
+        let change = self.change(now);
         let with_flag = |flag: &str| -> Vec<_> {
             let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
             let has_flag = |container: &&Container| {
@@ -143,7 +202,22 @@ impl Pod {
             statuses.retain(|it| names.contains(&&it.name));
         }
         statuses.shrink_to_fit();
-        (self.metadata.name, Seen::Containers(statuses))
+        let created = self.metadata.creation_timestamp.0;
+        (self.metadata.name, Seen::Details { containers: statuses, created, change })
+    }
+
+    fn change(&self, now: Timestamp) -> Option<Change> {
+        if let Some(deadline) = self.metadata.deletion_timestamp.0 {
+            let grace = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
+            let began = deadline.checked_sub(SignedDuration::from_secs(grace)).ok();
+            return is_recent(began, now).then_some(Change::Replaced);
+        }
+        // The minute starts again after the images are pulled, but not after a crash.
+        let containers =
+            self.status.container_statuses.iter().chain(&self.status.init_container_statuses);
+        let first_runs = containers.filter(|container| container.last_state.terminated.is_none());
+        let started = first_runs.filter_map(|it| it.state.running.as_ref()?.started_at.0).max();
+        is_recent(started.or(self.metadata.creation_timestamp.0), now).then_some(Change::Started)
     }
 }
 
@@ -156,8 +230,8 @@ impl ContainerStatus {
             let reason = details.and_then(|it| it.reason.as_deref()).unwrap_or("no reason");
             return Some(format!("container {name} is not running ({reason})"));
         };
-        let started = running.started_at.map(|it| it.as_second() - START_SLACK_SECONDS);
-        let finished = last_state.terminated.as_ref().and_then(|it| it.finished_at);
+        let started = running.started_at.0.map(|it| it.as_second() - START_SLACK_SECONDS);
+        let finished = last_state.terminated.as_ref().and_then(|it| it.finished_at.0);
         (started > Some(ran_at.as_second()) || finished > Some(ran_at))
             .then(|| format!("container {name} was restarted and has published nothing since"))
     }
@@ -167,22 +241,30 @@ impl ContainerStatus {
 async fn read_namespace(
     reader: &Reader,
     namespace: &str,
-    names: &BTreeSet<&str>,
-) -> Result<Option<BTreeMap<String, Seen>>, ReadError> {
+    names: &BTreeMap<&str, bool>,
+) -> Result<Option<Namespace>, ReadError> {
     let list = List::new(CORE, "pods").namespace(namespace);
-    let (mut pods, mut doubtful) = (BTreeMap::new(), BTreeSet::new());
-    let sort = |[name, ready, status, restarts]: [&str; 4], _: &_| {
-        if !names.contains(name) {
-            return;
+    let (mut pods, mut doubtful, mut new) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let sort = |[name, ready, status, restarts, age, node]: [&str; 6], _: &_| {
+        // Up to two minutes, the table has the age in seconds.
+        let seconds = age.strip_suffix('s').and_then(|number| number.parse::<i64>().ok());
+        if seconds.is_some_and(|seconds| seconds <= PATIENCE_SECONDS) {
+            new.insert((stem(name).to_owned(), node.to_owned()));
         }
+        let Some(needs_details) = names.get(name) else { return };
         let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
-        if is_ready && status == "Running" && restarts == "0" && is_generated(name) {
+        if !needs_details
+            && is_ready
+            && status == "Running"
+            && restarts == "0"
+            && is_generated(name)
+        {
             pods.insert(name.to_owned(), Seen::Undisturbed);
         } else {
             doubtful.insert(name.to_owned());
         }
     };
-    if !reader.rows(list, ["Name", "Ready", "Status", "Restarts"], sort).await? {
+    if !reader.rows(list, ["Name", "Ready", "Status", "Restarts", "Age", "Node"], sort).await? {
         return Ok(None);
     }
     let selectors = match doubtful.len() {
@@ -193,13 +275,29 @@ async fn read_namespace(
     let lists = stream::iter(selectors).map(|selector| async move {
         let mut found = Vec::new();
         let add = |pod: Pod| {
-            found.extend(doubtful.contains(&pod.metadata.name).then(|| pod.into_entry()));
+            found.extend(
+                doubtful.contains(&pod.metadata.name).then(|| pod.into_entry(reader.now())),
+            );
         };
         reader.objects(list.fields(&selector), add).await?;
         Ok(found)
     });
     pods.extend(lists.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?);
-    Ok(Some(pods))
+    for name in doubtful {
+        if reader.is_unreadable("pods", &format!("{namespace}/{name}")) {
+            pods.insert(name.clone(), Seen::Unreadable);
+        }
+    }
+    let stopped = match pods.len() < names.len() {
+        true => recent_subjects(reader, namespace, "Pod", &["Killing"]).await?,
+        false => BTreeSet::new(),
+    };
+    Ok(Some(Namespace { pods, stopped, new }))
+}
+
+/// The part of a name that all pods of a DaemonSet share.
+fn stem(name: &str) -> &str {
+    name.rsplit_once('-').map_or(name, |(stem, _)| stem)
 }
 
 /// Whether a name has Kubernetes' random suffix. Any other name may belong to a newer pod by now.

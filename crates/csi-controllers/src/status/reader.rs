@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use tokio::time::timeout;
 use tower::BoxError;
 
@@ -35,6 +36,9 @@ const TABLE: Format = Format {
     page_size: 5000,
 };
 const LABELED_TABLE: Format = Format { query: "&includeObject=Metadata", page_size: 500, ..TABLE };
+
+/// How many unreadable objects of a resource are named.
+const MAX_NAMES: usize = 10;
 
 /// Error returned when the API server cannot be reached, fails, or allows nothing.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +64,19 @@ pub(super) struct Reader {
     /// From the first answer with a list.
     server_time: OnceLock<Timestamp>,
     unchecked: Mutex<BTreeSet<String>>,
+    /// The resources that RBAC has hidden, in all or in some namespaces.
+    hidden: Mutex<BTreeSet<&'static str>>,
+    /// The objects that could not be parsed, as `namespace/name` for each resource.
+    unreadable: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
+}
+
+/// The result of listing a custom resource.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Custom {
+    Listed,
+    Forbidden,
+    /// The cluster does not have the CRD.
+    Missing,
 }
 
 #[derive(PartialEq)]
@@ -78,11 +95,24 @@ struct Format {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Page<T> {
+struct Page<'a> {
     metadata: Value,
-    #[serde(alias = "rows")]
-    items: Option<Vec<T>>,
+    /// Each is parsed by itself, so that one invalid object does not hide the others.
+    #[serde(alias = "rows", borrow)]
+    items: Option<Vec<&'a RawValue>>,
     column_definitions: Option<Vec<Value>>,
+}
+
+/// The name of an object that cannot be parsed as a whole.
+#[derive(Deserialize)]
+struct Named {
+    metadata: Name,
+}
+
+#[derive(Deserialize)]
+struct Name {
+    namespace: Option<String>,
+    name: String,
 }
 
 #[derive(Deserialize)]
@@ -96,10 +126,12 @@ struct RowObject {
     metadata: Labels,
 }
 
+/// The metadata of a row. It is empty without [`List::with_labels`].
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Labels {
-    labels: BTreeMap<String, String>,
+pub(super) struct Labels {
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) annotations: BTreeMap<String, String>,
 }
 
 impl<'a> List<'a> {
@@ -141,7 +173,14 @@ impl<'a> List<'a> {
 
 impl Reader {
     pub(super) fn new(client: Client, limit: Duration) -> Self {
-        Self { client, limit, server_time: OnceLock::new(), unchecked: Mutex::default() }
+        Self {
+            client,
+            limit,
+            server_time: OnceLock::new(),
+            unchecked: Mutex::default(),
+            hidden: Mutex::default(),
+            unreadable: Mutex::default(),
+        }
     }
 
     /// The time of the API server, because the clock of a laptop can be far off.
@@ -157,6 +196,7 @@ impl Reader {
         let mut handle = |_: &[Value], object| handle(object);
         let mut access = self.pages(list, &OBJECTS, &mut handle).await?;
         if access == Access::Forbidden && list.or_own {
+            self.hidden.lock().insert(list.plural);
             let namespace = self.client.default_namespace();
             access = self.pages(list.namespace(namespace), &OBJECTS, &mut handle).await?;
             if access == Access::Allowed {
@@ -166,21 +206,24 @@ impl Reader {
         Ok(self.note(list, access))
     }
 
-    /// Lists a custom resource in the first of some versions that exists. Without its CRD it is empty.
+    /// Lists a custom resource in the first of some versions that exists.
     pub(super) async fn custom<T: DeserializeOwned>(
         &self,
         groups: &[&'static str],
         plural: &'static str,
         mut handle: impl FnMut(T),
-    ) -> Result<bool, ReadError> {
+    ) -> Result<Custom, ReadError> {
         for group in groups {
             let list = List { is_custom: true, ..List::new(group, plural) };
             match self.pages(list, &OBJECTS, |_, object| handle(object)).await? {
                 Access::MissingApi(_) => {}
-                access => return Ok(self.note(list, access)),
+                access => {
+                    let is_allowed = self.note(list, access);
+                    return Ok(if is_allowed { Custom::Listed } else { Custom::Forbidden });
+                }
             }
         }
-        Ok(true)
+        Ok(Custom::Missing)
     }
 
     /// Hands over some columns of each row. A column that the server does not have is empty.
@@ -188,27 +231,58 @@ impl Reader {
         &self,
         list: List<'_>,
         names: [&str; N],
-        mut handle: impl FnMut([&str; N], &BTreeMap<String, String>),
+        mut handle: impl FnMut([&str; N], &Labels),
     ) -> Result<bool, ReadError> {
         let mut indices = None;
         let handle = |columns: &[Value], row: Row| {
             let find = |name| columns.iter().position(|it| it["name"] == name);
             let indices = indices.get_or_insert_with(|| names.map(find));
             let cell = |index: Option<usize>| row.cells.get(index?)?.as_str();
-            let labels = row.object.unwrap_or_default().metadata.labels;
+            let labels = row.object.unwrap_or_default().metadata;
             handle(indices.map(|index| cell(index).unwrap_or_default()), &labels);
         };
         let format = if list.with_labels { &LABELED_TABLE } else { &TABLE };
         Ok(self.note(list, self.pages(list, format, handle).await?))
     }
 
-    /// Returns what was forbidden, or an error if everything was.
+    /// Whether the lists of a resource so far have shown every object.
+    pub(super) fn is_complete(&self, plural: &str) -> bool {
+        !self.hidden.lock().contains(plural) && !self.unreadable.lock().contains_key(plural)
+    }
+
+    /// Whether an object that no list has shown may exist all the same.
+    pub(super) fn may_have_missed(&self, plural: &str, key: &str) -> bool {
+        self.hidden.lock().contains(plural) || self.is_unreadable(plural, key)
+    }
+
+    pub(super) fn is_unreadable(&self, plural: &str, key: &str) -> bool {
+        self.unreadable.lock().get(plural).is_some_and(|keys| keys.contains(key))
+    }
+
+    /// Adds a line to what could not be checked.
+    pub(super) fn add_unchecked(&self, line: String) {
+        self.unchecked.lock().insert(line);
+    }
+
+    /// Returns what could not be read, or an error if RBAC forbids everything.
     pub(super) fn finish(self) -> Result<Vec<String>, ReadError> {
         if self.server_time.get().is_none() {
             let message = "RBAC forbids all lists; at least csinodes or claims are needed";
             return Err(ReadError(message.to_owned()));
         }
-        Ok(Vec::from_iter(self.unchecked.into_inner()))
+        let mut lines = self.unchecked.into_inner();
+        for (plural, keys) in self.unreadable.into_inner() {
+            let names: Vec<_> = keys.iter().take(MAX_NAMES).map(String::as_str).collect();
+            let more = match keys.len() - names.len() {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            let names = names.join(", ");
+            lines.insert(format!(
+                "{plural}: cannot read {names}{more}: a field has an unexpected value"
+            ));
+        }
+        Ok(Vec::from_iter(lines))
     }
 
     fn note(&self, list: List<'_>, access: Access) -> bool {
@@ -220,6 +294,7 @@ impl Reader {
             }
             (Access::Forbidden, None) => self.forbidden(list.plural),
         }
+        self.hidden.lock().insert(list.plural);
         false
     }
 
@@ -242,10 +317,18 @@ impl Reader {
                 Ok(Err(error)) => return Err(failed(with_causes(&*error))),
                 Err(_) => return Err(failed(format!("no answer within {:?}", self.limit))),
             };
-            let page: Page<T> =
-                serde_json::from_slice(&body).map_err(|it| failed(it.to_string()))?;
+            // The parser's messages quote the response, so they are not shown.
+            let page: Page = serde_json::from_slice(&body)
+                .map_err(|_| failed("invalid response: expected a list in JSON".to_owned()))?;
             let columns = page.column_definitions.unwrap_or_default();
-            page.items.into_iter().flatten().for_each(|item| handle(&columns, item));
+            for item in page.items.into_iter().flatten() {
+                match serde_json::from_str(item.get()) {
+                    Ok(object) => handle(&columns, object),
+                    Err(_) => {
+                        self.unreadable.lock().entry(list.plural).or_default().insert(key(item));
+                    }
+                }
+            }
             match page.metadata["continue"].as_str() {
                 None | Some("") => return Ok(Access::Allowed),
                 Some(next) => token = Some(next.to_owned()),
@@ -284,5 +367,13 @@ impl Reader {
                 Err(format!("{code}: {message}").into())
             }
         }
+    }
+}
+
+fn key(object: &RawValue) -> String {
+    match serde_json::from_str(object.get()).map(|named: Named| named.metadata) {
+        Ok(Name { namespace: Some(namespace), name }) => format!("{namespace}/{name}"),
+        Ok(Name { namespace: None, name }) => name,
+        Err(_) => "an object without a name".to_owned(),
     }
 }

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::objects::{Metadata, Object, Time};
-use super::topology::{Affinity, Health, Topology};
+use super::topology::{Affinity, Health, Obstacle, Topology};
 use super::waiting::{Limit, Operation, Wait};
 use super::workloads::{Stage, Volume, Workload};
 use crate::api::names::{FINALIZER, MIGRATED_TO, PROVISIONED_BY};
@@ -89,8 +89,9 @@ pub(super) struct ContentStatus {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Failure {
-    message: String,
+pub(super) struct Failure {
+    pub(super) message: String,
+    time: Time,
 }
 
 impl PersistentVolume {
@@ -105,10 +106,13 @@ impl PersistentVolume {
         self.metadata.annotations.get(PROVISIONED_BY).map(String::as_str)
     }
 
-    /// Its claim as `namespace/name`, while they are bound.
+    /// The PVC that it is, was or will be bound to, as `namespace/name`.
     pub(super) fn claim(&self) -> Option<String> {
-        let claim = self.spec.claim_ref.as_ref().filter(|_| self.status.phase == "Bound")?;
-        Some(format!("{}/{}", claim.namespace, claim.name))
+        self.spec.claim_ref.as_ref().map(Metadata::key)
+    }
+
+    pub(super) fn is_bound(&self) -> bool {
+        self.status.phase == "Bound"
     }
 
     /// `pod` is one that uses its claim and does not run.
@@ -116,14 +120,16 @@ impl PersistentVolume {
         let Self { metadata, spec, status } = self;
         let Volume { driver, name } = self.volume()?;
         let obstacle = topology.obstacle(&spec.node_affinity);
-        if status.phase == "Bound" {
-            let (health, reason) = obstacle?;
+        if self.is_bound() {
+            let Obstacle { health, is_one_node, reason } = obstacle?;
             let mut wait = Wait::new(&driver, Operation::Node, name, &metadata.uid);
             let Some(pod) = pod.filter(|it| it.stage != Stage::Unmounting) else {
-                return (health == Health::Gone).then(|| wait.because(Limit::Never, &reason));
+                let is_gone = is_one_node && health == Health::Gone;
+                return is_gone.then(|| wait.because(Limit::Never, &reason));
             };
             wait.waiting.pod = Some(pod.name.clone());
-            return Some(wait.since(pod.since).because(Limit::Now, &reason));
+            let limit = if is_one_node { Limit::Now } else { Limit::Never };
+            return Some(wait.since(pod.since).because(limit, &reason));
         }
         let is_released = matches!(status.phase.as_str(), "Released" | "Failed");
         let is_ours = |it: &String| it == FINALIZER || it.starts_with("external-attacher/");
@@ -139,7 +145,7 @@ impl PersistentVolume {
             None => return None,
         };
         // A central controller needs no node to delete a volume.
-        let reason = obstacle.map(|(_, reason)| reason).unwrap_or_default();
+        let reason = obstacle.filter(|it| it.is_one_node).map(|it| it.reason).unwrap_or_default();
         let wait = Wait::new(&driver, Operation::Delete, name, &metadata.uid).since(since);
         let error = status.message.as_deref().filter(|_| status.phase == "Failed");
         Some(wait.because(Limit::AfterPatience, &reason).with_error(error))
@@ -149,26 +155,45 @@ impl PersistentVolume {
 impl Attachment {
     /// Its PersistentVolume and node, if it is attached and meant to stay.
     pub(super) fn settled(&self) -> Option<(String, String)> {
-        let is_settled = self.status.attached && self.metadata.deletion_timestamp.0.is_none();
+        let is_settled = self.status.attached
+            && self.status.attach_error.is_none()
+            && self.metadata.deletion_timestamp.0.is_none();
         let volume = self.spec.source.persistent_volume_name.as_ref().filter(|_| is_settled)?;
         Some((volume.clone(), self.spec.node_name.clone()))
     }
 
     pub(super) fn wait(self) -> Option<Wait> {
         let Self { metadata, spec, status } = self;
+        let is_attached = status.attached && metadata.deletion_timestamp.0.is_none();
         let (operation, since, error) = match metadata.deletion_timestamp.0 {
             since @ Some(_) => (Operation::Detach, since, status.detach_error),
-            None if status.attached => return None,
+            None if is_attached => {
+                (Operation::Attach, status.attach_error.as_ref()?.time.0, status.attach_error)
+            }
             None => (Operation::Attach, metadata.creation_timestamp.0, status.attach_error),
         };
         let name = spec.source.persistent_volume_name.unwrap_or(metadata.name);
         let mut wait = Wait::new(&spec.attacher, operation, name, &metadata.uid).since(since);
         wait.waiting.node = Some(spec.node_name);
+        if is_attached {
+            // Even a transient error counts at once, because a pod may be using the volume.
+            let reason = format!("the storage has lost the attachment: {}", error?.message);
+            return Some(wait.because(Limit::Now, &reason));
+        }
         Some(wait.with_error(error.as_ref().map(|it| it.message.as_str())))
     }
 }
 
 impl Content {
+    pub(super) fn driver(&self) -> &str {
+        &self.spec.driver
+    }
+
+    /// Its VolumeSnapshot or VolumeGroupSnapshot.
+    pub(super) fn user(&self) -> &Metadata {
+        &self.spec.user
+    }
+
     pub(super) fn wait(self) -> Option<Wait> {
         let Self { metadata, spec, status } = self;
         let name = format!("{}/{}", spec.user.namespace, spec.user.name);

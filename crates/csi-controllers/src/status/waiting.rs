@@ -4,6 +4,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
 use super::events::Event;
+use super::workloads::Workload;
 use crate::api::cause::Cause;
 
 /// Without an error, a wait up to this long is ordinary work.
@@ -76,10 +77,13 @@ pub enum Operation {
     Snapshot,
     /// DeleteSnapshot or DeleteVolumeGroupSnapshot.
     DeleteSnapshot,
+    /// A PVC that its pod can use. The PVC is lost, terminating, missing, or belongs to another pod.
+    Use,
 }
 
 /// A wait before the verdict.
 pub(super) struct Wait {
+    /// Empty as long as no object has named the driver.
     pub(super) driver: String,
     /// Of the object whose events explain it.
     pub(super) uid: String,
@@ -88,7 +92,7 @@ pub(super) struct Wait {
 }
 
 /// When a wait is too long.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Limit {
     /// It is not the driver's turn, or the work takes as long as the data needs.
     Never,
@@ -108,6 +112,12 @@ impl Wait {
 
     pub(super) fn since(mut self, time: Option<Timestamp>) -> Self {
         self.waiting.since = time;
+        self
+    }
+
+    pub(super) fn for_pod(mut self, pod: &Workload) -> Self {
+        self.waiting.pod = Some(pod.name.clone());
+        self.waiting.node.clone_from(&pod.node);
         self
     }
 
@@ -172,6 +182,11 @@ impl Wait {
     }
 }
 
+/// Whether a time is within the last minute. A node's clock may be ahead by as much.
+pub(super) fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
+    time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= PATIENCE_SECONDS)
+}
+
 /// The reasons of the events about an operation.
 pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
     use Operation::*;
@@ -185,7 +200,7 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
         Delete => &["VolumeDelete", "VolumeFailedDelete", "VolumeFailedUpdate"],
         Snapshot => &["SnapshotCreationFailed", "GroupSnapshotCreationFailed"],
         DeleteSnapshot => &["SnapshotDeleteError", "GroupSnapshotDeleteError"],
-        Attach | Detach | Populate | Mount | Unmount | Node => &[],
+        Attach | Detach | Populate | Mount | Unmount | Node | Use => &[],
     }
 }
 
@@ -258,6 +273,8 @@ mod tests {
             "storageclass.storage.k8s.io \"disk\" not found",
             "snapshot monday not bound",
             "claim data has no volume yet",
+            "StorageClass disk does not exist",
+            "error getting snapshot monday from api server: volumesnapshots.snapshot.storage.k8s.io \"monday\" not found",
         ] {
             let events = [event("ProvisioningFailed", text, 101)];
             assert_eq!(verdict(Provision, Some(100), &events), (161, text.into()));
@@ -273,6 +290,22 @@ mod tests {
         ] {
             let wait = Wait::new("disk", Provision, String::new(), "").with_error(Some(text));
             assert_eq!(wait.limit, limit, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_cause_of_an_event_counts_and_not_its_wording() {
+        for (cause, text, limit) in [
+            (Cause::SnapshotNotReady, "any words", Limit::Never),
+            (Cause::DependencyMissing, "any words", Limit::AfterPatience),
+            (Cause::Other, "VolumeSnapshot monday is not ready", Limit::Now),
+            (Cause::Other, "INTERNAL: port not bound", Limit::Now),
+            (Cause::Other, "ABORTED: any words", Limit::AfterPatience),
+        ] {
+            let cause = Some(Cause::parse(cause.name()));
+            let events = [Event { cause, ..event("ProvisioningFailed", text, 101) }];
+            let wait = Wait::new("disk", Provision, String::new(), "").explained(&events);
+            assert_eq!(wait.limit, limit, "{cause:?}: {text}");
         }
     }
 

@@ -49,6 +49,8 @@ pub(super) enum Stage {
 pub(super) enum Source {
     /// As `namespace/name`.
     Claim(String),
+    /// The PVC that Kubernetes creates for the pod, as `namespace/name`.
+    Ephemeral(String, Template),
     Inline(Volume),
 }
 
@@ -74,7 +76,25 @@ struct PodVolume {
     name: String,
     persistent_volume_claim: Option<Reference>,
     csi: Option<Reference>,
-    ephemeral: Option<IgnoredAny>,
+    ephemeral: Option<Ephemeral>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Ephemeral {
+    volume_claim_template: Template,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Template {
+    pub(super) spec: TemplateSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct TemplateSpec {
+    pub(super) storage_class_name: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -116,7 +136,10 @@ impl Pod {
         let source = |it: PodVolume| match (it.persistent_volume_claim, it.csi, it.ephemeral) {
             (Some(claim), ..) => Some(Source::Claim(format!("{namespace}/{}", claim.claim_name))),
             (_, Some(csi), _) => Some(Source::Inline(Volume { driver: csi.driver, name: it.name })),
-            (.., Some(_)) => Some(Source::Claim(format!("{namespace}/{name}-{}", it.name))),
+            (.., Some(ephemeral)) => Some(Source::Ephemeral(
+                format!("{namespace}/{name}-{}", it.name),
+                ephemeral.volume_claim_template,
+            )),
             _ => None,
         };
         let mut volumes: Vec<_> = spec.volumes.into_iter().filter_map(source).collect();
@@ -170,9 +193,22 @@ impl Pod {
 impl Workload {
     pub(super) fn claims(&self) -> impl Iterator<Item = &str> {
         self.volumes.iter().filter_map(|it| match it {
-            Source::Claim(name) => Some(name.as_str()),
+            Source::Claim(name) | Source::Ephemeral(name, _) => Some(name.as_str()),
             Source::Inline(_) => None,
         })
+    }
+
+    /// The template of a PVC, if the PVC is an ephemeral volume of this pod.
+    pub(super) fn template(&self, claim: &str) -> Option<&Template> {
+        self.volumes.iter().find_map(|source| match source {
+            Source::Ephemeral(name, template) if name == claim => Some(template),
+            _ => None,
+        })
+    }
+
+    /// Whether the scheduler or the kubelet has yet to accept its volumes.
+    pub(super) fn is_starting(&self) -> bool {
+        matches!(self.stage, Stage::Unscheduled(_) | Stage::Mounting)
     }
 
     /// The reasons of the events that [`Self::wait`] looks at.
@@ -269,9 +305,6 @@ impl Workload {
     }
 
     fn new_wait(&self, driver: &str, operation: Operation, name: &str) -> Wait {
-        let mut wait = Wait::new(driver, operation, name.to_owned(), &self.uid);
-        wait.waiting.pod = Some(self.name.clone());
-        wait.waiting.node.clone_from(&self.node);
-        wait
+        Wait::new(driver, operation, name.to_owned(), &self.uid).for_pod(self)
     }
 }

@@ -39,19 +39,27 @@ impl<'a> Summary<'a> {
         let unknown: Vec<_> = unknown.collect();
 
         let mut problems = Vec::new();
+        let mut notes = differences(driver);
         let is_needed = is_named || !driver.storage_classes.is_empty();
         if driver.registered == Some(0) && driver.nodes.is_empty() && is_needed {
-            problems.push("not registered on any node".to_owned());
+            match &driver.updating_daemon_set {
+                Some(name) => notes.push(format!("not registered on any node yet: DaemonSet {name} is starting or replacing its pods")),
+                None => problems.push("not registered on any node".to_owned()),
+            }
         }
-        problems.extend(node_problems(driver));
+        problems.extend(node_states(driver, false));
+        problems.extend(storage_faults(driver));
         problems.extend(missing_leaders(driver));
-        problems.extend(unready_leaders(driver));
+        problems.extend(unready_leaders(driver, false));
         problems.extend(waits(driver, true));
+        let updates = node_states(driver, true).into_iter().chain(unready_leaders(driver, true));
+        notes.extend(updates.map(|text| format!("while its pod starts or stops, {text}")));
+        notes.extend(waits(driver, false));
         Self {
             ready: driver.registered.and(Some(ready)).filter(|_| ready > 0 || unknown.is_empty()),
             versions: versions(driver).iter().map(|(it, nodes)| (*it, nodes.len())).collect(),
             problems,
-            notes: [differences(driver), waits(driver, false)].concat(),
+            notes,
             unknown,
             driver,
         }
@@ -141,27 +149,29 @@ fn faults(node: &Node) -> Option<&str> {
     node.identity.as_ref()?.faults.as_deref()
 }
 
-fn node_problems(driver: &Driver) -> Vec<String> {
-    let mut problems = Vec::new();
+fn node_states(driver: &Driver, updating: bool) -> Vec<String> {
+    let mut sentences = Vec::new();
     for (state, words) in [
         (NodeState::NotReady, "not ready"),
         (NodeState::NotRegistered, "not registered"),
         (NodeState::Stale, "stale identity"),
         (NodeState::NodeDown, "unavailable"),
     ] {
-        let nodes = driver.nodes.iter().filter(|it| it.state == state);
+        let nodes = driver.nodes.iter().filter(|it| it.state == state && it.updating == updating);
         for (reason, nodes) in by_reason(nodes, |it| &it.reason) {
             let probes = nodes.iter().filter_map(|it| Some(&it.identity.as_ref()?.readiness));
             let since = probes.filter(|it| it.reason == reason).map(|it| it.since).min();
             let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
-            problems.push(format!("{words} on {}{since}: {reason}", names(&nodes)));
+            sentences.push(format!("{words} on {}{since}: {reason}", names(&nodes)));
         }
     }
+    sentences
+}
+
+fn storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
     let faulty = driver.nodes.iter().filter(|it| faults(it).is_some());
-    for (reason, nodes) in by_reason(faulty, |it| faults(it).unwrap_or_default()) {
-        problems.push(format!("storage fault on {}: {reason}", names(&nodes)));
-    }
-    problems
+    let groups = by_reason(faulty, |it| faults(it).unwrap_or_default()).into_iter();
+    groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", names(&nodes)))
 }
 
 /// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
@@ -171,8 +181,9 @@ fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
         .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
 }
 
-fn unready_leaders(driver: &Driver) -> impl Iterator<Item = String> {
-    let unready = driver.leaders.iter().flatten().filter(|it| it.not_ready);
+fn unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = String> {
+    let unready =
+        driver.leaders.iter().flatten().filter(|it| it.not_ready && it.updating == updating);
     let holders = group(unready, |it| it.holder.as_deref().map_or("", replica));
     holders.into_iter().map(|(holder, leases)| {
         let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
@@ -209,7 +220,11 @@ fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
             let names = some_of(all.iter().map(name));
             let since = all.iter().filter_map(|it| it.since).min();
             let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
-            sentences.push(format!("{noun}{plural} {names} {verb} for {goal}{since}: {reason}"));
+            let state = match operation {
+                Operation::Use => "cannot be used".to_owned(),
+                _ => format!("{verb} for {goal}"),
+            };
+            sentences.push(format!("{noun}{plural} {names} {state}{since}: {reason}"));
         }
     }
     sentences

@@ -1,0 +1,159 @@
+//! Finds the VolumeSnapshots and VolumeGroupSnapshots that wait for the snapshot-controller.
+//!
+//! Only a VolumeSnapshotContent names a driver, and the snapshot-controller creates it. Until then, the
+//! driver follows from the VolumeSnapshotClass, or from a PVC that is the source or the restore.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+
+use super::objects::{Metadata, Object};
+use super::reader::{Custom, ReadError, Reader};
+use super::volumes::{Content, Failure};
+use super::waiting::{Limit, Operation, Wait};
+
+/// The API versions and resources for single snapshots or for groups.
+pub(super) struct Kind {
+    versions: &'static [&'static str],
+    snapshots: &'static str,
+    contents: &'static str,
+    classes: &'static str,
+    advice: &'static str,
+}
+
+pub(super) const SINGLE: Kind = Kind {
+    versions: &["/apis/snapshot.storage.k8s.io/v1"],
+    snapshots: "volumesnapshots",
+    contents: "volumesnapshotcontents",
+    classes: "volumesnapshotclasses",
+    advice: "check that it is installed and running",
+};
+
+pub(super) const GROUP: Kind = Kind {
+    versions: &[
+        "/apis/groupsnapshot.storage.k8s.io/v1",
+        "/apis/groupsnapshot.storage.k8s.io/v1beta2",
+        "/apis/groupsnapshot.storage.k8s.io/v1beta1",
+    ],
+    snapshots: "volumegroupsnapshots",
+    contents: "volumegroupsnapshotcontents",
+    classes: "volumegroupsnapshotclasses",
+    advice: "check that it is installed and running with the feature gate CSIVolumeGroupSnapshot",
+};
+
+/// The snapshots of one [`Kind`] that are not ready.
+pub(super) struct Snapshots {
+    /// Whether the snapshots themselves could be listed.
+    pub(super) listed: Custom,
+    /// Whether their contents could be listed.
+    pub(super) contents: Custom,
+    /// All that are not ready, as `namespace/name`.
+    pub(super) unready: BTreeSet<String>,
+    /// The waits of contents, which are the driver's turn, and of snapshots. The driver of a snapshot
+    /// is empty if neither its content nor its class names one.
+    pub(super) waits: Vec<Wait>,
+    /// The source PVC of each snapshot without a driver, both as `namespace/name`.
+    pub(super) sources: BTreeMap<String, String>,
+}
+
+type Snapshot = Object<Spec, Option<Status>>;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
+    class: Option<String>,
+    source: Source,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Source {
+    #[serde(rename = "persistentVolumeClaimName")]
+    claim: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    ready_to_use: Option<bool>,
+    error: Option<Failure>,
+}
+
+#[derive(Deserialize)]
+struct Class {
+    metadata: Metadata,
+    driver: String,
+}
+
+impl Snapshots {
+    pub(super) async fn read(reader: &Reader, kind: &Kind) -> Result<Self, ReadError> {
+        let mut pending = BTreeMap::new();
+        let add = |snapshot: Snapshot| {
+            if snapshot.status.as_ref().is_none_or(|status| status.ready_to_use != Some(true)) {
+                pending.insert(snapshot.metadata.key(), snapshot);
+            }
+        };
+        let listed = reader.custom(kind.versions, kind.snapshots, add).await?;
+        let unready = pending.keys().cloned().collect();
+        pending.retain(|_, snapshot| snapshot.metadata.deletion_timestamp.0.is_none());
+
+        let mut waits = Vec::new();
+        let add = |content: Content| {
+            let user = content.user();
+            let is_own =
+                |snapshot: &Snapshot| user.uid.is_empty() || user.uid == snapshot.metadata.uid;
+            let has_user = pending.get(&user.key()).is_some_and(is_own);
+            let snapshot = if has_user { pending.remove(&user.key()) } else { None };
+            let (driver, changed) = (content.driver().to_owned(), content.metadata.last_write());
+            // If the content is ready, the snapshot-controller has to copy that to the snapshot.
+            waits.extend(content.wait().or_else(|| {
+                let wait = snapshot?.wait(&driver, kind, None);
+                let since = wait.waiting.since.max(changed);
+                Some(wait.since(since))
+            }));
+        };
+        let contents = reader.custom(kind.versions, kind.contents, add).await?;
+        // A snapshot that has a status may have a content that we could not read.
+        if contents != Custom::Missing && !reader.is_complete(kind.contents) {
+            pending.retain(|_, snapshot| snapshot.status.is_none());
+        }
+
+        let mut drivers = BTreeMap::new();
+        let mut missing_crd = (contents == Custom::Missing).then_some(kind.contents);
+        if !pending.is_empty() {
+            let add = |class: Class| _ = drivers.insert(class.metadata.name, class.driver);
+            if reader.custom(kind.versions, kind.classes, add).await? == Custom::Missing {
+                missing_crd = Some(kind.classes);
+            }
+        }
+        let mut sources = BTreeMap::new();
+        for (name, snapshot) in pending {
+            let driver = snapshot.spec.class.as_ref().and_then(|class| drivers.get(class));
+            if let (None, Some(claim)) = (driver, &snapshot.spec.source.claim) {
+                sources.insert(name, format!("{}/{claim}", snapshot.metadata.namespace));
+            }
+            waits.push(snapshot.wait(driver.map_or("", String::as_str), kind, missing_crd));
+        }
+        Ok(Self { listed, contents, unready, waits, sources })
+    }
+}
+
+impl Snapshot {
+    fn wait(&self, driver: &str, kind: &Kind, missing_crd: Option<&str>) -> Wait {
+        let error = self.status.as_ref().and_then(|status| status.error.as_ref());
+        let reason = match (missing_crd, error) {
+            (Some(plural), _) => {
+                format!("the snapshot-controller needs the CRD {plural}, which is not installed")
+            }
+            // Its errors are often transient, such as a source PVC that is not bound yet.
+            (None, Some(error)) => format!("the snapshot-controller reports: {}", error.message),
+            (None, None) => {
+                format!("the snapshot-controller has not processed it; {}", kind.advice)
+            }
+        };
+        Wait::new(driver, Operation::Snapshot, self.metadata.key(), "")
+            .since(self.metadata.creation_timestamp.0)
+            .because(Limit::AfterPatience, &reason)
+    }
+}

@@ -1,0 +1,51 @@
+//! `status` judges the events that the provisioner really writes by their cause, whatever their text.
+
+use csi_controllers::status;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+use tonic::Status;
+
+use crate::{Cluster, LIMIT, eventually};
+
+#[tokio::test]
+async fn the_wording_of_an_event_does_not_decide_whether_a_pvc_is_stuck() {
+    let cluster = Cluster::start().await;
+    cluster
+        .api
+        .put("volumesnapshots", json!({"metadata": {"namespace": "default", "name": "monday"}}));
+    let snapshot = |name| json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name});
+    cluster.create_claim("uploading", &[("dataSource", snapshot("monday"))]);
+    cluster.create_claim("no-snapshot", &[("dataSource", snapshot("tuesday"))]);
+    cluster.create_claim(
+        "no-source",
+        &[("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "missing"}))],
+    );
+    cluster.create_claim("no-class", &[("storageClassName", json!("missing"))]);
+    cluster.create_claim("refused", &[]);
+    cluster.driver.fail(vec![Status::permission_denied("wrong password"); 100]);
+    let controllers = cluster.run_controllers();
+    eventually("five warnings", || cluster.events("ProvisioningFailed").len() == 5).await;
+    controllers.abort();
+    for mut event in cluster.api.all("events") {
+        event["message"] = json!("other words");
+        cluster.api.put("events", event);
+    }
+
+    let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
+    for (age, expected) in [
+        (0, &["default/refused"][..]),
+        (120, &["default/no-class", "default/no-snapshot", "default/no-source", "default/refused"]),
+    ] {
+        let created = Timestamp::now() - SignedDuration::from_secs(age);
+        for mut claim in cluster.api.all("persistentvolumeclaims") {
+            claim["metadata"]["creationTimestamp"] = json!(created);
+            cluster.api.put("persistentvolumeclaims", claim);
+        }
+        let report = status::read(client.clone(), None, LIMIT).await.unwrap();
+        let claims = report.drivers[0].claims.as_ref().unwrap();
+        let stuck: Vec<_> =
+            claims.iter().filter(|claim| claim.stuck).map(|claim| &claim.name).collect();
+        assert_eq!(stuck, expected, "{claims:#?}");
+        assert_eq!(claims.len(), 5);
+    }
+}
