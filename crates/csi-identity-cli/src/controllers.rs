@@ -9,6 +9,7 @@ use clap::builder::Resettable::Reset;
 use csi_controllers::{ClusterOptions, Options, Settings};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
+use tonic::codegen::http::Uri;
 
 use crate::config;
 
@@ -78,10 +79,9 @@ impl Controllers {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
         if let Some(master) = self.master {
-            // Everything before the last @ may be a password.
-            let host = master.rsplit('@').next().unwrap_or_default();
-            let url = || master.parse().with_context(|| format!("invalid --master {host:?}"));
-            options.api_server.get_or_insert(Config::new(url()?)).cluster_url = url()?;
+            let url = parse_master(&master)?;
+            let config = options.api_server.get_or_insert_with(|| Config::new(url.clone()));
+            config.cluster_url = url;
         }
         let plugin = csi_identity::Options { endpoint, agent, ..Default::default() };
         Ok(csi_controllers::start_with(monitor, &plugin, options, settings).await?)
@@ -100,11 +100,31 @@ impl Controllers {
     }
 }
 
+/// The error hides everything before the last @, which may be a password.
+fn parse_master(master: &str) -> anyhow::Result<Uri> {
+    // The parser drops everything after #, and would keep the start of such a password as the port.
+    master.parse().ok().filter(|_| !master.contains('#')).with_context(|| {
+        let shown =
+            master.rsplit_once('@').map_or(master.to_owned(), |(_, host)| format!("***@{host}"));
+        format!("invalid --master {shown:?}: expected a URL such as https://HOST:PORT")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use clap::{Args, Command, FromArgMatches};
 
     use super::*;
+
+    #[test]
+    fn an_invalid_master_is_shown_without_its_password() {
+        assert_eq!(parse_master("https://host:6443").unwrap().port_u16(), Some(6443));
+        for master in ["https://me:pass word@host", "https://me:pass#word@host"] {
+            let expected =
+                r#"invalid --master "***@host": expected a URL such as https://HOST:PORT"#;
+            assert_eq!(parse_master(master).unwrap_err().to_string(), expected);
+        }
+    }
 
     #[test]
     fn metadata_and_file_system_work_on_a_node() {
