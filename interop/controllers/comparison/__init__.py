@@ -1,0 +1,1 @@
+"""Runs the same seeded workload against our controllers and the upstream sidecars, and compares the results."""

@@ -1,0 +1,161 @@
+"""The driver of one side. Its responses depend only on the traits and the requests, so both sides get the same."""
+
+import zlib
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+from google.protobuf import message_factory
+
+from controllers.api import Json
+from controllers.comparison.deployment import GIB, Traits
+from controllers.driver import Driver
+from controllers.storage import Call, Disk, Refusal, Snapshot, Storage
+
+CREATION_TIME = {"seconds": 10**9, "nanos": 123456789}
+
+
+class Backend(Storage):
+    """A storage system with group snapshots, whose IDs contain the names that the sidecars have chosen."""
+
+    def __init__(self, traits: Traits) -> None:
+        super().__init__()
+        self.traits = traits
+        # The IDs of the members of each group
+        self.groups: dict[str, list[str]] = {}
+        self._looks: Counter[str] = Counter()
+
+    def import_volume(self, id: str, size: int) -> None:
+        with self.lock:
+            self.disks[id] = Disk(id, id, size)
+
+    def import_snapshot(self, id: str) -> None:
+        with self.lock:
+            self.snapshots[id] = Snapshot(id, id, "imported/source", GIB)
+
+    def import_group(self, id: str, members: list[str]) -> None:
+        with self.lock:
+            self.groups[id] = members
+            for member in members:
+                self.import_snapshot(member)
+
+    def contents(self) -> Json:
+        """What exists. It shows a missing call that is identical to an earlier one, such as a second attach."""
+        with self.lock:
+            disks = {id: [it.size, dict(it.attributes), sorted(it.nodes)] for id, it in self.disks.items()}
+            return {"disks": disks, "snapshots": dict.fromkeys([*self.snapshots, *self.groups], True)}
+
+    def apply(self, call: Call, host: str = "", topology: Json | None = None) -> Json:
+        traits, request = self.traits, call.request
+        with self.lock:
+            if "Group" in call.method:
+                return self._apply_to_group(call.method, request)
+            if call.method == "GetSnapshot":
+                return {"snapshot": self._describe(request["snapshot_id"])}
+            response = super().apply(call)
+            match call.method:
+                case "CreateVolume":
+                    volume, needs = response["volume"], request.get("accessibility_requirements", {})
+                    volume["capacity_bytes"] = self._round_up(volume["volume_id"]) * traits.reports_volume_size
+                    volume["accessible_topology"] = needs.get("preferred", [])[: traits.replicas]
+                    volume["volume_context"] = {"pool": "main", "empty": ""} if traits.returns_contexts else {}
+                case "ControllerPublishVolume" if not traits.returns_contexts:
+                    return {}
+                case "ControllerExpandVolume":
+                    size = self._round_up(request["volume_id"])
+                    return {"capacity_bytes": size, "node_expansion_required": traits.expands_on_node}
+                case "ListVolumes":
+                    # Always two pages, so that the requests do not depend on the moment
+                    is_first = "starting_token" not in request
+                    entries = [
+                        it for it in response["entries"] if is_first == ("imported" in it["volume"]["volume_id"])
+                    ]
+                    return {"entries": entries, "next_token": "second-page" if is_first else ""}
+                case "GetCapacity":
+                    segments = sorted(request.get("accessible_topology", {}).get("segments", {}).items())
+                    free = zlib.crc32(str(segments).encode()) % 4 * (10**11 + 512)
+                    largest = {"value": GIB} if traits.reports_maximum_size else None
+                    return {"available_capacity": free, "maximum_volume_size": largest}
+                case "CreateSnapshot":
+                    id = response["snapshot"]["snapshot_id"]
+                    return {"snapshot": self._describe(id) | {"ready_to_use": self._is_ready(id)}}
+                case "ListSnapshots":
+                    ids = [entry["snapshot"]["snapshot_id"] for entry in response["entries"]]
+                    return {"entries": [{"snapshot": self._describe(id)} for id in ids]}
+                case _:
+                    pass
+            return response
+
+    def _apply_to_group(self, method: str, request: Json) -> Json:
+        id = request.get("group_snapshot_id") or self._new_id("group", request["name"])
+        if method == "DeleteVolumeGroupSnapshot":
+            for member in self.groups.pop(id, []):
+                self.snapshots.pop(member, None)
+            return {}
+        if method == "CreateVolumeGroupSnapshot" and id not in self.groups:
+            disks = [self._disk(source, "") for source in request["source_volume_ids"]]
+            members = [Snapshot(f"{id}/{disk.id}", "", disk.id, disk.size) for disk in disks]
+            self.snapshots.update((member.id, member) for member in members)
+            self.groups[id] = [member.id for member in members]
+        if id not in self.groups:
+            raise Refusal("NOT_FOUND", f"no group {id}")
+        group = {"group_snapshot_id": id, "ready_to_use": self._is_ready(id), "creation_time": CREATION_TIME}
+        # Members are ready at once. Otherwise they never become ready upstream, and block the deletion of their PVCs.
+        return {"group_snapshot": group | {"snapshots": [self._describe(member) for member in self.groups[id]]}}
+
+    def _describe(self, id: str) -> Json:
+        if not (snapshot := self.snapshots.get(id)):
+            raise Refusal("NOT_FOUND", f"no snapshot {id}")
+        return {
+            "snapshot_id": id,
+            "source_volume_id": snapshot.disk,
+            "size_bytes": snapshot.size * self.traits.reports_snapshot_size,
+            "creation_time": CREATION_TIME,
+            "ready_to_use": True,
+            "group_snapshot_id": next((group for group, members in self.groups.items() if id in members), ""),
+        }
+
+    def _is_ready(self, id: str) -> bool:
+        self._looks[id] += 1
+        return self.traits.snapshots_at_once or self._looks[id] > 1
+
+    def _round_up(self, id: str) -> int:
+        disk = self.disks[id]
+        disk.size = self.traits.rounded(disk.size)
+        return disk.size
+
+    def _new_id(self, prefix: str, name: str) -> str:
+        return f"{prefix}/{name}"
+
+
+class DriverWithTraits(Driver):
+    def __init__(self, name: str, backend: Backend, socket: Path) -> None:
+        self.traits = traits = backend.traits
+        services = ["CONTROLLER_SERVICE"]
+        services += ["VOLUME_ACCESSIBILITY_CONSTRAINTS"] if traits.has_topology else []
+        services += ["GROUP_CONTROLLER_SERVICE"] if traits.has_groups else []
+        super().__init__(name, backend, socket, capabilities=traits.capabilities, services=services)
+        # By method: requests with fields that our csi.proto lacks, which the recorded call cannot show
+        self.unreadable: list[tuple[str, Json]] = []
+
+    def _call(self, method: Any, message: bytes, context: Any) -> bytes:
+        request = message_factory.GetMessageClass(method.input_type).FromString(message)
+        size = request.ByteSize()
+        request.DiscardUnknownFields()
+        if request.ByteSize() < size:
+            self.unreadable.append((method.name, {"with_unknown_fields": message.hex()}))
+        return super()._call(method, message, context)
+
+    def _describe(self, method: str) -> Json | None:
+        traits = self.traits
+        match method:
+            case "GetPluginCapabilities":
+                expansion = [{"volume_expansion": {"type": traits.expansion}}] if traits.expansion else []
+                services = [{"service": {"type": service}} for service in self.services]
+                return {"capabilities": services + expansion if traits.can_expand else services}
+            case "NodeGetCapabilities" if traits.expands_on_node:
+                return {"capabilities": [{"rpc": {"type": "EXPAND_VOLUME"}}]}
+            case "GroupControllerGetCapabilities" if traits.has_groups:
+                return {"capabilities": [{"rpc": {"type": "CREATE_DELETE_GET_VOLUME_GROUP_SNAPSHOT"}}]}
+            case _:
+                return super()._describe(method)

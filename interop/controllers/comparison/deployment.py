@@ -1,0 +1,116 @@
+"""Chooses what a seed deploys: the capabilities and habits of the driver, and the flags of the sidecars."""
+
+from dataclasses import dataclass
+from random import Random
+
+GIB = 1 << 30
+ZONE = "topology.example.com/zone"
+RACK = "topology.example.com/rack"
+REGION = "topology.example.com/region"
+
+# The share of the drivers that have each capability
+CAPABILITIES = {
+    "CREATE_DELETE_VOLUME": 1.0,
+    "PUBLISH_UNPUBLISH_VOLUME": 0.85,
+    "PUBLISH_READONLY": 0.5,
+    "SINGLE_NODE_MULTI_WRITER": 0.5,
+    "EXPAND_VOLUME": 0.7,
+    "MODIFY_VOLUME": 0.75,
+    "CLONE_VOLUME": 0.8,
+    "CREATE_DELETE_SNAPSHOT": 0.85,
+    "LIST_SNAPSHOTS": 0.6,
+    "GET_SNAPSHOT": 0.3,
+    "GET_CAPACITY": 0.6,
+    "GET_VOLUME": 0.3,
+    "LIST_VOLUMES": 0.6,
+    "LIST_VOLUMES_PUBLISHED_NODES": 0.6,
+}
+
+
+@dataclass(frozen=True)
+class Traits:
+    """What the driver can do, and the choices that the CSI specification leaves to it."""
+
+    capabilities: list[str]
+    has_topology: bool
+    has_groups: bool
+    # ONLINE, OFFLINE, or empty if the driver does not say
+    expansion: str
+    expands_on_node: bool
+    # Sizes are rounded up to a multiple of this number.
+    size_unit: int
+    reports_volume_size: bool
+    reports_snapshot_size: bool
+    reports_maximum_size: bool
+    returns_contexts: bool
+    # In how many topology segments a volume is accessible, at most
+    replicas: int
+    # Whether a snapshot is ready in the first response, or only in the second
+    snapshots_at_once: bool
+
+    @classmethod
+    def choose(cls, random: Random) -> "Traits":
+        capabilities = [name for name, share in CAPABILITIES.items() if random.random() < share]
+        # The specification does not allow it alone.
+        if "PUBLISH_UNPUBLISH_VOLUME" not in capabilities:
+            capabilities = [name for name in capabilities if name != "LIST_VOLUMES_PUBLISHED_NODES"]
+        return cls(
+            capabilities=capabilities,
+            has_topology=random.random() < 0.7,
+            has_groups="CREATE_DELETE_SNAPSHOT" in capabilities and random.random() < 0.6,
+            expansion=random.choice(["ONLINE", "ONLINE", "OFFLINE", ""]),
+            expands_on_node=random.random() < (0.5 if "EXPAND_VOLUME" in capabilities else 0.8),
+            size_unit=random.choice([1, 1, 4096, GIB]),
+            reports_volume_size=random.random() < 0.8,
+            reports_snapshot_size=random.random() < 0.7,
+            reports_maximum_size=random.random() < 0.5,
+            returns_contexts=random.random() < 0.7,
+            replicas=random.choice([0, 1, 1, 2]),
+            snapshots_at_once=random.random() < 0.7,
+        )
+
+    def can(self, capability: str) -> bool:
+        return capability in self.capabilities
+
+    @property
+    def can_expand(self) -> bool:
+        return self.can("EXPAND_VOLUME") or self.expands_on_node
+
+    def rounded(self, size: int) -> int:
+        return -(-size // self.size_unit) * self.size_unit
+
+
+def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
+    """The flags of each sidecar that a chart would deploy for this driver."""
+
+    def some(*flags: str) -> list[str]:
+        return [flag for flag in flags if random.random() < 0.4]
+
+    def names(kind: str) -> list[str]:
+        return some(f"--{kind}-name-prefix=my-{kind}", f"--{kind}-name-uuid-length={random.choice([10, 16, 32])}")
+
+    provisioner = names("volume") + some(
+        "--extra-create-metadata",
+        f"--default-fstype={random.choice(['ext4', 'xfs'])}",
+        "--strict-topology",
+        "--immediate-topology=false",
+        "--controller-publish-readonly",
+        "--prevent-volume-mode-conversion=false",
+    )
+    if not traits.has_topology:
+        provisioner += some("--feature-gates=Topology=false")
+    if traits.can("GET_CAPACITY") and random.random() < 0.8:
+        provisioner += ["--enable-capacity", "--capacity-ownerref-level=-1", *some("--capacity-for-immediate-binding")]
+        provisioner += ["--kube-api-capacity-qps=200", "--kube-api-capacity-burst=200"]
+    flags = {
+        "provisioner": provisioner,
+        "attacher": ["--reconcile-sync=2s", *some("--default-fstype=ext3", "--max-entries=500")],
+    }
+    if traits.can_expand or traits.can("MODIFY_VOLUME"):
+        flags["resizer"] = some(
+            "--extra-modify-metadata", "--handle-volume-inuse-error=false", "--feature-gates=AnnotateFsResize=false"
+        )
+    if traits.can("CREATE_DELETE_SNAPSHOT"):
+        flags["snapshotter"] = names("snapshot") + names("groupsnapshot") + some("--extra-create-metadata")
+        flags["snapshotter"].append(f"--feature-gates=CSIVolumeGroupSnapshot={str(traits.has_groups).lower()}")
+    return flags

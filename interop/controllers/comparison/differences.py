@@ -1,0 +1,82 @@
+"""Finds the fields in which the records of the two sides differ."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from controllers.api import Json
+
+
+@dataclass
+class Record:
+    """What one side has done, with normalized names."""
+
+    # The distinct requests of each CSI method
+    calls: dict[str, list[Json]]
+    # By kind and name
+    objects: dict[tuple[str, str], Json]
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One field. A value is None if that side lacks the field, and the path is empty if it lacks the whole."""
+
+    # A CSI method or a kind of object
+    kind: str
+    name: str
+    path: tuple[str, ...]
+    upstream: Any
+    ours: Any
+    # The whole request or object, from upstream if that side has it
+    whole: Json = field(compare=False)
+
+    def __str__(self) -> str:
+        place = " ".join(filter(None, [self.kind, self.name])) + (f": {'.'.join(self.path)}" if self.path else "")
+        upstream, ours = (
+            "(none)" if it is None else json.dumps(it, ensure_ascii=False, sort_keys=True)
+            for it in (self.upstream, self.ours)
+        )
+        return f"{place}\n    upstream: {upstream}\n    ours:     {ours}"
+
+
+def compare(upstream: Record, ours: Record) -> Iterator[Difference]:
+    for method in sorted(upstream.calls.keys() | ours.calls.keys()):
+        for pair in pair_up(upstream.calls.get(method, []), ours.calls.get(method, [])):
+            request = pair[0] or pair[1] or {}
+            name = next((value for value in request.values() if isinstance(value, str)), "")
+            yield from (Difference(method, name, *found, request) for found in fields(*pair))
+    for key in sorted(upstream.objects.keys() | ours.objects.keys()):
+        pair = upstream.objects.get(key), ours.objects.get(key)
+        yield from (Difference(*key, *found, pair[0] or pair[1] or {}) for found in fields(*pair))
+
+
+def pair_up(upstream: list[Json], ours: list[Json]) -> Iterator[tuple[Json | None, Json | None]]:
+    """Gives each request that only one side has made the most similar request of the other side."""
+    only_upstream = [request for request in upstream if request not in ours]
+    only_ours = [request for request in ours if request not in upstream]
+    for request in only_upstream:
+        similar = min(only_ours, key=lambda other: distance(request, other), default=None)
+        if similar is not None:
+            only_ours.remove(similar)
+        yield request, similar
+    yield from ((None, request) for request in only_ours)
+
+
+def distance(first: Json, second: Json) -> int:
+    """Names and IDs are the strings at the top of a request, and count most."""
+    return sum(100 if len(path) == 1 and isinstance(value, str) else 1 for path, value, _ in fields(first, second))
+
+
+def fields(upstream: Any, ours: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
+    """Yields the path and both values of each field that differs. The order within a list counts."""
+    if upstream == ours:
+        return
+    if path and {type(upstream), type(ours)} == {dict, type(None)} and (upstream or ours):
+        upstream, ours = upstream or {}, ours or {}
+    if isinstance(upstream, dict) and isinstance(ours, dict):
+        first, second = cast(Json, upstream), cast(Json, ours)
+        for key in sorted(first.keys() | second.keys()):
+            yield from fields(first.get(key), second.get(key), (*path, key))
+    else:
+        yield path, upstream, ours
