@@ -30,16 +30,6 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
         yield Problem("convergence", f"a pod on {node} waits for {name(pv)} to leave another node", (name(pv),))
 
 
-def is_binder_behind(world: World) -> bool:
-    """Whether an object waits for the PV binder of Kubernetes, which the controllers cannot help."""
-    pvcs = {uid(it): it for it in world.view.all(PVC)}
-    for pv in world.view.all(PV):
-        pvc = pvcs.get(pv["spec"]["claimRef"]["uid"])
-        if phase(pv) == "Pending" or (phase(pv) == "Bound" and not pvc):
-            return True
-    return False
-
-
 def _pvc(world: World, pvc: Json) -> str:
     if phase(pvc) == "Pending":
         return "is not bound"

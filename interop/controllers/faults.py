@@ -71,8 +71,7 @@ class Faults:
             self.has_lost_etcd = True
             world.gateway.use_servers(PORTS[:1], keeps_connections=True)
             world.history.note("fault   server 2 has lost etcd, and gets no new connections", is_general=True)
-            for replica in world.replicas:
-                world.history.disturb(replica)
+            world.history.disturb("")
         if self.unready and not self.unready_roles():
             since = max(world.gateway.terms[role][-1].began for role in world.roles)
             if time.monotonic() > since + UNREADY_AFTER_HANDOVER:

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from typing import NoReturn
 
 from controllers.api import field as get
 from controllers.storage import Call
@@ -23,7 +24,7 @@ class Problem:
 
 @dataclass
 class Disturbance:
-    """The time during which a replica had a fault."""
+    """The time during which a replica had a fault. No replica means all replicas."""
 
     replica: str
     began: float
@@ -36,6 +37,20 @@ class History:
     lines: list[tuple[float, str, bool]] = field(default_factory=list)
     disturbances: list[Disturbance] = field(default_factory=list)
     violations: list[Problem] = field(default_factory=list)
+    # When a busy machine did not run the test. Its records are late then, and its driver does not respond.
+    stalls: list[Disturbance] = field(default_factory=list)
+
+    def record_stalls(self) -> NoReturn:
+        while True:
+            before = time.monotonic()
+            time.sleep(0.25)
+            if (after := time.monotonic()) > before + 1.25:
+                self.stalls.append(Disturbance("", before, after))
+                self.note(f"stall   the machine has not run the test for {after - before:.1f} s", is_general=True)
+
+    def slack(self, at: float) -> float:
+        """The seconds by which the records around a time can be late."""
+        return 2 + sum(it.ended - it.began for it in self.stalls if it.began - 10 < at < it.ended + 10)
 
     def note(self, text: str, *, is_general: bool = False) -> None:
         self.lines.append((time.monotonic(), text, is_general))
@@ -50,8 +65,8 @@ class History:
 
     def end_of_calm(self, replica: str, start: float) -> float:
         """When a replica has first had `CALM` seconds without a fault after `start`."""
-        for it in sorted(self.disturbances, key=lambda it: it.began):
-            if it.replica == replica and it.began < start + CALM:
+        for it in sorted([*self.disturbances, *self.stalls], key=lambda it: it.began):
+            if it.replica in (replica, "") and it.began < start + CALM:
                 start = max(start, it.ended)
         return start + CALM
 

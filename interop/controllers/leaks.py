@@ -95,7 +95,8 @@ def _excuse_attachment(world: World, disk: Disk, machine: str, attachment: str) 
     # A former leader must not detach.
     terms = pairwise(world.gateway.terms["attacher"])
     stops = _exits(world, call, "attacher") + [after.began for term, after in terms if term.replica == call.replica]
-    has_vanished = any(life.gone and life.began < end and call.began - 5 < life.gone < end + 1 for life in lives)
+    slack = world.history.slack(end)
+    has_vanished = any(life.gone and call.began - 2 * slack < life.gone < end + slack for life in lives)
     return FORGOTTEN_ATTACHMENT if has_vanished and _is_interrupted(world, call, stops) else ""
 
 
@@ -107,4 +108,4 @@ def _is_interrupted(world: World, call: Call, stops: list[float]) -> bool:
     """Whether the caller stopped after a call, before it had enough time without faults to clean up."""
     limit = world.history.end_of_calm(call.replica, call.ended or call.deadline)
     # The record of a call can be a little later than the stop of its caller.
-    return any(call.began - 0.5 < at < limit for at in stops)
+    return any(call.began - world.history.slack(call.began) < at < limit for at in stops)

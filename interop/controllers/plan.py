@@ -101,7 +101,7 @@ class Plan:
             operation_interval=rng.choice([0.3, 0.5, 0.8]),
             fault_interval=rng.choice([3, 6, 12]),
             loses_etcd=rng.random() < 0.2,
-            stays_slow=rng.random() < 0.3,
+            stays_slow=rng.random() < 0.45,
             stays_unready=rng.random() < 0.6 and layout is Layout.GATED_AGENT,
         )
 

@@ -22,8 +22,6 @@ ROLES = {
     "CreateSnapshot": "snapshotter",
     "DeleteSnapshot": "snapshotter",
 }
-# Seconds by which a busy machine may delay the record of a call or of a Lease
-SLACK = 2
 
 
 def check_call(world: World, call: Call) -> None:
@@ -47,22 +45,17 @@ def check_leaders(world: World) -> None:
     """Each call has to come from the holder of the Lease."""
     if not world.is_central:
         return
-    asked: set[tuple[str, str]] = set()
     for call in list(world.storage.calls):
         if not (role := ROLES.get(call.method)):
             continue
-        target = call.request.get("name") or call.request.get("volume_id") or call.request["snapshot_id"]
-        terms = pairwise([*world.gateway.terms.get(role, []), Term("", math.inf)])
-        leads = any(
-            term.replica == call.replica and term.began - SLACK < call.began < following.began + SLACK
-            for term, following in terms
-        )
-        if call.method == "CreateVolume":
-            # A former leader may repeat its own call, to learn whether the call made a disk.
-            if (call.replica, target) in asked:
-                continue
-            asked.add((call.replica, target))
-        if not leads:
+        slack, terms = world.history.slack(call.began), [*world.gateway.terms.get(role, []), Term("", math.inf)]
+        ends = [
+            following.began + slack
+            for term, following in pairwise(terms)
+            if term.replica == call.replica and term.began - slack < call.began
+        ]
+        if not ends or (ends[-1] < call.began and not _is_repetition(world, call, ends[-1])):
+            target = call.request.get("name") or call.request.get("volume_id") or call.request["snapshot_id"]
             text = f"replica {call.replica} called {call.method} for {target} without the Lease"
             world.history.violate(Problem("leadership", text, (target,)))
 
@@ -72,6 +65,19 @@ def check_logs(world: World) -> None:
         for line in container.log.read_text(errors="replace").splitlines():
             if "panicked at" in line or line.startswith("panic: "):
                 world.history.violate(Problem("panic", f"{container.log.stem}: {line}"))
+
+
+def _is_repetition(world: World, call: Call, end_of_term: float) -> bool:
+    """A former leader may repeat a CreateVolume for a deleted PVC, to learn whether its first call made a disk.
+
+    That first call may not have reached the driver.
+    """
+    return call.method == "CreateVolume" and any(
+        f"pvc-{uid(life.object)}" == call.request["name"]
+        and life.began < end_of_term
+        and (life.deleted or math.inf) < call.began + world.history.slack(call.began)
+        for life in world.view.lives(PVC)
+    )
 
 
 def _user_of_disk(world: World, call: Call, id: str) -> str:

@@ -30,6 +30,8 @@ TICK = 0.2
 STABLE = 3
 # Seconds for which the controllers may still remove a leak that has an excuse
 PATIENCE = 10
+# Seconds that one recovery may wait for the PV binder
+BINDER_LIMIT = 240
 
 
 class Seed:
@@ -45,16 +47,19 @@ class Seed:
 
     def run(self) -> None:
         world = self.world
+        threading.Thread(target=self.history.record_stalls, daemon=True).start()
         world.start()
         deadline = time.monotonic() + 120
         while world.is_central and not all(map(world.gateway.leader, world.roles)):
             expect(time.monotonic() < deadline, "no replica took the Leases within 120 s")
             self._tick()
-        self._disturb()
-        world.run_agenda(completely=True)
-        if self._recover("the faults stop"):
-            self.workload.delete_all()
-            self._recover("users have deleted all PVCs and VolumeSnapshots")
+        self.workload.populate()
+        if self._recover("users have created their first PVCs"):
+            self._disturb()
+            world.run_agenda(completely=True)
+            if self._recover("the faults stop"):
+                self.workload.delete_all()
+                self._recover("users have deleted all PVCs and VolumeSnapshots")
         safety.check_leaders(world)
         safety.check_logs(world)
 
@@ -64,8 +69,7 @@ class Seed:
     def _disturb(self) -> None:
         plan, start = self.world.plan, time.monotonic()
         rng = random.Random(f"times {plan.seed}")
-        # Some objects exist before the first fault.
-        operation, fault, end = start, start + 5, start + DURATION
+        operation, fault, end = start, start + rng.uniform(0, 5), start + DURATION
         lasting: float | None = start + rng.uniform(15, DURATION - LAST_PART)
         while (now := time.monotonic()) < end:
             if now > operation:
@@ -84,20 +88,26 @@ class Seed:
     def _recover(self, event: str) -> bool:
         """Returns whether everything has converged in time."""
         self.history.note(f"phase   {event}", is_general=True)
-        start = last_problem = time.monotonic()
-        while time.monotonic() < last_problem + STABLE:
+        # On a busy machine, the backlog of the PV binder must not count as a failure.
+        elapsed = binder_time = last_problem = 0.0
+        while elapsed < last_problem + STABLE:
+            start = time.monotonic()
             for _ in range(5):
                 self._tick()
             self.kubernetes.tidy_up()
             problems = [it for it in self._problems() if it.invariant not in self.ignored]
+            if self.world.view.binder_backlog():
+                binder_time += time.monotonic() - start
+                expect(binder_time < BINDER_LIMIT, "the PV binder is too slow; try fewer --jobs")
+            else:
+                elapsed += time.monotonic() - start
             if problems:
-                last_problem = time.monotonic()
-            if problems and last_problem > start + self.limit:
-                expect(not convergence.is_binder_behind(self.world), "the PV binder is too slow; try fewer --jobs")
+                last_problem = elapsed
+            if problems and elapsed > self.limit:
                 for problem in problems:
                     self.history.violate(problem)
                 return False
-        self.recovery = max(self.recovery, last_problem - start)
+        self.recovery = max(self.recovery, last_problem)
         return True
 
     def _problems(self) -> list[Problem]:

@@ -13,6 +13,8 @@ from harness.processes import Failure
 PVC, PV, ATTACHMENT = "PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment"
 SNAPSHOT, CONTENT = "VolumeSnapshot", "VolumeSnapshotContent"
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
+# With this annotation, the PV binder hands a PVC to the provisioner.
+PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 # The fields that the history shows
 SHOWN = {
     "phase": ("status", "phase"),
@@ -37,6 +39,8 @@ class Life:
     # Its last known state
     object: Json
     began: float
+    # When its deletion began, and when it ended
+    deleted: float | None = None
     gone: float | None = None
     # When a user removed its finalizers
     forced: float | None = None
@@ -71,12 +75,28 @@ class View:
             before = "" if life.object is new else describe(kind, life.object)
             if int(new["metadata"]["resourceVersion"]) > int(life.object["metadata"]["resourceVersion"]):
                 life.object = new
+            if life.deleted is None and (is_gone or not is_live(new)):
+                life.deleted = time.monotonic()
             if life.gone is None and is_gone:
                 life.gone = time.monotonic()
                 self._history.note(f"object  {kind} {short(name(new))} is gone")
             elif life.gone is None and (after := describe(kind, life.object)) != before:
                 self._history.note(f"object  {after}")
             return life
+
+    def binder_backlog(self) -> int:
+        """How many objects wait for the PV binder of Kubernetes. It has one worker for all seeds."""
+        pvcs = {uid(it): it for it in self.all(PVC)}
+        count = sum(
+            is_live(pvc) and phase(pvc) == "Pending" and not field(pvc, "metadata", "annotations", PROVISIONER)
+            for pvc in pvcs.values()
+        )
+        for pv in self.all(PV):
+            if pvc := pvcs.get(pv["spec"]["claimRef"]["uid"]):
+                count += phase(pvc) != "Bound" and is_live(pvc) and is_live(pv)
+            else:
+                count += phase(pv) != "Released"
+        return count
 
     def related(self, subjects: Iterable[str]) -> set[str]:
         """Adds the names and IDs of the objects that refer to the subjects, or that they refer to."""
@@ -95,6 +115,9 @@ class View:
         version = ""
         while True:
             for event in self._api.watch(kind, version, text):
+                # The cache of a busy API server has not caught up in time.
+                if event["type"] == "ERROR" and event["object"]["code"] == 504:
+                    break
                 if event["type"] == "ERROR":
                     raise Failure(f"the watch of {kind} failed: {event['object']}")
                 version = event["object"]["metadata"]["resourceVersion"]

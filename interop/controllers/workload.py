@@ -13,7 +13,9 @@ from controllers.view import ATTACHMENT, PV, PVC, SNAPSHOT, handle, is_live, nam
 from controllers.world import TIERS, Node, World, unless_outdated
 
 T = TypeVar("T")
-MAX_PVCS, MAX_SNAPSHOTS = 12, 5
+FIRST_PVCS, MAX_PVCS, MAX_SNAPSHOTS = 4, 12, 5
+# On a busy machine, more PVCs would only wait for the PV binder.
+MAX_BACKLOG = 3
 # The operations that a deployment with only provisioners has
 ON_NODES = {"create_pvc", "delete_pvc", "annotate", "delete_pv", "recreate_pvc", "recreate_pv", "lose_node"}
 ON_NODES |= {"force_delete_pvc", "force_delete_pv"}
@@ -42,6 +44,10 @@ class Workload:
             self.count += 1
             return
 
+    def populate(self) -> None:
+        for _ in range(FIRST_PVCS):
+            self._create_pvc()
+
     def delete_all(self) -> None:
         self.pods.clear()
         for kind in (SNAPSHOT, PVC):
@@ -49,17 +55,8 @@ class Workload:
                 self._delete(kind, it)
 
     def create_pvc(self, pvc_name: str = "", **spec: object) -> None:
-        self._require(len(self.view.all(PVC)) < MAX_PVCS)
-        classes = ["late"] * 4 + ["retain"]
-        # Without a scheduler to choose again, a PVC could wait for a dead node forever.
-        if not (self.world.is_central and self.world.plan.has_local_disks):
-            classes += ["immediate"] * 3
-        usual = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-        spec = usual | {"storageClassName": f"{self.world.namespace}-{self.rng.choice(classes)}"} | spec
-        pvc_name = pvc_name or f"data-{next(self._numbers):02}"
-        source = f" from {source}" if (source := field(spec, "dataSource", "name")) else ""
-        self._note(f"create {PVC} {pvc_name} of class {spec['storageClassName']}{source}")
-        self.world.create(PVC, pvc_name, spec=spec)
+        self._require(len(self.view.all(PVC)) < MAX_PVCS and self.view.binder_backlog() < MAX_BACKLOG)
+        self._create_pvc(pvc_name, **spec)
 
     def delete_pvc(self) -> None:
         self._delete(PVC, self._pick(PVC, is_live))
@@ -67,7 +64,7 @@ class Workload:
     def recreate_pvc(self) -> None:
         pvc = self._pick(PVC)
         self._force_delete(PVC, pvc)
-        self.create_pvc(name(pvc))
+        self._create_pvc(name(pvc))
 
     def force_delete_pvc(self) -> None:
         self._force_delete(PVC, self._pick(PVC))
@@ -199,6 +196,18 @@ class Workload:
                 del self.pods[pvc]
 
         self.world.later(self.rng.uniform(5, 20), delete)
+
+    def _create_pvc(self, pvc_name: str = "", **spec: object) -> None:
+        classes = ["late"] * 4 + ["retain"]
+        # Without a scheduler to choose again, a PVC could wait for a dead node forever.
+        if not (self.world.is_central and self.world.plan.has_local_disks):
+            classes += ["immediate"] * 3
+        usual = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        spec = usual | {"storageClassName": f"{self.world.namespace}-{self.rng.choice(classes)}"} | spec
+        pvc_name = pvc_name or f"data-{next(self._numbers):02}"
+        source = f" from {source}" if (source := field(spec, "dataSource", "name")) else ""
+        self._note(f"create {PVC} {pvc_name} of class {spec['storageClassName']}{source}")
+        self.world.create(PVC, pvc_name, spec=spec)
 
     def _copy(self, source: Json, **spec: str) -> None:
         # The source may be expanded before the copy is made.

@@ -100,7 +100,7 @@ class World:
                 if self.is_central:
                     flags += [*ELECTION, *topology, RECONCILE, SWEEP]
                 else:
-                    flags += [f"--state-dir={self._directory / replica.name}", "--enable-capacity=false"]
+                    flags += [f"--state-dir={self._directory / replica.name}"]
                 if plan.layout is Layout.GATED_AGENT:
                     flags += ["--gate-on-readiness", "--probe-interval=2s"]
                 replica.containers = dict.fromkeys(self.roles, pod.agent(self.roles, *flags))
