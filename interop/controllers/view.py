@@ -54,7 +54,9 @@ class View:
         self.kinds = [PVC, PV, ATTACHMENT, *([SNAPSHOT, CONTENT] if has_snapshots() else [])]
         for kind in self.kinds:
             text = "" if kind in (PVC, SNAPSHOT) else f'"{driver}"'
-            threading.Thread(target=self._follow, args=(kind, text), daemon=True).start()
+            # With an older etcd, the API server refuses a watch that has no version.
+            version = api.request("GET", f"{api.path(kind)}?limit=1")["metadata"]["resourceVersion"]
+            threading.Thread(target=self._follow, args=(kind, version, text), daemon=True).start()
 
     def all(self, kind: str) -> list[Json]:
         return [life.object for life in self.lives(kind) if life.gone is None]
@@ -111,8 +113,7 @@ class View:
             found.update(*(group for group in groups if group & found))
         return found
 
-    def _follow(self, kind: str, text: str) -> None:
-        version = ""
+    def _follow(self, kind: str, version: str, text: str) -> None:
         while True:
             for event in self._api.watch(kind, version, text):
                 # The cache of a busy API server has not caught up in time.
