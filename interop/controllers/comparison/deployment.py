@@ -112,5 +112,7 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
         )
     if traits.can("CREATE_DELETE_SNAPSHOT"):
         flags["snapshotter"] = names("snapshot") + names("groupsnapshot") + some("--extra-create-metadata")
+        # While its cache is late, csi-snapshotter can forget a snapshot until the next resync.
+        flags["snapshotter"].append("--resync-period=5s")
         flags["snapshotter"].append(f"--feature-gates=CSIVolumeGroupSnapshot={str(traits.has_groups).lower()}")
     return flags

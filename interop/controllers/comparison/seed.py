@@ -20,6 +20,8 @@ from controllers.comparison.workload import Action, Goal, Workload
 ROUND_LIMIT = 120
 # A difference counts when neither side has changed anything for this many seconds.
 PATIENCE = 15
+# On a busy machine, an upstream sidecar exits if the driver takes over a second to return its name.
+UPSTREAM_RESTARTS = 5
 
 
 class Stuck(Exception):
@@ -111,7 +113,7 @@ class Comparison:
 
     def _check_processes(self) -> None:
         self.mirror.check()
-        for container in (container for side in self.sides for container in side.pod.containers):
-            if container.exits:
-                last_line = "".join(container.log.read_text().splitlines()[-1:])
-                raise Stuck(f"{container.log.stem} exited with {container.exits[0][1]}: {last_line}")
+        for side in self.sides:
+            for container in side.pod.containers:
+                if len(container.exits) > (UPSTREAM_RESTARTS if side.is_upstream else 0):
+                    raise Stuck(f"{container.log.stem} exited with {container.exits[-1][1]}; see {container.log}")
