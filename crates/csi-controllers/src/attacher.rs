@@ -1,48 +1,51 @@
 //! Attaches volumes to nodes and detaches them: the job of external-attacher.
 
 mod comparison;
+mod detach;
 mod latest;
 mod node_ids;
 mod release;
+mod target;
+mod unconfirmed;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use csi_identity::ControllerCapability;
-use csi_proto::csi::v1::{ControllerPublishVolumeRequest, ControllerUnpublishVolumeRequest};
-use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
+use csi_proto::csi::v1::ControllerPublishVolumeRequest;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
+use kube::ResourceExt;
+use kube::api::Patch;
 use kube::runtime::watcher::Event;
-use kube::{Api, ResourceExt};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::latest::{Known, Latest};
 use self::node_ids::NodeIds;
+use self::target::{Disk, Target};
+use self::unconfirmed::Unconfirmed;
 use crate::api::error::Error;
-use crate::api::events::shorten;
 use crate::api::index::Index;
 use crate::api::key::Id;
-use crate::api::metadata::{change_finalizer, merge_finalizer};
+use crate::api::metadata::change_finalizer;
 use crate::api::names::object_name;
+use crate::api::objects::Api;
+use crate::api::text::one_line;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
 use crate::volumes::{access, secrets};
 
-/// The driver's name for a node, in case the node is gone when the volume has to be detached.
-const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
-
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let protected = Index::default();
     let (known, ours) = (protected.clone(), finalizer(&context.driver));
     watches.volumes.push(Box::new(move |event| {
         known.update(event, |volume| {
-            volume.finalizers().contains(&ours).then(|| Handle::of(volume).ok())?
+            volume.finalizers().contains(&ours).then(|| Disk::of(volume).ok())?
         });
     }));
     let attachments = Arc::new(Attachments {
@@ -51,20 +54,27 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
         latest: Mutex::default(),
         node_ids: NodeIds::default(),
         protected,
+        unconfirmed: Unconfirmed::default(),
     });
+    watches.needs_attachments = true;
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
     comparison::start(watches, Arc::clone(&attachments), queue.clone());
     release::start(context, watches);
     watches.attachments.push(Box::new(move |event| match event {
         Event::Apply(it) | Event::InitApply(it) => {
-            let needs_work = attachments.next_step(it) != Step::Nothing;
+            let is_abandoned = it.metadata.deletion_timestamp.is_some()
+                && attachments.unconfirmed.has(&it.name_any());
+            let needs_work = attachments.next_step(it) != Step::Nothing || is_abandoned;
             if attachments.latest.lock().see(it, needs_work) {
-                queue.set(Id::of(it), needs_work);
+                if is_attached(it) {
+                    attachments.unconfirmed.confirm(&it.name_any());
+                }
+                queue.see(it, needs_work);
             }
         }
         Event::Delete(it) => {
             attachments.latest.lock().forget(&Id::of(it));
-            queue.set(Id::of(it), false);
+            queue.set(Id::of(it), attachments.unconfirmed.has(&it.name_any()));
         }
         Event::Init => attachments.latest.lock().doubt_all(),
         Event::InitDone => attachments.latest.lock().end_list(),
@@ -80,37 +90,25 @@ enum Step {
 }
 
 fn next_step(attachment: &VolumeAttachment, driver: &Driver, is_lost: bool) -> Step {
-    let is_attached = attachment.status.as_ref().is_some_and(|status| status.attached);
     if !driver.owns_attachment(attachment) {
         return Step::Nothing;
     }
     if attachment.metadata.deletion_timestamp.is_none() {
-        return if is_attached && !is_lost { Step::Nothing } else { Step::Attach };
+        return if is_attached(attachment) && !is_lost { Step::Nothing } else { Step::Attach };
     }
     // Without it, the volume has never been attached, or is detached by now.
     let is_protected = attachment.finalizers().contains(&finalizer(driver));
     if is_protected { Step::Detach } else { Step::Nothing }
 }
 
+fn is_attached(attachment: &VolumeAttachment) -> bool {
+    attachment.status.as_ref().is_some_and(|status| status.attached)
+}
+
 /// Keeps a VolumeAttachment until its volume is detached, and a PersistentVolume as long as one needs
 /// it.
 fn finalizer(driver: &Driver) -> String {
     format!("external-attacher/{}", object_name(&driver.name))
-}
-
-/// What it takes to detach a volume. A PersistentVolume cannot change it.
-#[derive(Clone)]
-struct Handle {
-    id: Box<str>,
-    secret: Option<Box<SecretReference>>,
-}
-
-impl Handle {
-    fn of(volume: &PersistentVolume) -> Result<Self, Error> {
-        let (_, csi) = access::csi_volume(volume)?;
-        let secret = csi.controller_publish_secret_ref.map(Box::new);
-        Ok(Self { id: csi.volume_handle.into(), secret })
-    }
 }
 
 struct Attachments {
@@ -120,13 +118,55 @@ struct Attachments {
     latest: Mutex<Latest>,
     node_ids: NodeIds,
     /// PersistentVolumes that have our finalizer.
-    protected: Index<Handle>,
+    protected: Index<Disk>,
+    unconfirmed: Unconfirmed,
 }
 
 impl Worker for Attachments {
     const NAME: &str = "attachments";
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let name = &id.key.name;
+        let result = self.advance(id, attempts).await;
+        // The object is gone or needs nothing more, and yet no object has the result of a call.
+        if let Ok(()) | Err(Error::Gone) = result
+            && self.unconfirmed.has(name)
+        {
+            match self.attachments().get_opt(name).await? {
+                Some(attachment) if is_attached(&attachment) => self.unconfirmed.confirm(name),
+                Some(attachment) if self.next_step(&attachment) != Step::Nothing => {
+                    self.latest.lock().see(&attachment, true);
+                    return Err(Error::Conflict);
+                }
+                _ => {
+                    attempts.begin("detach", &())?;
+                    if let Some(target) = self.unconfirmed.get(name) {
+                        self.detach_unconfirmed(name, target, attempts).await?;
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    /// Kubernetes copies the error from the VolumeAttachment to the events of the pod.
+    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
+        let Context { config, events, .. } = &self.context;
+        let code = error.code().filter(|_| config.features.error_codes).map(|code| code as i32);
+        let (message, time) = (error.to_string(), Time(Timestamp::now()));
+        let value = json!({"message": one_line(&message), "time": time, "errorCode": code});
+        let field = if step == "detach" { "detachError" } else { "attachError" };
+        let saved = self.save(id, json!({field: value})).await;
+        // What does not come from the driver needs an operator, and there may be no pod.
+        if !matches!(saved, Err(Error::Gone)) && (saved.is_err() || error.code().is_none()) {
+            events.warning(id.reference::<VolumeAttachment>(&()), "AttachmentFailed", error);
+        }
+    }
+}
+
+impl Attachments {
+    /// Does the next step of the VolumeAttachment that has this name now.
+    async fn advance(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let known = self.latest.lock().take(&id.key.name);
         let attachment = match known {
             Known::Needs(attachment) => *attachment,
@@ -140,12 +180,12 @@ impl Worker for Attachments {
             Step::Nothing => attachment,
             Step::Attach => {
                 attempts.begin("attach", &attachment.metadata.uid)?;
-                self.attach(&attachment).await?
+                self.attach(&attachment, attempts).await?
             }
             Step::Detach => {
                 attempts.begin("detach", &attachment.metadata.uid)?;
                 self.latest.lock().begin_detach(&attachment);
-                self.detach(attachment).await?
+                self.detach(attachment, attempts).await?
             }
         };
         // The answer to our write can show a deletion that came during the call.
@@ -156,28 +196,16 @@ impl Worker for Attachments {
         Ok(())
     }
 
-    /// Kubernetes copies the error from the VolumeAttachment to the events of the pod.
-    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
-        let Context { config, events, .. } = &self.context;
-        let code = error.code().filter(|_| config.features.error_codes).map(|code| code as i32);
-        let (message, time) = (error.to_string(), Time(Timestamp::now()));
-        let value = json!({"message": shorten(&message), "time": time, "errorCode": code});
-        let field = if step == "detach" { "detachError" } else { "attachError" };
-        let saved = self.save(id, json!({field: value})).await;
-        // What does not come from the driver needs an operator, and there may be no pod.
-        if !matches!(saved, Err(Error::Gone)) && (saved.is_err() || error.code().is_none()) {
-            events.warning(id.reference::<VolumeAttachment>(&()), "AttachmentFailed", error);
-        }
-    }
-}
-
-impl Attachments {
     fn next_step(&self, attachment: &VolumeAttachment) -> Step {
         next_step(attachment, &self.context.driver, self.lost.lock().contains(&Id::of(attachment)))
     }
 
     /// Returns the attachment after the last write.
-    async fn attach(&self, attachment: &VolumeAttachment) -> Result<VolumeAttachment, Error> {
+    async fn attach(
+        &self,
+        attachment: &VolumeAttachment,
+        attempts: &Attempts,
+    ) -> Result<VolumeAttachment, Error> {
         let Context { client, driver, plugin, config, presence, .. } = &self.context;
         let (id, node) = (&Id::of(attachment), &attachment.spec.node_name);
         presence.check_ready()?;
@@ -189,6 +217,10 @@ impl Attachments {
         let name = volume.name_any();
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
+        }
+        if target::is_replaced(attachment, &volume) {
+            let advice = "delete this VolumeAttachment";
+            return Err(format!("PersistentVolume {name} has another disk now; {advice}").into());
         }
         let (spec, csi) = access::csi_volume(&volume)?;
         let node_id = self.node_ids.get(&self.context, node).await?;
@@ -203,7 +235,17 @@ impl Attachments {
             secrets: secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await?,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
-        self.protect(attachment, &request.node_id).await?;
+        let mut target = self.known_target(attachment, Disk::of(&volume)?);
+        target.add(request.node_id.clone());
+        // An earlier object with this name was for another disk. Kubernetes' own names rule that out.
+        let earlier = self.unconfirmed.get(&id.key.name);
+        if let Some(earlier) = earlier.filter(|earlier| earlier.disk.handle != target.disk.handle) {
+            self.detach_unconfirmed(&id.key.name, earlier, attempts).await?;
+        }
+        self.protect(attachment, &target).await?;
+        if !is_attached(attachment) {
+            self.unconfirmed.insert(attachment.name_any(), target);
+        }
 
         let answer = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
         // The patch is merged, so it has to remove the keys of an earlier answer.
@@ -213,63 +255,33 @@ impl Attachments {
         let context = (!context.is_empty()).then_some(context);
         let status = json!({"attached": true, "attachmentMetadata": context, "attachError": null});
         let saved = self.save(id, status).await?;
+        self.unconfirmed.confirm(&id.key.name);
         tracing::info!(volume = name, node, "volume attached");
         Ok(saved)
     }
 
+    /// The machines to which a disk may be attached for this VolumeAttachment, or for an earlier one
+    /// with its name.
+    fn known_target(&self, attachment: &VolumeAttachment, disk: Disk) -> Target {
+        let earlier = self.unconfirmed.get(&attachment.name_any());
+        let earlier = earlier.filter(|earlier| earlier.disk.handle == disk.handle);
+        let node_ids = earlier.map(|earlier| earlier.node_ids).unwrap_or_default();
+        let mut target = Target { disk, node_ids };
+        target::recorded_node_ids(attachment).into_iter().for_each(|node_id| target.add(node_id));
+        target
+    }
+
     /// Saves what is needed to detach the volume. Fails if the VolumeAttachment has changed.
-    async fn protect(&self, attachment: &VolumeAttachment, node_id: &str) -> Result<(), Error> {
+    async fn protect(&self, attachment: &VolumeAttachment, target: &Target) -> Result<(), Error> {
         let mut metadata = attachment.metadata.clone();
         change_finalizer(&mut metadata, &finalizer(&self.context.driver), true);
         let patch = Patch::Merge(json!({"metadata": {
             "resourceVersion": metadata.resource_version,
             "finalizers": metadata.finalizers,
-            "annotations": {NODE_ID: node_id},
+            "annotations": target.annotations(),
         }}));
-        let saved =
-            self.attachments().patch(&attachment.name_any(), &PatchParams::default(), &patch).await;
+        let saved = self.attachments().patch(&attachment.name_any(), &patch).await;
         saved.map(drop).map_err(Error::of_change)
-    }
-
-    /// Returns the attachment as it is afterwards, unless it is gone.
-    async fn detach(&self, mut attachment: VolumeAttachment) -> Result<VolumeAttachment, Error> {
-        let Context { client, plugin, driver, .. } = &self.context;
-        let node = &attachment.spec.node_name;
-        if driver.can(ControllerCapability::PublishUnpublishVolume) {
-            let name = attachment.spec.source.persistent_volume_name.as_deref();
-            let handle = match name.and_then(|name| self.protected.get(name)) {
-                Some(handle) => handle,
-                None => Handle::of(&self.volume(&attachment, false).await?)?,
-            };
-            let node_id = self
-                .node_ids
-                .get(&self.context, node)
-                .await?
-                .or(attachment.annotations().get(NODE_ID).cloned());
-            let node_id =
-                node_id.ok_or_else(|| format!("node {node} is gone, and its ID is not known"))?;
-            let request = ControllerUnpublishVolumeRequest {
-                volume_id: handle.id.into(),
-                node_id,
-                // Without it, a driver could look in another account and find nothing attached.
-                secrets: secrets::read(client, handle.secret.as_deref()).await?,
-                ..ControllerUnpublishVolumeRequest::default()
-            };
-            plugin.call(plugin.controller().controller_unpublish_volume(request)).await?;
-        }
-        tracing::info!(
-            volume = attachment.spec.source.persistent_volume_name,
-            node,
-            "volume detached"
-        );
-        // In the other order, the next look at it would detach the volume a second time.
-        merge_finalizer(client, &attachment, &finalizer(driver), false).await?;
-        change_finalizer(&mut attachment.metadata, &finalizer(driver), false);
-        if attachment.finalizers().is_empty() {
-            return Ok(attachment);
-        }
-        let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
-        self.save(&Id::of(&attachment), status).await
     }
 
     /// The volume that has to be attached. Without a name if a pod describes it.
@@ -304,7 +316,7 @@ impl Attachments {
         let mut refusal = None;
         if protects {
             let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
-            match volumes.patch(name, &PatchParams::default(), &patch).await {
+            match volumes.patch(name, &patch).await {
                 Ok(volume) => return Ok(volume),
                 Err(error) => refusal = Some(Error::of_change(error)),
             }
@@ -320,8 +332,7 @@ impl Attachments {
 
     async fn save(&self, id: &Id, status: Value) -> Result<VolumeAttachment, Error> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        let saved =
-            self.attachments().patch_status(&id.key.name, &PatchParams::default(), &patch).await;
+        let saved = self.attachments().patch_status(&id.key.name, &patch).await;
         saved.map_err(Error::of_change)
     }
 

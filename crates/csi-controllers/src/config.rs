@@ -13,6 +13,10 @@ use csi_identity::AgentOptions;
 pub(crate) use self::features::Features;
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
+/// As in external-attacher and external-resizer.
+const RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
+const RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
+
 /// Most fields have the name of their flag, whose help says what they do.
 #[derive(Debug)]
 pub(crate) struct Config {
@@ -35,6 +39,7 @@ pub(crate) struct Config {
     pub(crate) kube_api_burst: NonZeroU32,
     pub(crate) retry_interval_start: Duration,
     pub(crate) longest_backoff: Duration,
+    pub(crate) resync_period: Duration,
     pub(crate) gate_on_readiness: bool,
     pub(crate) probe_interval: Duration,
     timeout: Option<Duration>,
@@ -126,6 +131,7 @@ impl Config {
         let owner_level = settings.capacity_ownerref_level;
         let digits = |length: i64| length.try_into().ok();
         let given = |text: Option<String>| text.filter(|it| !it.is_empty());
+        let resync_period = Some(settings.resync_period).filter(|period| !period.is_zero());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut config = Self {
             deployment,
@@ -144,10 +150,13 @@ impl Config {
             kube_api_qps: settings.kube_api_qps,
             kube_api_burst: settings.kube_api_burst,
             retry_interval_start: settings.retry_interval_start,
-            longest_backoff: match settings.resync_period {
-                Duration::ZERO => settings.retry_interval_max,
-                period => period.min(settings.retry_interval_max),
-            },
+            longest_backoff: settings
+                .retry_interval_max
+                .min(resync_period.unwrap_or(RESYNC_PERIOD)),
+            resync_period: resync_period.unwrap_or(match deployment {
+                Deployment::Node => RESYNC_PERIOD_ON_NODE,
+                Deployment::Single | Deployment::Replicas => RESYNC_PERIOD,
+            }),
             gate_on_readiness: settings.gate_on_readiness,
             probe_interval: settings.probe_interval,
             timeout: settings.timeout.or((!is_default).then_some(agent.timeout)),

@@ -2,9 +2,10 @@
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 
-use crate::api::pages::for_each;
+use crate::api::objects::{Api, Object};
+use crate::api::pages::Pages;
 use crate::api::snapshots::{Content, Kind};
 
 /// A PersistentVolume or a VolumeSnapshotContent of a CSI driver.
@@ -27,13 +28,25 @@ pub struct Known {
 pub async fn inventory(client: Client, mut handle: impl FnMut(Known)) -> kube::Result<()> {
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let add = |volume| of_volume(volume).into_iter().for_each(&mut handle);
-    for_each(&volumes, ListParams::default(), add).await?;
+    for_each(&volumes, add).await?;
     let contents = Api::<Content>::all_with(client, &Kind::Single);
-    match for_each(&contents, ListParams::default(), |it| handle(of_content(it))).await {
+    match for_each(&contents, |it| handle(of_content(it))).await {
         // The CRDs are not installed.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => result,
     }
+}
+
+/// Fails at an object that cannot be parsed, because its volume would look unused.
+async fn for_each<K: Object>(objects: &Api<K>, mut handle: impl FnMut(K)) -> kube::Result<()> {
+    let mut pages = Pages::new(objects, ListParams::default());
+    while let Some(mut page) = pages.next().await? {
+        if let Some(unreadable) = page.unreadable.pop() {
+            return Err(unreadable.into());
+        }
+        page.items.into_iter().for_each(&mut handle);
+    }
+    Ok(())
 }
 
 fn of_volume(volume: PersistentVolume) -> Option<Known> {

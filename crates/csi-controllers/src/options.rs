@@ -155,6 +155,16 @@ impl Controller {
         controllers.contains(&self)
     }
 
+    /// As in `--controllers`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Attacher => "attacher",
+            Self::Provisioner => "provisioner",
+            Self::Resizer => "resizer",
+            Self::Snapshotter => "snapshotter",
+        }
+    }
+
     /// Name of the Lease, as the sidecar of Kubernetes with this job has it.
     pub(crate) fn lease(self, driver: &str) -> String {
         match self {

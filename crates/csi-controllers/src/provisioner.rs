@@ -18,6 +18,7 @@ use std::io;
 use std::sync::Arc;
 
 use kube::Client;
+use tokio::time::Instant;
 
 use self::classes::Classes;
 use self::orphans::Orphans;
@@ -54,8 +55,9 @@ impl Provisioner {
         }
     }
 
-    pub(crate) fn on_handover(&self) {
-        self.orphans.begin(self.unfinished.claims());
+    /// No other replica has led until the time `led_until`.
+    pub(crate) fn on_handover(&self, led_until: Instant) {
+        self.orphans.begin(self.unfinished.claims(), led_until);
     }
 
     /// Notices the claims that go after a handover.
@@ -81,5 +83,11 @@ impl Provisioner {
         shortage::start(context, watches, &classes);
         deletion::start(context, watches);
         capacity::start(context, watches, self.capacity_client.clone(), classes, locations);
+    }
+}
+
+impl Drop for Provisioner {
+    fn drop(&mut self) {
+        self.unfinished.forget_except(&[]);
     }
 }

@@ -12,12 +12,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kube::Client;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::api::client::Server;
 use crate::api::events::Events;
+use crate::api::watch::{Pace, Session};
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
 use crate::runtime::context::{Busy, Context};
+use crate::runtime::health::Health;
 use crate::runtime::leader::{Candidate, unique_identity};
 use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
@@ -30,16 +33,21 @@ use crate::{Controller, attacher, resizer, snapshotter};
 
 /// How long a stop waits for running calls. A pod has 30 seconds.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+/// How long a stop waits for the release of a Lease.
+const RELEASE_LIMIT: Duration = Duration::from_secs(5);
+const IS_STUCK: &str = "the controller is stuck";
 
 /// What outlasts restarts of the driver and changes of the leader.
 pub(crate) struct Replica {
     pub(crate) config: Arc<Config>,
+    pub(crate) server: Arc<Server>,
     pub(crate) client: Client,
     /// Leases have to be renewed in time, however busy the controllers are.
     pub(crate) lease_client: Client,
     pub(crate) plugin: Plugin,
     pub(crate) presence: Presence,
     pub(crate) stats: Stats,
+    pub(crate) health: Health,
     pub(crate) provisioner: Provisioner,
     pub(crate) space: Arc<SpaceChanges>,
     pub(crate) stop: watch::Receiver<bool>,
@@ -57,15 +65,18 @@ impl Replica {
                 _ = join_all(leads) => return,
             }
         }
+        // Without a Lease, nobody else can take the work of a stuck controller.
+        let is_stuck = Notify::new();
         tokio::select! {
-            never = self.work(controllers, Busy::default()) => match never {},
+            never = self.work(controllers, Busy::default(), &is_stuck) => match never {},
             () = self.stopped() => {}
         }
     }
 
     /// Runs a controller whenever this replica holds its Lease.
     async fn lead(&self, controller: &Controller, identity: &str) {
-        let Self { config, presence, .. } = self;
+        let Self { config, presence, health, .. } = self;
+        let controllers = slice::from_ref(controller);
         let mut candidate = Candidate::new(self.lease_client.clone(), identity, config, presence);
         loop {
             let driver = tokio::select! {
@@ -78,7 +89,7 @@ impl Replica {
             let has_orphans = is_provisioner && self.provisioner.may_have_orphans();
             let has_other_led = tokio::select! {
                 never = self.finish_orphans(&driver), if has_orphans => match never {},
-                has_other_led = candidate.acquire(&lease) => has_other_led,
+                has_other_led = candidate.acquire(&lease, |reason| health.set(controllers, reason)) => has_other_led,
                 () = presence.gone(&driver.name) => continue,
                 () = self.stopped() => return,
             };
@@ -86,16 +97,17 @@ impl Replica {
                 self.provisioner.on_lead(has_other_led);
             }
 
-            let (busy, successor) = (Busy::default(), Notify::new());
+            let (busy, successor, is_stuck) = (Busy::default(), Notify::new(), Notify::new());
             let drained = async {
                 let reason = tokio::select! {
                     () = self.stopped() => "stopping",
                     () = presence.gone(&driver.name) => "the driver is gone",
                     () = self.can_hand_over(&successor, &busy) => "the driver is not ready",
+                    () = is_stuck.notified() => IS_STUCK,
                 };
                 busy.drain().await;
                 if is_provisioner {
-                    self.provisioner.on_handover();
+                    self.provisioner.on_handover(Instant::now());
                 }
                 reason
             };
@@ -106,13 +118,28 @@ impl Replica {
             };
             let reason = tokio::select! {
                 biased;
-                () = candidate.keep(&successor) => continue,
+                () = candidate.keep(&successor) => {
+                    if is_provisioner {
+                        self.provisioner.on_handover(candidate.renewed());
+                    }
+                    continue;
+                }
                 reason = drained => reason,
                 () = too_late => return,
-                never = self.work(slice::from_ref(controller), busy.clone()) => match never {},
+                never = self.work(controllers, busy.clone(), &is_stuck) => match never {},
             };
-            if config.features.release_on_exit || !*self.stop.borrow() {
-                candidate.release(reason).await;
+            if reason == IS_STUCK {
+                candidate.step_back();
+            }
+            let limit = config.leader_election_renew_deadline;
+            if !*self.stop.borrow() {
+                tokio::select! {
+                    () = candidate.release(reason, limit) => continue,
+                    () = self.stopped() => {}
+                }
+            }
+            if config.features.release_on_exit {
+                candidate.release(reason, limit.min(RELEASE_LIMIT)).await;
             }
         }
     }
@@ -130,7 +157,7 @@ impl Replica {
 
     async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
         tracing::info!("some volumes are unfinished; this replica finishes those whose claim goes");
-        let mut watches = Watches::new(self.client.clone(), Arc::clone(driver));
+        let mut watches = self.watches(driver);
         let events = self.events(driver);
         let context = self.context(Controller::Provisioner, driver, events, Busy::default());
         self.provisioner.finish_orphans(&context, &mut watches);
@@ -138,8 +165,8 @@ impl Replica {
     }
 
     /// Runs some controllers, and starts them again if the driver comes back with other capabilities.
-    async fn work(&self, controllers: &[Controller], busy: Busy) -> Infallible {
-        let Self { client, presence, .. } = self;
+    async fn work(&self, controllers: &[Controller], busy: Busy, is_stuck: &Notify) -> Infallible {
+        let Self { presence, health, .. } = self;
         loop {
             let driver = presence.driver(|_| true).await;
             let node = driver.node().map(|node| &node.name);
@@ -150,7 +177,8 @@ impl Replica {
                 tracing::warn!("{limit}");
             }
             let events = self.events(&driver);
-            let mut watches = Watches::new(client.clone(), Arc::clone(&driver));
+            let mut watches = self.watches(&driver);
+            let session = watches.session.clone();
             for &controller in controllers {
                 let context = &self.context(controller, &driver, events.clone(), busy.clone());
                 match controller {
@@ -166,9 +194,16 @@ impl Replica {
             };
             tokio::select! {
                 never = watches.run() => match never {},
+                never = health.follow(controllers, &session, is_stuck) => match never {},
                 () = changed => tracing::info!("the driver has changed"),
             }
         }
+    }
+
+    fn watches(&self, driver: &Arc<Driver>) -> Watches {
+        let pace = if driver.node().is_some() { Pace::NODE } else { Pace::CLUSTER };
+        let session = Session::new(Arc::clone(&self.server), pace, self.config.resync_period);
+        Watches::new(self.client.clone(), session, Arc::clone(driver))
     }
 
     fn events(&self, driver: &Driver) -> Events {

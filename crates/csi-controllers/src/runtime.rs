@@ -1,6 +1,7 @@
 //! What runs a controller: queues, watches, leader election, and calls to the driver.
 
 pub(crate) mod context;
+pub(crate) mod health;
 pub(crate) mod leader;
 pub(crate) mod peers;
 pub(crate) mod plugin;

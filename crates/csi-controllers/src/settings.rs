@@ -43,7 +43,7 @@ pub struct Settings {
     /// Wait at most this long after a failure
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = interval, help_heading = ALL)]
     pub retry_interval_max: Duration,
-    /// Retry all that has failed at least this often; 0 leaves it to the retry intervals
+    /// Read all objects again and retry what has failed this often; 0 means 10m, and a node reads each hour
     #[arg(long, visible_alias = "resync", value_name = "TIME", default_value = "0", value_parser = time, help_heading = ALL)]
     pub resync_period: Duration,
     /// Limit the requests to the API server per second [default: no limit]

@@ -11,18 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::ControllerCapability;
+use kube::Resource;
 use kube::api::ListParams;
 use kube::runtime::watcher::Event;
-use kube::{Api, Resource};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::content::Step;
 use self::worker::Snapshots;
 use crate::api::error::Error;
-use crate::api::key::Id;
 use crate::api::names::MANAGED_BY;
+use crate::api::objects::Api;
 use crate::api::snapshots::{Content, Kind};
-use crate::api::watch::{Start, watch};
+use crate::api::watch::{Start, Vitals, Watch};
 use crate::runtime::context::Context;
 use crate::runtime::peers::Peers;
 use crate::runtime::queue::Queue;
@@ -63,36 +63,48 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
         if let Event::Apply(content) | Event::InitApply(content) = event
             && !matches!(content.next_step(&driver), Step::Nothing | Step::Adopt)
         {
-            queue.add(Id::of(content));
+            queue.see(content, true);
         }
     };
     // csi-snapshotter has no right to read volumes or nodes.
     let adopts = context.driver.node().is_some() && !context.config.node_deployment;
     let adoption = adopts.then(|| adoption::start(watches, Arc::clone(&snapshots)));
     let peers = adopts.then(|| watches.peers());
+    // Many charts have no permissions for groups.
+    let has_snapshots = context.driver.can(ControllerCapability::CreateDeleteSnapshot);
+    let (session, is_essential) =
+        (watches.session.clone(), has_snapshots && versions == [Kind::Single]);
     watches.spawn(async move {
-        let kind = wait_for_crds(&snapshots.context, versions, peers).await;
+        let vitals = session.register(&Content::plural(&versions[0]), is_essential);
+        let kind = wait_for_crds(&snapshots.context, versions, peers, vitals).await;
         snapshots.set_kind(kind);
-        let contents = Api::all_with(snapshots.context.client.clone(), &kind);
+        let watch = |labels, start, listener| {
+            let watch = Watch { objects: snapshots.contents(), labels, start, is_essential };
+            watch.run(session.clone(), listener)
+        };
         let Some(node) = snapshots.context.driver.node() else {
-            return watch(contents, None, Start::List, Box::new(listener)).await;
+            return watch(None, Start::List, Box::new(listener)).await;
         };
         let [own, unlabelled] =
             [format!("{MANAGED_BY}={}", node.name), format!("!{MANAGED_BY}")].map(Some);
-        let own = watch(contents.clone(), own, Start::Stream, Box::new(listener.clone()));
+        let own = watch(own, Start::Stream, Box::new(listener.clone()));
         let Some(adoption) = adoption else { return own.await };
         let both = Box::new(move |event: &_| {
             listener(event);
             adoption(event);
         });
-        tokio::join!(own, watch(contents, unlabelled, Start::Stream, both)).0
+        tokio::join!(own, watch(unlabelled, Start::Stream, both)).0
     });
 }
 
-async fn wait_for_crds(context: &Context, versions: &[Kind], peers: Option<Peers>) -> Kind {
-    let mut logged = String::new();
+async fn wait_for_crds(
+    context: &Context,
+    versions: &[Kind],
+    peers: Option<Peers>,
+    vitals: Arc<Vitals>,
+) -> Kind {
     loop {
-        let mut problem = None;
+        let (start, mut problem) = (Instant::now(), None);
         for kind in versions {
             let contents = Api::<Content>::all_with(context.client.clone(), kind);
             match contents.list(&ListParams::default().limit(1)).await.map_err(Error::from) {
@@ -107,20 +119,21 @@ async fn wait_for_crds(context: &Context, versions: &[Kind], peers: Option<Peers
                 }
             }
         }
-        if let Some(problem) = problem.filter(|problem| problem.to_string() != logged) {
+        if let Some(problem) = problem.as_ref().filter(|problem| vitals.fail(start, problem)) {
             let text = format!("not managing {} for now: {problem}", Content::plural(&versions[0]));
-            // Many charts have no rights for groups.
+            // A chart without permissions for groups is normal.
             if matches!(problem, Error::MissingApi(_)) || versions != [Kind::Single] {
                 tracing::info!("{text}");
             } else {
                 tracing::warn!("{text}");
             }
-            logged = problem.to_string();
         }
         let [interval, per_node] = POLL_INTERVAL;
         // Most clusters never get groups.
-        sleep(if versions == [Kind::Single] { interval } else { interval * 6 }).await;
-        if let Some(peers) = &peers {
+        let is_blocking = vitals.problem().is_some_and(|problem| problem.is_blocking);
+        let interval = if versions == [Kind::Single] { interval } else { interval * 6 };
+        sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
+        if let Some(peers) = peers.as_ref().filter(|_| !is_blocking) {
             sleep(peers.turn(per_node).await).await;
         }
     }

@@ -20,6 +20,7 @@ use crate::api::error::with_causes;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
 use crate::replica::Replica;
+use crate::runtime::health::Health;
 use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
@@ -125,14 +126,14 @@ pub async fn start_with(
             runtime.block_on(run_until(&config, &server, &monitor, &stats, &plugin, stop))
         };
         while !*stopped.borrow() {
-            match catch_unwind(AssertUnwindSafe(run)) {
+            let reason = match catch_unwind(AssertUnwindSafe(run)) {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => {
-                    let error = with_causes(&error);
-                    tracing::error!("controllers failed, starting them again: {error}");
-                }
-                Err(_) => tracing::error!("controllers panicked, starting them again"),
-            }
+                Ok(Err(error)) => format!("controllers failed: {}", with_causes(&error)),
+                Err(_) => "controllers panicked".to_owned(),
+            };
+            tracing::error!("{reason}; starting them again");
+            config.controllers.iter().for_each(|it| stats.set_stuck(it.name(), true));
+            monitor.set_controller_problem(Some(reason));
             thread::sleep(BACKOFF);
         }
     })?;
@@ -238,14 +239,19 @@ async fn run_controllers(
     };
     let plugin = Plugin::new(plugin.endpoint.clone(), config.start_timeout(), monitor.metrics());
     let (presence, follow) = Presence::follow(&plugin, config, monitor);
+    let provisioner = Provisioner::open(config, capacity_client)?;
+    let health = Health::new(monitor.clone(), stats.clone(), Arc::clone(server));
+    health.set(&config.controllers, None);
     let replica = Replica {
         config: Arc::clone(config),
+        server: Arc::clone(server),
+        health,
         client,
         lease_client: connect(None, config.kube_api_burst)?,
         plugin: plugin.clone(),
         presence,
         stats: stats.clone(),
-        provisioner: Provisioner::open(config, capacity_client)?,
+        provisioner,
         space: Arc::default(),
         stop,
     };

@@ -33,6 +33,10 @@ struct Store {
     /// Counts up to end all watches.
     epoch: u64,
     faults: Vec<Fault>,
+    /// A resource whose watches send nothing.
+    stalled: Option<&'static str>,
+    /// Whether a watch from version 0 fails.
+    has_old_etcd: bool,
     /// Resources and API groups that the server does not have.
     missing: Vec<&'static str>,
     requests: Vec<String>,
@@ -82,6 +86,21 @@ impl ApiServer {
     /// Behaves like a cluster without a resource such as `csinodes`, or without an API group.
     pub(crate) fn remove_api(&self, name: &'static str) {
         self.lock().missing.push(name);
+    }
+
+    pub(crate) fn stall(&self, plural: Option<&'static str>) {
+        self.lock().stalled = plural;
+        self.changed.send_replace(());
+    }
+
+    pub(crate) fn use_old_etcd(&self) {
+        self.lock().has_old_etcd = true;
+    }
+
+    /// Goes back to an earlier resource version, as after a restore of etcd. The objects stay.
+    pub(crate) fn rewind(&self, version: usize) {
+        self.lock().log.truncate(version);
+        self.end_watches(false);
     }
 
     pub(crate) fn heal(&self) {
@@ -217,6 +236,9 @@ impl ApiServer {
         if store.epoch != epoch {
             return None;
         }
+        if store.stalled == Some(plural) {
+            return Some(None);
+        }
         if *next < store.oldest {
             *next = store.oldest;
             let status = status(410, "Expired", "too old resource version");
@@ -284,6 +306,9 @@ async fn handle(
     }
     if is_watch {
         let from = query.get("resourceVersion").and_then(|it| it.parse().ok()).unwrap_or(0);
+        if from == 0 && server.lock().has_old_etcd {
+            return failure(500, "InternalError", "RequestWatchProgress is disabled");
+        }
         return server.watch(plural, &labels, from);
     }
 
@@ -333,7 +358,11 @@ async fn handle(
             object["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
             server.put(plural, object)
         }
-        _ => return failure(404, "NotFound", "not found"),
+        _ => {
+            let mut status = status(404, "NotFound", "not found");
+            status["details"] = json!({"name": name});
+            return (StatusCode::NOT_FOUND, axum::Json(status)).into_response();
+        }
     };
     match fault {
         Some((code, _)) => failure(code, "", "the answer is lost"),

@@ -2,10 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use csi_identity::{Agent, AgentOptions};
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::Status;
 
 use crate::api_server::Fault;
@@ -310,7 +307,7 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
     let parameters = json!({key("name"): "${pvc.annotations['key']}", key("namespace"): "default"});
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.run_controllers();
-    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 2).await;
+    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 1).await;
     let expression =
         json!({"key": crate::driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     cluster.api.put(
@@ -337,26 +334,19 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
 #[tokio::test]
 async fn metrics_have_the_names_of_the_go_sidecar() {
     let cluster = Cluster::start().await;
-    let options =
-        AgentOptions { http_endpoint: Some("127.0.0.1:0".into()), ..AgentOptions::default() };
-    let agent = Agent::bind(cluster.plugin.endpoint.clone(), options).await.unwrap();
-    let address = agent.http_address().unwrap();
-    cluster.run_with(agent.metrics());
-    tokio::spawn(agent.run_until(std::future::pending()));
+    let endpoints = cluster.run_with_agent().await;
 
     cluster.create_claim("good", &[]);
     cluster.create_claim("bad", &[("selector", json!({}))]);
     eventually("a volume", || cluster.is_bound("good")).await;
     eventually("an event", || cluster.events("ProvisioningFailed").len() == 1).await;
-    let mut connection = TcpStream::connect(address).await.unwrap();
-    connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    connection.read_to_string(&mut text).await.unwrap();
+    let text = endpoints.get("/metrics").await;
     for line in [
         "controller_persistentvolumeclaim_provision_total{class=\"disk\",source=\"\"} 1",
         "controller_persistentvolumeclaim_provision_failed_total{class=\"disk\",source=\"\"} 1",
         "controller_persistentvolumeclaim_provision_duration_seconds_count{class=\"disk\",source=\"\"} 1",
         "csi_controller_waiting{controller=\"claims\",namespace=\"default\",name=\"bad\"} 1",
+        "csi_controller_queue_length{queue=\"claims\"} 1",
         "csistoragecapacities_desired_goal 1",
         "csi_sidecar_operations_seconds_count{driver_name=\"disk.acme.io\",method_name=\"/csi.v1.Controller/CreateVolume\",grpc_status_code=\"OK\"} 1",
     ] {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use csi_controllers::Controller;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http::{Request, Response, Version};
@@ -15,7 +15,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client};
+use kube::Client;
 use parking_lot::Mutex;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::pem::PemObject;
@@ -146,6 +146,14 @@ fn answer(request: &Seen) -> Response<Body> {
         Seen { token, .. } if token == "Bearer old" => (401, Body::empty()),
         Seen { uri, .. } if uri.contains("watch=true") => (200, Body::from_stream(endless(""))),
         Seen { uri, .. } if uri.contains("nodes") => (200, Body::from_stream(endless("{"))),
+        Seen { uri, .. } if uri.contains("csi-identity-check") => (500, Body::empty()),
+        Seen { uri, .. } if uri.contains("secrets") => {
+            let megabyte = Ok::<_, Infallible>(Bytes::from(vec![b' '; 1 << 20]));
+            (200, Body::from_stream(stream::repeat(megabyte)))
+        }
+        Seen { uri, .. } if uri.contains("persistentvolumeclaims") => {
+            (200, Body::from(r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#))
+        }
         _ => (200, Body::empty()),
     };
     Response::builder().status(status).body(body).unwrap()
@@ -264,6 +272,34 @@ async fn quiet_watches_share_a_connection_until_it_dies() {
 }
 
 #[tokio::test]
+async fn watches_leave_a_connection_whose_server_cannot_read() {
+    let (server, mut cluster) =
+        (Server::start("server", HTTP2).await, crate::Cluster::start().await);
+    let mut config = kube::Config::new(server.url.parse().unwrap());
+    config.root_cert = Some(vec![certificate("ca").to_vec()]);
+    cluster.options.api_server = Some(config);
+    cluster.options.controllers = vec![Controller::Resizer];
+    cluster.options.cluster = Some(Default::default());
+    cluster.run_controllers();
+    let connections = |part: &str| -> Vec<usize> {
+        let seen = server.seen.lock();
+        seen.iter().filter(|it| it.uri.contains(part)).map(|it| it.connection).collect()
+    };
+    crate::eventually("a second watch", || connections("watch=true").len() > 1).await;
+    let watches = connections("watch=true");
+    assert_eq!(connections("csi-identity-check")[0], watches[0]);
+    assert_ne!(watches[0], watches[1]);
+}
+
+#[tokio::test]
+async fn a_response_has_a_size_limit() {
+    let server = Server::start("server", HTTP2).await;
+    let request = Request::get("/secrets").body(Vec::new()).unwrap();
+    let error = server.client(json!({})).await.request_text(request).await.unwrap_err();
+    assert!(error.to_string().ends_with("more than 64 MiB"), "{error}");
+}
+
+#[tokio::test]
 async fn without_http2_watches_are_short() {
     let server = Server::start("server", HTTP1).await;
     let client = server.client(json!({})).await;
@@ -280,7 +316,8 @@ async fn lists_and_calls_have_a_limit() {
     let server = Server::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     call(&client).await.unwrap();
-    let (list, took) = fast(Api::<Node>::all(client.clone()).list(&Default::default())).await;
+    let (list, took) =
+        fast(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap())).await;
     assert!(list.unwrap_err().to_string().ends_with("stopped for 30s") && took < NOTICED);
     call(&client).await.unwrap();
     server.freeze.notify_waiters();

@@ -33,6 +33,8 @@ struct State {
     volumes: BTreeMap<String, i64>,
     /// Node by name of the volume.
     attached: BTreeMap<String, String>,
+    /// Volume and node of each ControllerUnpublishVolume.
+    detached: Vec<[String; 2]>,
     /// The last ones of any volume.
     attributes: HashMap<String, String>,
     /// By name.
@@ -113,6 +115,10 @@ impl Driver {
 
     pub(crate) fn is_attached(&self, volume: &str) -> bool {
         self.lock().attached.contains_key(volume)
+    }
+
+    pub(crate) fn detached(&self) -> Vec<[String; 2]> {
+        self.lock().detached.clone()
     }
 
     /// Detaches a volume without updating its VolumeAttachment.
@@ -213,7 +219,11 @@ impl Controller for Driver {
     ) -> Result<Response<ControllerUnpublishVolumeResponse>, Status> {
         let mut state = self.lock();
         state.calls.push("ControllerUnpublishVolume");
-        state.attached.remove(&request.get_ref().volume_id);
+        let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
+            request.into_inner();
+        state.attached.retain(|volume, node| (&*volume, &*node) != (&volume_id, &node_id));
+        state.detached.push([volume_id, node_id]);
+        state.secrets = secrets;
         Ok(Response::new(ControllerUnpublishVolumeResponse {}))
     }
 

@@ -14,19 +14,25 @@ mod leaders;
 mod migration;
 mod missing_apis;
 mod nodes;
+mod outages;
 mod readiness;
+mod replacements;
 mod settings;
 mod snapshots;
 mod status;
+mod teams;
 mod waiting;
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
 use csi_controllers::{Controller, Options, Settings};
-use csi_identity::{ControllerCapability, Endpoint, Metrics, Monitor};
+use csi_identity::{Agent, AgentOptions, ControllerCapability, Endpoint, Metrics, Monitor};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
@@ -92,13 +98,23 @@ impl Cluster {
 
     /// Runs the controllers until they are aborted, which is like a crash.
     fn run_controllers(&self) -> AbortHandle {
-        self.run_with(Metrics::default())
+        self.run_with(Monitor::new(self.plugin.endpoint.clone(), LIMIT, Metrics::default()))
     }
 
-    fn run_with(&self, metrics: Metrics) -> AbortHandle {
+    /// Runs the controllers next to an agent with health and metrics.
+    async fn run_with_agent(&self) -> Endpoints {
+        let http_endpoint = Some("127.0.0.1:0".into());
+        let options = AgentOptions { http_endpoint, ..AgentOptions::default() };
+        let agent = Agent::bind(self.plugin.endpoint.clone(), options).await.unwrap();
+        let address = agent.http_address().unwrap();
+        self.run_with(agent.monitor());
+        tokio::spawn(agent.run_until(std::future::pending()));
+        Endpoints(address)
+    }
+
+    fn run_with(&self, monitor: Monitor) -> AbortHandle {
         let (plugin, options) = (self.plugin.clone(), self.options.clone());
-        let (monitor, settings) =
-            (Monitor::new(plugin.endpoint.clone(), LIMIT, metrics), self.settings.clone());
+        let settings = self.settings.clone();
         let run = async move {
             let result = csi_controllers::run_with(monitor, &plugin, options, settings).await;
             panic!("{result:?}");
@@ -176,6 +192,28 @@ impl Cluster {
     /// Volumes that the controllers still have to finish.
     fn unfinished(&self) -> usize {
         std::fs::read_dir(self.folder.path().join("unfinished-volumes")).unwrap().count()
+    }
+}
+
+/// The HTTP port of an agent.
+struct Endpoints(SocketAddr);
+
+impl Endpoints {
+    /// The whole response.
+    async fn get(&self, path: &str) -> String {
+        let (mut connection, mut text) = (TcpStream::connect(self.0).await.unwrap(), String::new());
+        connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+        connection.read_to_string(&mut text).await.unwrap();
+        text
+    }
+
+    async fn wait_for(&self, path: &str, part: &str) {
+        let check = async {
+            while !self.get(path).await.contains(part) {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(LIMIT, check).await.unwrap_or_else(|_| panic!("not in time: {part} at {path}"));
     }
 }
 

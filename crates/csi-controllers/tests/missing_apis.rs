@@ -104,9 +104,10 @@ async fn status_names_a_missing_api_and_reads_the_others() {
     assert_eq!(report.unchecked, [NO_CSI_NODES]);
     assert_eq!((&*report.drivers[0].name, report.drivers[0].registered), ("disk.acme.io", None));
 
+    // Every cluster has nodes.
     api.remove_api("nodes");
     let error = csi_controllers::status::read(client, None, LIMIT).await.unwrap_err();
-    assert!(error.to_string().contains("does not serve nodes in v1"), "{error}");
+    assert!(error.to_string().contains("a proxy or gateway"), "{error}");
 }
 
 #[tokio::test]

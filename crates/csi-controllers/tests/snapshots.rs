@@ -182,7 +182,7 @@ async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
     };
     let is_taken = |name| !cluster.api.get(CONTENTS, name).unwrap()["metadata"]["labels"].is_null();
     cluster.run_controllers();
-    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 2).await;
+    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 1).await;
     ["gone", "first", "second"].into_iter().for_each(put_volume);
     put_content("first");
     eventually("the node knows its volumes", || is_taken("first")).await;

@@ -79,7 +79,7 @@ async fn what_keeps_a_volume_from_being_attached_or_detached() {
 
     cluster.driver.fail([Status::permission_denied("x".repeat(1200))]);
     cluster.api.put("secrets", secret.clone());
-    eventually("as much as fits", || message("attachError").trim_matches('"').len() == 1024).await;
+    eventually("as much as fits", || message("attachError").contains("xx [...] xx")).await;
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
 
     cluster.api.delete("secrets", "attach");

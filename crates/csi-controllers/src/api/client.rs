@@ -5,34 +5,35 @@ mod error;
 mod kubeconfig;
 mod login;
 mod proxy;
+mod refusal;
 mod throttle;
 mod tls;
 mod transport;
 
 use std::env;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::header::{HeaderValue, USER_AGENT};
-use kube::api::{PostParams, Request};
 use kube::client::ConfigExt;
 use kube::client::retry::RetryPolicy;
-use kube::{Api, Client, Config, Resource};
+use kube::{Client, Config};
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use tower::limit::ConcurrencyLimitLayer;
 use tower::retry::RetryLayer;
 use tower::timeout::TimeoutLayer;
 use tower::{BoxError, ServiceBuilder};
 
+pub(crate) use self::body::is_too_large;
 pub use self::error::ConnectError;
 pub use self::kubeconfig::find_cluster;
 use self::login::Login;
 use self::proxy::Proxy;
 pub(crate) use self::throttle::Throttle;
 use self::tls::Tls;
-use self::transport::Transport;
+use self::transport::{Purpose, Transport};
 
 /// Its first part is the field manager of what we write.
 const AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
@@ -51,7 +52,7 @@ const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_s
 ///
 /// It asks as often as there is work, and less often if the server wants it. It obeys the proxy and
 /// the impersonation of a kubeconfig, and `HTTPS_PROXY` and `NO_PROXY`. A login plugin runs at the
-/// first request.
+/// first request. A response, or one event of a watch, can have up to 64 MiB.
 pub fn connect(config: Config) -> kube::Result<Client> {
     Server::new(config)?.client(FEW_REQUESTS, None)
 }
@@ -70,6 +71,9 @@ pub(crate) struct Server {
     tls: Tls,
     proxy: Option<Proxy>,
     login: Login,
+    /// Counts up when all calls should use new connections.
+    reconnections: AtomicU64,
+    has_responded: AtomicBool,
 }
 
 impl Server {
@@ -88,7 +92,8 @@ impl Server {
         // Passwords and `auth-provider` are left to kube.
         let user = &mut config.auth_info;
         (user.token, user.token_file, user.exec) = (None, None, None);
-        Ok(Arc::new(Self { config, tls, proxy, login }))
+        let (reconnections, has_responded) = Default::default();
+        Ok(Arc::new(Self { config, tls, proxy, login, reconnections, has_responded }))
     }
 
     /// Finds out whether there are credentials, without a request.
@@ -102,9 +107,37 @@ impl Server {
         at_once: usize,
         throttle: Option<Throttle>,
     ) -> kube::Result<Client> {
-        let (config, transport) = (&self.config, Arc::new(Transport::new(Arc::clone(self))));
+        self.build(Purpose::Any, at_once, throttle)
+    }
+
+    /// A client whose other requests also use the connection of its watches.
+    pub(crate) fn client_for_watches(self: &Arc<Self>) -> Client {
+        let client = self.build(Purpose::Watches, MANY_REQUESTS, None);
+        client.expect("only the settings can cause an error, and `check` has tried them")
+    }
+
+    /// Makes the later calls of all clients use new connections.
+    pub(crate) fn reconnect(&self) {
+        self.reconnections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Whether an API server has ever served or refused a request of this process.
+    pub(crate) fn has_responded(&self) -> bool {
+        self.has_responded.load(Ordering::Relaxed)
+    }
+
+    fn build(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        at_once: usize,
+        throttle: Option<Throttle>,
+    ) -> kube::Result<Client> {
+        let (config, transport) =
+            (&self.config, Arc::new(Transport::new(Arc::clone(self), purpose)));
         let [first, longest] = RETRY_AFTER;
-        let retries = RetryPolicy::new(first, longest, RETRIES, true)
+        // A watch has its own backoff, and a check must not take a busy server for a sick one.
+        let retries = if purpose == Purpose::Watches { 0 } else { RETRIES };
+        let retries = RetryPolicy::new(first, longest, retries, true)
             .map_err(|it| kube::Error::Service(it.into()))?;
         let throttle = Arc::new(throttle.map(Mutex::new));
         let wait = move |request| {
@@ -128,15 +161,4 @@ impl Server {
             .service_fn(move |request| Arc::clone(&transport).send(request));
         Ok(Client::new(service, &config.default_namespace))
     }
-}
-
-/// Creates an object, without the work of parsing the answer.
-pub(crate) async fn create<K: Resource + Clone + Serialize>(
-    objects: &Api<K>,
-    object: &K,
-) -> kube::Result<()> {
-    let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
-    let request = Request::new(objects.resource_url()).create(&PostParams::default(), body);
-    let client = objects.clone().into_client();
-    client.request_text(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
 }

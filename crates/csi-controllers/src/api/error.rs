@@ -9,8 +9,11 @@ use tonic::Code;
 
 use crate::api::cause::Cause;
 use crate::api::missing::is_missing_api;
+use crate::api::text::one_line;
 
 /// Why the work on an object did not finish, and so what happens next.
+///
+/// Its text can contain what users have written, so it is shown as one line of limited length.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// The object is gone, and the work with it.
@@ -23,25 +26,25 @@ pub(crate) enum Error {
     #[error("waiting for the next attempt")]
     Paused,
     /// The API server is away or in trouble. Try again soon, however long that lasts.
-    #[error("{0}")]
+    #[error("{}", one_line(.0))]
     Unreachable(String),
     /// Nothing is wrong, but something takes time. Ask again after a backoff.
     #[error("{0}")]
     Pending(&'static str),
     /// Report it, and try again after a backoff.
-    #[error("{0}")]
+    #[error("{}", one_line(.0))]
     Failed(String),
     /// The same, because another object is not ready. `status` needs the cause.
-    #[error("{1}")]
+    #[error("{}", one_line(.1))]
     Blocked(Cause, String),
-    /// The same, because of a missing right.
-    #[error("API server: {0}")]
+    /// The same, because of a missing RBAC permission.
+    #[error("API server: {}", one_line(.0))]
     Forbidden(String),
     /// The same, because the cluster is too old for an API or does not have its CRD.
-    #[error("{0}")]
+    #[error("{}", one_line(.0))]
     MissingApi(String),
     /// The same, because of the driver's answer.
-    #[error("{code}: {1}", code = code_name(*.0))]
+    #[error("{}: {}", code_name(*.0), one_line(.1))]
     Driver(Code, String),
 }
 
@@ -68,6 +71,7 @@ impl From<kube::Error> for Error {
                 Self::refused(&status)
             }
             kube::Error::BuildRequest(error) => Self::Failed(with_causes(&error)),
+            kube::Error::SerdeError(error) => Self::Failed(error.to_string()),
             error => Self::Unreachable(format!("API server: {}", with_causes(&error))),
         }
     }

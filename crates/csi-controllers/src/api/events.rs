@@ -8,18 +8,18 @@ use std::sync::Once;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, Client};
+use kube::Client;
+use kube::api::{ListParams, Patch};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::api::cause::{self, Cause};
-use crate::api::client::create;
 use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::api::text::one_line;
 
-/// Limits of the API server, in bytes.
+/// The limit of the API server, in bytes.
 const MAX_NAME: usize = 253;
-const MAX_NOTE: usize = 1024;
 /// Further events are dropped, as by the sidecars. Half of the room is kept for warnings.
 const MAX_WAITING: usize = 2000;
 
@@ -76,15 +76,10 @@ impl Events {
         reason: &'static str,
         text: &str,
     ) {
-        let (text, time) = (shorten(text).to_owned(), Time(Timestamp::now()));
+        let (text, time) = (one_line(text), Time(Timestamp::now()));
         // A warning is in the log too, and comes again with the next attempt.
         _ = self.0.try_send(Note { about, kind, cause, reason, text, time });
     }
-}
-
-/// As much of a message as the API server takes in an event or a status.
-pub(crate) fn shorten(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MAX_NOTE)]
 }
 
 struct Writer {
@@ -104,10 +99,13 @@ impl Writer {
             Err(kube::Error::Api(status))
                 if status.code == 403 && !status.message.contains("being terminated") =>
             {
-                self.refused
-                    .call_once(|| tracing::warn!("cannot write events: {}", status.message));
+                self.refused.call_once(|| {
+                    tracing::warn!("cannot write events: {}", one_line(&status.message));
+                });
             }
-            Err(error) => tracing::debug!(event.reason, %error, "cannot write an event"),
+            Err(error) => {
+                tracing::debug!(event.reason, "cannot write an event: {}", Error::from(error));
+            }
         }
     }
 
@@ -150,7 +148,7 @@ async fn publish(client: Client, event: &Event) -> kube::Result<()> {
     let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
     let name = event.metadata.name.as_deref().unwrap_or_default();
     let events = Api::<Event>::namespaced(client, namespace);
-    match create(&events, event).await {
+    match events.add(event).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {}
         result => return result,
     }
@@ -160,5 +158,5 @@ async fn publish(client: Client, event: &Event) -> kube::Result<()> {
     let count = old.and_then(|event| event.count).unwrap_or(1) + 1;
     let patch = json!({"count": count, "lastTimestamp": Time(Timestamp::now())});
     let patch = Patch::Merge(patch);
-    events.patch(name, &PatchParams::default(), &patch).await.map(drop)
+    events.patch(name, &patch).await.map(drop)
 }

@@ -47,6 +47,10 @@ impl<V: Clone> Index<V> {
         self.0.lock().is_complete
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.lock().values.len()
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<V> {
         self.0.lock().values.get(name).cloned()
     }
@@ -63,6 +67,11 @@ impl<V: Clone> Index<V> {
     /// For an object whose deletion the watch has not shown.
     pub(crate) fn remove(&self, name: &str) {
         self.0.lock().values.remove(name);
+    }
+
+    /// Goes through the names and values.
+    pub(crate) fn for_each(&self, mut handle: impl FnMut(&str, &V)) {
+        self.0.lock().values.iter().for_each(|(name, value)| handle(name, value));
     }
 
     pub(crate) fn values(&self) -> Vec<V> {

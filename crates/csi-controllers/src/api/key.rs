@@ -4,11 +4,11 @@ use std::fmt;
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::{Api, Client, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
+use kube::{Client, Resource, ResourceExt};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::Error;
+use crate::api::objects::{Api, Object};
 
 /// Where an object is. Objects that belong to no namespace have an empty one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
@@ -52,10 +52,7 @@ impl Id {
     /// Reads the object, which has a namespace. It is gone too if another one has its name now.
     pub(crate) async fn read<K>(&self, client: &Client) -> Result<K, Error>
     where
-        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-            + Clone
-            + DeserializeOwned
-            + fmt::Debug,
+        K: Object<DynamicType = (), Scope = NamespaceResourceScope>,
     {
         let object =
             Api::<K>::namespaced(client.clone(), &self.key.namespace).get(&self.key.name).await?;

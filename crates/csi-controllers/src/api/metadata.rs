@@ -1,16 +1,14 @@
 //! Changes the metadata of objects that others change at the same time.
 
-use std::fmt::Debug;
-
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
+use kube::api::{ApiResource, DynamicObject, Patch};
 use kube::core::PartialObjectMeta;
-use kube::{Api, Client, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
+use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
 
 use crate::api::error::Error;
 use crate::api::key::Id;
+use crate::api::objects::{Api, Object};
 
 /// Sets whether an object of a built-in kind has a finalizer. The API server merges the lists, so this
 /// takes one request and has no conflicts.
@@ -21,7 +19,7 @@ pub(crate) async fn merge_finalizer<K>(
     is_wanted: bool,
 ) -> Result<(), Error>
 where
-    K: Resource<DynamicType = ()> + Clone + Debug,
+    K: Object<DynamicType = ()>,
 {
     if object.finalizers().iter().any(|it| it == finalizer) == is_wanted {
         return Ok(());
@@ -29,11 +27,7 @@ where
     let field = if is_wanted { "finalizers" } else { "$deleteFromPrimitiveList/finalizers" };
     let patch = Patch::Strategic(json!({"metadata": {"uid": object.uid(), field: [finalizer]}}));
     let objects = Api::<PartialObjectMeta<K>>::all(client.clone());
-    match objects
-        .patch(&object.name_any(), &PatchParams::default(), &patch)
-        .await
-        .map_err(Error::of_change)
-    {
+    match objects.patch(&object.name_any(), &patch).await.map_err(Error::of_change) {
         Err(Error::Gone) if is_wanted => Err(Error::Conflict),
         Ok(_) | Err(Error::Gone) => Ok(()),
         Err(error) => Err(error),
@@ -51,7 +45,7 @@ pub(crate) async fn set_finalizer<K>(
     is_wanted: bool,
 ) -> Result<(), Error>
 where
-    K: Resource + Clone + Debug + DeserializeOwned,
+    K: Object,
 {
     loop {
         let Some(mut object) = objects.get_opt(name).await? else { return Ok(()) };
@@ -66,7 +60,7 @@ where
             "resourceVersion": resource_version,
             "finalizers": finalizers,
         }});
-        if is_written(objects.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await)? {
+        if is_written(objects.patch(name, &Patch::Merge(patch)).await)? {
             return Ok(());
         }
     }
@@ -89,7 +83,7 @@ pub(crate) async fn update<K: Resource<DynamicType = ()>>(
         if object.metadata.uid != *uid || !change(&mut object.metadata) {
             return Ok(false);
         }
-        if is_written(objects.replace(&key.name, &PostParams::default(), &object).await)? {
+        if is_written(objects.replace(&key.name, &object).await)? {
             return Ok(true);
         }
     }

@@ -3,11 +3,7 @@
 //! The API server returns 404 for both, and its message for a missing API names nothing. So the
 //! client replaces that message, while it still knows the path of the request.
 
-use std::fmt::Debug;
-
-use kube::Api;
 use kube::core::Status;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
 /// The cause that marks a replaced response. The response keeps the usual code and reason.
@@ -28,16 +24,18 @@ const SNAPSHOT_GROUPS: [&str; 2] = ["snapshot.storage.k8s.io", "groupsnapshot.st
 /// Returns a new body for a 404 response if it is about a whole API. `path` is the request's path,
 /// without the path in the server's URL.
 pub(super) fn explain(path: &str, body: &[u8]) -> Option<String> {
-    if !is_about_path(body) {
-        return None;
-    }
     let (api, plural) = resource(path)?;
     let group = api.split('/').next().unwrap_or_default();
+    if !is_about_path(body, group) {
+        return None;
+    }
     let advice = match VERSIONS.iter().find(|known| (known.0, known.1) == (api.as_str(), plural)) {
         Some((.., version)) => format!("; this API needs Kubernetes {version} or later"),
         None if SNAPSHOT_GROUPS.contains(&group) => {
             format!("; install the CRD {plural}.{group} from a current external-snapshotter")
         }
+        // Every cluster has the other resources of these groups, so a gateway has responded.
+        None if ["v1", "storage.k8s.io"].contains(&group) => return None,
         None => String::new(),
     };
     let status = json!({
@@ -57,29 +55,19 @@ pub(crate) fn is_missing_api(status: &Status) -> bool {
     status.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == CAUSE)
 }
 
-/// Like [`Api::get_opt`], but a missing API is an error. Use it where a user is told that the object
-/// does not exist.
-pub(crate) async fn get_if_exists<K>(objects: &Api<K>, name: &str) -> kube::Result<Option<K>>
-where
-    K: Clone + DeserializeOwned + Debug,
-{
-    match objects.get(name).await {
-        Err(kube::Error::Api(status)) if status.is_not_found() && !is_missing_api(&status) => {
-            Ok(None)
-        }
-        result => result.map(Some),
-    }
-}
-
 /// The server returns plain text for an unknown group, and a Status for an unknown resource in a
 /// known group. The Status of a missing object or namespace has a name.
-fn is_about_path(body: &[u8]) -> bool {
+fn is_about_path(body: &[u8], group: &str) -> bool {
     match serde_json::from_slice::<Status>(body) {
         Ok(status) => {
             status.message == "the server could not find the requested resource"
                 && status.details.is_none_or(|details| details.name.is_empty())
         }
-        Err(_) => body.trim_ascii() == b"404 page not found",
+        // Gateways that are written in Go use the same words, and every cluster has these groups.
+        Err(_) => {
+            body.trim_ascii() == b"404 page not found"
+                && !["storage.k8s.io", "coordination.k8s.io"].contains(&group)
+        }
     }
 }
 

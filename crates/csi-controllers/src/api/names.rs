@@ -32,6 +32,10 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
 
 /// Parameters of classes with this prefix tell Kubernetes something. The others are for the driver.
 pub(crate) const RESERVED: &str = "csi.storage.k8s.io/";
+/// Labels and annotations that only csi-identity writes.
+pub(crate) const OWN_PREFIX: &str = "csi-identity/";
+/// On a VolumeAttachment: the driver's ID of the node, as it was at the last attach.
+pub(crate) const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 /// On a claim: its StorageClass. It has been a field for a long time, but this still comes first.
 pub(crate) const STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 /// On a claim: the driver that has to create its volume. The second is the older name.

@@ -1,23 +1,53 @@
 //! Reads long lists from the API server.
 
-use std::fmt::Debug;
-
-use kube::Api;
 use kube::api::ListParams;
-use serde::de::DeserializeOwned;
+
+use crate::api::client::is_too_large;
+use crate::api::objects::{Api, Object};
+use crate::api::parse::Page;
 
 /// Objects that are in memory at the same time.
 pub(crate) const PAGE_SIZE: u32 = 100;
 
-/// Goes through all objects that match a query.
-pub(crate) async fn for_each<K>(
+/// A list that is being read.
+pub(crate) struct Pages<'a, K> {
+    objects: &'a Api<K>,
+    /// None after the last page.
+    query: Option<ListParams>,
+}
+
+impl<'a, K: Object> Pages<'a, K> {
+    pub(crate) fn new(objects: &'a Api<K>, query: ListParams) -> Self {
+        Self { objects, query: Some(query.limit(PAGE_SIZE)) }
+    }
+
+    /// Logs the objects that cannot be parsed.
+    pub(crate) async fn next(&mut self) -> kube::Result<Option<Page<K>>> {
+        let Some(mut query) = self.query.take() else { return Ok(None) };
+        let page = loop {
+            match (self.objects.list(&query).await, &mut query.limit) {
+                // One team's large objects must not hide those of other teams.
+                (Err(error), Some(limit)) if is_too_large(&error) && *limit > 1 => {
+                    *limit = limit.div_ceil(4);
+                }
+                (page, _) => break page?,
+            }
+        };
+        for unreadable in &page.unreadable {
+            tracing::warn!("skipping one of the {}: {unreadable}", self.objects.plural());
+        }
+        let token = page.metadata.continue_.as_deref().filter(|token| !token.is_empty());
+        self.query = token.map(|token| query.continue_token(token));
+        Ok(Some(page))
+    }
+}
+
+/// Goes through all objects that match a query and can be parsed.
+pub(crate) async fn for_each<K: Object>(
     objects: &Api<K>,
     query: ListParams,
     mut handle: impl FnMut(K),
-) -> kube::Result<()>
-where
-    K: Clone + DeserializeOwned + Debug,
-{
+) -> kube::Result<()> {
     let never = |object| {
         handle(object);
         false
@@ -25,24 +55,17 @@ where
     any(objects, query, never).await.map(drop)
 }
 
-/// The same, until one is wanted. Returns whether there was one.
-pub(crate) async fn any<K>(
+/// Like [`for_each`], until an object is wanted. Returns whether there was one.
+pub(crate) async fn any<K: Object>(
     objects: &Api<K>,
     query: ListParams,
     mut is_wanted: impl FnMut(K) -> bool,
-) -> kube::Result<bool>
-where
-    K: Clone + DeserializeOwned + Debug,
-{
-    let mut page = query.limit(PAGE_SIZE);
-    loop {
-        let list = objects.list(&page).await?;
-        if list.items.into_iter().any(&mut is_wanted) {
+) -> kube::Result<bool> {
+    let mut pages = Pages::new(objects, query);
+    while let Some(page) = pages.next().await? {
+        if page.items.into_iter().any(&mut is_wanted) {
             return Ok(true);
         }
-        match list.metadata.continue_.filter(|token| !token.is_empty()) {
-            Some(token) => page = page.continue_token(&token),
-            None => return Ok(false),
-        }
     }
+    Ok(false)
 }

@@ -1,33 +1,41 @@
-//! Watches objects without keeping them, and starts again when a watch breaks.
+//! Watches objects without keeping them, and knows whether a watch is current.
 //!
-//! The client notices a dead connection, and ends the watch with an error.
+//! Each wait has a limit. A broken watch resumes at its last version, and a resync reads all objects
+//! again from time to time, so that lost work is found. kube's `watcher` has no resync, and stops for
+//! good at an object that it cannot parse.
+
+mod changes;
+mod session;
 
 use std::convert::Infallible;
-use std::fmt::Debug;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt};
-use kube::api::{WatchEvent, WatchParams};
-use kube::runtime::watcher::{self, Config, Event, watcher};
-use kube::{Api, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
-use tokio::time::sleep;
+use kube::Client;
+use kube::api::{ListParams, WatchParams};
+use kube::runtime::watcher::Event;
+use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::changes::Changes;
+pub(crate) use self::session::{Pace, Problem, Session, Vitals};
 use crate::api::error::Error;
-use crate::api::lean::Lean;
-use crate::api::pages::PAGE_SIZE;
+use crate::api::objects::{Api, Object};
+use crate::api::pages::Pages;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(5);
 /// A missing API comes only with an upgrade of the cluster, or with a new CRD.
 const LONGEST_BACKOFF_WITHOUT_API: Duration = Duration::from_secs(60);
+/// How much later than its timeout the end of a watch may arrive.
+const GRACE: Duration = Duration::from_secs(10);
+/// After a failure, only an event or a regular end proves that a watch works. So the next one is short.
+const PROOF_SECONDS: u32 = 5;
 
 /// It must not block.
 pub(crate) type Listener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
 
 /// How a watch gets the objects that exist already.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Start {
     /// From a list in pages, between `Init` and `InitDone`. Before Kubernetes 1.34, etcd serves it.
     List,
@@ -36,140 +44,251 @@ pub(crate) enum Start {
     Stream,
 }
 
-/// Calls the listener with each event. After a break, it may get objects that have not changed.
-pub(crate) async fn watch<K>(
-    objects: Api<Lean<K>>,
-    labels: Option<String>,
-    start: Start,
+/// What to watch.
+pub(crate) struct Watch<K> {
+    pub(crate) objects: Api<K>,
+    pub(crate) labels: Option<String>,
+    pub(crate) start: Start,
+    /// Whether the controller cannot work without this watch.
+    pub(crate) is_essential: bool,
+}
+
+impl<K: Object> Watch<K> {
+    /// Calls the listener with each event. After a break or a resync, the listener also gets objects
+    /// that have not changed.
+    pub(crate) async fn run(self, session: Session, listener: Listener<K>) -> Infallible {
+        let mut rewinds = session.rewinds();
+        let vitals = session.register(self.objects.plural(), self.is_essential);
+        let mut watcher = Watcher {
+            watch: self,
+            session,
+            vitals,
+            listener,
+            version: None,
+            synced: Instant::now(),
+            objects: 0,
+            heard: Instant::now(),
+            most_listed: 0,
+            refusals: 0,
+            backoff: FIRST_BACKOFF,
+        };
+        loop {
+            tokio::select! {
+                () = watcher.attempt() => {}
+                _ = rewinds.changed() => watcher.set_version(None),
+            }
+        }
+    }
+}
+
+struct Watcher<K> {
+    watch: Watch<K>,
+    session: Session,
+    vitals: Arc<Vitals>,
     listener: Listener<K>,
-) -> Infallible
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    let plural = objects.resource_url().rsplit('/').next().unwrap_or_default();
-    let mut retry = Retry { plural, backoff: FIRST_BACKOFF, logged: String::new() };
-    let mut version = None;
-    loop {
-        let result = match start {
-            Start::List => list_and_watch(&objects, &labels, &listener, &mut retry).await,
-            Start::Stream => stream(&objects, &labels, &listener, &mut version).await,
-        };
-        retry.after(result).await;
-    }
-}
-
-/// Returns if there is no right to watch. Then new lists still show the changes.
-async fn list_and_watch<K>(
-    objects: &Api<Lean<K>>,
-    labels: &Option<String>,
-    listener: &Listener<K>,
-    retry: &mut Retry<'_>,
-) -> Result<(), Error>
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
-    let config =
-        Config { label_selector: labels.clone(), ..Config::default().page_size(PAGE_SIZE) };
-    let mut events = pin!(watcher(objects.clone(), config));
-    while let Some(event) = events.next().await {
-        let error = match event {
-            Ok(event) => {
-                if matches!(event, Event::Apply(_) | Event::Delete(_)) {
-                    retry.reset();
-                }
-                listener(&match event {
-                    Event::Apply(it) => Event::Apply(it.0),
-                    Event::InitApply(it) => Event::InitApply(it.0),
-                    Event::Delete(it) => Event::Delete(it.0),
-                    Event::Init => Event::Init,
-                    Event::InitDone => Event::InitDone,
-                });
-                continue;
-            }
-            Err(InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error)) => {
-                error.into()
-            }
-            Err(error) => Error::Unreachable(error.to_string()),
-        };
-        if matches!(error, Error::Forbidden(_)) {
-            return Err(error);
-        }
-        retry.after(Err(error)).await;
-    }
-    Ok(())
-}
-
-/// Makes one request. The next one goes on from `version`.
-async fn stream<K>(
-    objects: &Api<Lean<K>>,
-    labels: &Option<String>,
-    listener: &Listener<K>,
-    version: &mut Option<String>,
-) -> Result<(), Error>
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    let query = WatchParams { label_selector: labels.clone(), ..WatchParams::default() };
-    let from = version.clone().unwrap_or_else(|| "0".to_owned());
-    let result = async {
-        let mut events = pin!(objects.watch(&query, &from).await?);
-        while let Some(event) = events.try_next().await? {
-            let (latest, event) = match event {
-                WatchEvent::Added(it) | WatchEvent::Modified(it) => {
-                    (it.resource_version(), Event::Apply(it.0))
-                }
-                WatchEvent::Deleted(it) => (it.resource_version(), Event::Delete(it.0)),
-                WatchEvent::Bookmark(bookmark) => {
-                    *version = Some(bookmark.metadata.resource_version);
-                    continue;
-                }
-                WatchEvent::Error(status) => return Err(kube::Error::Api(status)),
-            };
-            // The objects that exist already come in any order, before the first bookmark.
-            *version = version.take().and(latest);
-            listener(&event);
-        }
-        Ok(())
-    };
-    match result.await {
-        // The server no longer has this version, or never had it.
-        Err(kube::Error::Api(status)) if [410, 504].contains(&status.code) && version.is_some() => {
-            *version = None;
-            Ok(())
-        }
-        result => Ok(result?),
-    }
-}
-
-struct Retry<'a> {
-    plural: &'a str,
+    /// Where the next request resumes. None if all objects have to be read.
+    version: Option<String>,
+    /// When all objects were last read, and how many there were.
+    synced: Instant,
+    objects: u32,
+    /// When this attempt began, or last got something.
+    heard: Instant,
+    /// The most objects that a list has had since the last complete one.
+    most_listed: u32,
+    /// How often in a row the server has refused to stream the existing objects.
+    refusals: u32,
     backoff: Duration,
-    logged: String,
 }
 
-impl Retry<'_> {
-    fn reset(&mut self) {
-        self.backoff = FIRST_BACKOFF;
-        self.logged.clear();
+impl<K: Object> Watcher<K> {
+    /// Makes one watch request, after a list if that is needed, and then waits for the backoff.
+    async fn attempt(&mut self) {
+        self.heard = Instant::now();
+        if self.time_to_resync().is_zero() {
+            self.set_version(None);
+        }
+        if self.refusals > 0 {
+            sleep(LONGEST_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
+        }
+        // One transient error must not make thousands of nodes list.
+        let needs_list = self.watch.start == Start::List || self.refusals >= 2;
+        if self.version.is_none()
+            && needs_list
+            && let Err(error) = self.list().await
+        {
+            return self.fail(error.into()).await;
+        }
+        let mut connection = self.session.connection();
+        let client = connection.borrow().clone();
+        let result = tokio::select! {
+            result = self.follow(&client) => result,
+            _ = connection.changed() => return,
+        };
+        match result {
+            Ok(()) => {}
+            // Without the permission to watch, new lists still show the changes.
+            Err(error @ Error::Forbidden(_)) if self.watch.start == Start::List => {
+                self.set_version(None);
+                let is_new = self.vitals.degrade(self.heard, &error);
+                self.wait(is_new, &error).await;
+            }
+            Err(error) => self.fail(error).await,
+        }
     }
 
-    async fn after(&mut self, result: Result<(), Error>) {
-        let longest = match result {
-            Err(Error::MissingApi(_)) => LONGEST_BACKOFF_WITHOUT_API,
-            _ => LONGEST_BACKOFF,
-        };
-        self.backoff = self.backoff.min(longest);
-        match result.map_err(|error| error.to_string()) {
-            Ok(()) => self.reset(),
-            Err(error) if error == self.logged => {}
-            Err(error) => {
-                tracing::warn!("cannot watch {}, retrying: {error}", self.plural);
-                self.logged = error;
+    async fn list(&mut self) -> kube::Result<()> {
+        let Watch { objects, labels, start, .. } = &self.watch;
+        let query = ListParams { label_selector: labels.clone(), ..ListParams::default() };
+        let (mut pages, mut version) = (Pages::new(objects, query), None);
+        let is_list = *start == Start::List;
+        self.objects = 0;
+        while let Some(page) = pages.next().await? {
+            self.heard = Instant::now();
+            // Listeners forget what they know at `Init`, so it comes only when the list works.
+            if version.replace(page.metadata.resource_version).is_none() && is_list {
+                (self.listener)(&Event::Init);
+            }
+            for object in page.items {
+                self.objects = self.objects.saturating_add(1);
+                let event = if is_list { Event::InitApply(object) } else { Event::Apply(object) };
+                (self.listener)(&event);
+            }
+            // A list that always fails at the same page is no progress.
+            if self.objects > self.most_listed {
+                self.most_listed = self.objects;
+                self.vitals.on_progress();
             }
         }
+        if is_list {
+            (self.listener)(&Event::InitDone);
+        }
+        (self.synced, self.most_listed, self.refusals) = (Instant::now(), 0, 0);
+        self.set_version(version.flatten());
+        Ok(())
+    }
+
+    /// Passes on the events of one request.
+    async fn follow(&mut self, client: &Client) -> Result<(), Error> {
+        let has_failed = self.vitals.problem().is_some();
+        let path = self.watch.objects.narrow_path();
+        self.vitals.on_request(path);
+        if has_failed && self.version.is_some() && self.watch.is_essential {
+            // etcd may have been restored meanwhile.
+            self.session.check(client, path, self.vitals.version()).await?;
+        }
+        let is_streaming = self.version.is_none();
+        let seconds = if has_failed { PROOF_SECONDS } else { self.session.pace().watch_seconds };
+        let (start, silence) = (Instant::now(), Duration::from_secs(seconds.into()) + GRACE);
+        let from = self.version.as_deref().unwrap_or("0");
+        let query = WatchParams { label_selector: self.watch.labels.clone(), ..Default::default() };
+        let mut changes = match self.watch.objects.watch(client, query, from, seconds).await {
+            Ok(response) => Changes::new(response),
+            Err(error) => return self.on_error(error),
+        };
+        self.vitals.on_response(changes.is_http2);
+        if is_streaming {
+            (self.synced, self.objects) = (start, 0);
+        }
+        loop {
+            let resync = Some(self.time_to_resync()).filter(|time| *time < silence);
+            let change = match timeout(resync.unwrap_or(silence), changes.next()).await {
+                Ok(Ok(Some(change))) => change,
+                Ok(Ok(None)) => break,
+                Ok(Err(error)) => return self.on_error(error),
+                Err(_) if resync.is_some() => return Ok(()),
+                Err(_) => {
+                    // The silence was normal until the watch should have ended.
+                    self.heard = Instant::now() - GRACE;
+                    return Err(Error::Unreachable("the watch has not ended in time".to_owned()));
+                }
+            };
+            self.succeed();
+            // The objects that exist already come in any order, before the first bookmark.
+            if self.version.is_some() || change.is_bookmark {
+                self.set_version(change.version);
+            } else {
+                self.objects = self.objects.saturating_add(1);
+            }
+            change.event.inspect(&self.listener);
+            if resync.is_some_and(|time| time.is_zero()) {
+                return Ok(());
+            }
+        }
+        if start.elapsed() >= Duration::from_secs(1) {
+            self.succeed();
+        } else if self.heard <= start {
+            return Err(Error::Unreachable("the watch has ended at once".to_owned()));
+        }
+        // A rolling restart of the API servers ends the watches of all nodes together.
+        sleep(FIRST_BACKOFF.mul_f64(fastrand::f64())).await;
+        Ok(())
+    }
+
+    /// Returns `Ok` if the next attempt can do better at once.
+    fn on_error(&mut self, error: kube::Error) -> Result<(), Error> {
+        // A quiet watch was fine until now.
+        self.heard = Instant::now();
+        match &error {
+            // The server no longer has this version, or never had it.
+            kube::Error::Api(status) if self.version.is_some() && is_unknown_version(status) => {
+                self.set_version(None);
+                // A server that refuses each version must not get one list after the other.
+                if self.synced.elapsed() > LONGEST_BACKOFF {
+                    return Ok(());
+                }
+            }
+            // With etcd before 3.4.31, or 3.5.0 to 3.5.12, the server cannot stream a list.
+            kube::Error::Api(status)
+                if self.version.is_none()
+                    && [400, 422, 500].contains(&status.code)
+                    && !status.reason.is_empty() =>
+            {
+                self.refusals += 1;
+                tracing::debug!("cannot stream {}: {}", self.vitals.subject, Error::from(error));
+                return Ok(());
+            }
+            _ => {}
+        }
+        Err(error.into())
+    }
+
+    fn time_to_resync(&self) -> Duration {
+        self.session.resync_period(self.objects).saturating_sub(self.synced.elapsed())
+    }
+
+    fn set_version(&mut self, version: Option<String>) {
+        self.vitals.set_version(version.as_deref());
+        self.version = version;
+    }
+
+    fn succeed(&mut self) {
+        (self.heard, self.backoff, self.refusals) = (Instant::now(), FIRST_BACKOFF, 0);
+        self.vitals.succeed();
+    }
+
+    async fn fail(&mut self, error: Error) {
+        if matches!(error, Error::Unreachable(_)) {
+            self.session.suspect(&self.vitals);
+        }
+        let is_new = self.vitals.fail(self.heard, &error);
+        self.wait(is_new, &error).await;
+    }
+
+    async fn wait(&mut self, is_new: bool, error: &Error) {
+        if is_new {
+            tracing::warn!("cannot watch {}, retrying: {error}", self.vitals.subject);
+        }
+        self.backoff = self.backoff.min(match error {
+            Error::MissingApi(_) => LONGEST_BACKOFF_WITHOUT_API,
+            _ => LONGEST_BACKOFF,
+        });
         // All nodes lose their watches at the same time.
         sleep(self.backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         self.backoff *= 2;
     }
+}
+
+/// A gateway's 504 has no reason, and says nothing about the version.
+fn is_unknown_version(status: &kube::core::Status) -> bool {
+    status.code == 410 || (status.code == 504 && !status.reason.is_empty())
 }

@@ -4,30 +4,56 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use csi_identity::ControllerCapability::{ListVolumes, ListVolumesPublishedNodes};
+use csi_identity::ControllerCapability::{
+    ListVolumes, ListVolumesPublishedNodes, PublishUnpublishVolume,
+};
 use csi_proto::csi::v1::ListVolumesRequest;
-use k8s_openapi::api::storage::v1::VolumeAttachment;
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
+use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
+use kube::ResourceExt;
 use tokio::time::sleep;
 
-use super::{Attachments, NODE_ID};
+use super::target::HANDLE;
+use super::{Attachments, is_attached};
 use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::api::key::Id;
-use crate::api::pages;
+use crate::api::names::NODE_ID;
+use crate::api::objects::Api;
+use crate::api::watch::{Start, Watch};
 use crate::runtime::context::Context;
 use crate::runtime::queue::Queue;
 use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
 
+/// What the watches show, so that a comparison costs no request.
+struct Known {
+    attachments: Index<Arc<Expected>>,
+    /// By the name of the PV.
+    handles: Index<String>,
+    /// By the name of the node.
+    node_ids: Index<Box<str>>,
+}
+
+/// An attachment that the driver should have.
+struct Expected {
+    uid: Option<String>,
+    volume: Box<str>,
+    node: Box<str>,
+    /// What the attachment has recorded.
+    handle: Option<Box<str>>,
+    node_id: Option<Box<str>>,
+}
+
 /// Compares again and again, if the driver knows where its volumes are.
 pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue: Queue) {
     let driver = &attachments.context.driver;
-    if !driver.can(ListVolumes) || !driver.can(ListVolumesPublishedNodes) {
+    if ![PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
+        .into_iter()
+        .all(|it| driver.can(it))
+    {
         return;
     }
-    let handles = watches.handles();
+    let known = Known::watch(&attachments.context, watches);
     watches.spawn(async move {
         let context = &attachments.context;
         loop {
@@ -35,7 +61,7 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
             if context.presence.check_ready().is_err() {
                 continue;
             }
-            match find_lost(context, &handles).await {
+            match known.find_lost(context).await {
                 Ok(lost) => {
                     attachments.lost.lock().clone_from(&lost);
                     for id in lost {
@@ -49,39 +75,86 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
     });
 }
 
-/// The attachments that are there for Kubernetes, but not for the driver.
-async fn find_lost(context: &Context, handles: &Index<String>) -> Result<HashSet<Id>, Error> {
-    // In the other order, volumes that are attached meanwhile would seem to be lost.
-    let mut attached = Vec::new();
-    let attachments = Api::<VolumeAttachment>::all(context.client.clone());
-    pages::for_each(&attachments, ListParams::default(), |it| {
-        attached.extend(expected(&it, &context.driver));
-    })
-    .await?;
-    let published = list_volumes(context).await?;
+impl Known {
+    fn watch(context: &Context, watches: &mut Watches) -> Self {
+        let (attachments, node_ids) = (Index::default(), Index::default());
+        let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
+        watches.attachments.push(Box::new(move |event| {
+            index.update(event, |attachment| Expected::of(attachment, &driver).map(Arc::new));
+        }));
+        let (index, driver) = (node_ids.clone(), Arc::clone(&context.driver));
+        let objects = Api::<CSINode>::all(context.client.clone());
+        watches.add(
+            Watch { objects, labels: None, start: Start::List, is_essential: false },
+            Box::new(move |event| {
+                index.update(event, |node| Some(driver.entry_in(node)?.node_id.as_str().into()));
+            }),
+        );
+        Self { attachments, handles: watches.handles(), node_ids }
+    }
 
-    let is_lost = |(_, volume, node): &(Id, String, String)| {
-        // The ID of an in-tree volume may lack what only the ID of its node says.
-        let handle = handles.get(volume).map(|handle| {
-            let repaired = context.driver.in_tree().filter(|_| !published.contains_key(&handle));
-            repaired.and_then(|kind| kind.repair_handle(&handle, node).ok()).unwrap_or(handle)
+    /// The attachments that are there for Kubernetes, but not for the driver.
+    async fn find_lost(&self, context: &Context) -> Result<HashSet<Id>, Error> {
+        // In the other order, volumes that are attached meanwhile would seem to be lost.
+        let before = self.attachments.values();
+        let published = list_volumes(context).await?;
+        let before: HashSet<_> = before.iter().map(|expected| &expected.uid).collect();
+        let mut lost = HashSet::new();
+        self.attachments.for_each(|name, expected| {
+            if before.contains(&expected.uid)
+                && self.is_published(expected, &context.driver, &published) == Some(false)
+            {
+                lost.insert(Id { uid: expected.uid.clone(), ..Id::named(name) });
+            }
         });
-        handle.is_some_and(|it| !published.get(&it).is_some_and(|nodes| nodes.contains(node)))
-    };
-    Ok(attached.into_iter().filter(is_lost).map(|(name, ..)| name).collect())
+        Ok(lost)
+    }
+
+    /// None if the disk or the machine is unknown.
+    fn is_published(
+        &self,
+        expected: &Expected,
+        driver: &Driver,
+        published: &Published,
+    ) -> Option<bool> {
+        // Another machine may have the name of the node by now.
+        let node_id = self.node_ids.get(&expected.node);
+        let node_id =
+            node_id.or(expected.node_id.clone().filter(|_| !self.node_ids.is_complete()))?;
+        let recorded = expected.handle.as_deref().map(str::to_owned);
+        let handle = recorded.or_else(|| self.handles.get(&expected.volume))?;
+        // The ID of an in-tree volume may lack what only the ID of its node says.
+        let kind = driver.in_tree().filter(|_| !published.contains_key(&handle));
+        let handle =
+            kind.and_then(|kind| kind.repair_handle(&handle, &node_id).ok()).unwrap_or(handle);
+        Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
+    }
 }
 
-/// The ID, volume and node of an attachment that should be there for the driver.
-fn expected(attachment: &VolumeAttachment, driver: &Driver) -> Option<(Id, String, String)> {
-    let is_attached = attachment.status.as_ref().is_some_and(|status| status.attached)
-        && attachment.metadata.deletion_timestamp.is_none();
-    let volume = attachment.spec.source.persistent_volume_name.clone()?;
-    let node = attachment.annotations().get(NODE_ID)?.clone();
-    (is_attached && driver.owns_attachment(attachment)).then(|| (Id::of(attachment), volume, node))
+impl Expected {
+    fn of(attachment: &VolumeAttachment, driver: &Driver) -> Option<Self> {
+        if !is_attached(attachment)
+            || attachment.metadata.deletion_timestamp.is_some()
+            || !driver.owns_attachment(attachment)
+        {
+            return None;
+        }
+        let [handle, node_id]: [Option<Box<str>>; 2] =
+            [HANDLE, NODE_ID].map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
+        let source = &attachment.spec.source;
+        let inline = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
+        let handle = handle.or_else(|| Some(inline?.volume_handle.as_str().into()));
+        let volume = source.persistent_volume_name.as_deref().unwrap_or_default().into();
+        let node = attachment.spec.node_name.as_str().into();
+        Some(Self { uid: attachment.uid(), volume, node, handle, node_id })
+    }
 }
+
+/// The node IDs of each volume handle.
+type Published = HashMap<String, Vec<String>>;
 
 /// The nodes on which the driver has each volume.
-async fn list_volumes(context: &Context) -> Result<HashMap<String, HashSet<String>>, Error> {
+async fn list_volumes(context: &Context) -> Result<Published, Error> {
     let plugin = &context.plugin;
     let max_entries = context.config.max_entries;
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };
@@ -90,7 +163,7 @@ async fn list_volumes(context: &Context) -> Result<HashMap<String, HashSet<Strin
         let answer = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
         for entry in answer.entries {
             let nodes = entry.status.unwrap_or_default().published_node_ids;
-            volumes.insert(entry.volume.unwrap_or_default().volume_id, nodes.into_iter().collect());
+            volumes.insert(entry.volume.unwrap_or_default().volume_id, nodes);
         }
         if answer.next_token.is_empty() {
             return Ok(volumes);

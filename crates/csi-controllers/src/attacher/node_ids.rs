@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::storage::v1::CSINode;
-use kube::Api;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::api::error::Error;
-use crate::api::missing::get_if_exists;
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 
 /// Long enough for the volumes of a drained node, and about as late as a watch can be.
@@ -33,7 +32,7 @@ impl NodeIds {
             Arc::clone(&all.entry(node.to_owned()).or_insert_with(new).1)
         };
         let read = || async {
-            let found = get_if_exists(&Api::<CSINode>::all(context.client.clone()), node).await?;
+            let found = Api::<CSINode>::all(context.client.clone()).get_opt(node).await?;
             Ok(found.and_then(|it| Some(context.driver.entry_in(&it)?.node_id.clone())))
         };
         answer.get_or_try_init(read).await.cloned()

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::ResourceExt;
+use kube::api::ObjectMeta;
 use kube::runtime::watcher::Event;
-use kube::{Api, Resource, ResourceExt};
 
 use super::finalizer;
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::merge_finalizer;
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
@@ -25,10 +27,12 @@ pub(super) fn start(context: &Context, watches: &mut Watches) {
     let queue = Queue::start(context, watches, Arc::new(worker));
     queue.wake_detached_volumes(watches);
     let driver = Arc::clone(&context.driver);
-    watches.volumes.push(Box::new(move |event| {
-        if let Event::Apply(volume) | Event::InitApply(volume) = event {
-            queue.set(Id::of(volume), is_held(volume, &driver));
+    watches.volumes.push(Box::new(move |event| match event {
+        Event::Apply(volume) | Event::InitApply(volume) => {
+            queue.see(volume, is_held(volume, &driver));
         }
+        Event::Delete(volume) => queue.set(Id::of(volume), false),
+        Event::Init | Event::InitDone => {}
     }));
 }
 
@@ -46,19 +50,27 @@ impl Worker for Release {
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let Context { client, driver, events, .. } = &self.context;
-        let volume = Api::<PersistentVolume>::all(client.clone()).get(&id.key.name).await?;
-        if !is_held(&volume, driver) {
-            return Ok(());
-        }
         if self.attached.has(client, &id.key.name).await? {
             events.normal(
-                volume.object_ref(&()),
+                id.reference::<PersistentVolume>(&()),
                 "VolumeDelete",
                 "Waiting until the volume is detached",
             );
             return Err(attempts.wait(POLL_INTERVAL));
         }
-        merge_finalizer(client, &volume, &finalizer(driver), false).await
+        // A deletion cannot be taken back, so the PV need not be read. The UID protects a new PV.
+        let metadata = ObjectMeta {
+            name: Some(id.key.name.clone()),
+            uid: id.uid.clone(),
+            finalizers: Some(vec![finalizer(driver)]),
+            ..ObjectMeta::default()
+        };
+        let volume = PersistentVolume { metadata, ..PersistentVolume::default() };
+        let Err(error) = merge_finalizer(client, &volume, &finalizer(driver), false).await else {
+            return Ok(());
+        };
+        let current = Api::<PersistentVolume>::all(client.clone()).get(&id.key.name).await?;
+        if current.metadata.uid == id.uid { Err(error) } else { Ok(()) }
     }
 
     async fn report(&self, id: &Id, _: &'static str, error: &Error) {

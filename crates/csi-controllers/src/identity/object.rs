@@ -1,25 +1,25 @@
 //! Reads, watches and patches the Node or CSINode of this node.
-//!
-//! kube's `watcher` is not used here: it logs a warning at each attempt that RBAC refuses.
 
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use kube::api::{
-    ApiResource, DynamicObject, ListParams, Patch, PatchParams, WatchEvent, WatchParams,
-};
-use kube::{Api, Client, Resource};
+use kube::api::{ApiResource, DynamicObject, ListParams, Patch, WatchParams};
+use kube::runtime::watcher::Event;
+use kube::{Client, Resource};
 use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::api::error::Error;
-use crate::api::missing::get_if_exists;
+use crate::api::objects::Api;
+use crate::api::watch::Changes;
 
+const WATCH_SECONDS: u32 = 290;
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
 pub(super) struct NodeObject {
+    client: Client,
     objects: Api<DynamicObject>,
     pub(super) name: String,
 }
@@ -27,11 +27,11 @@ pub(super) struct NodeObject {
 impl NodeObject {
     pub(super) fn new<K: Resource<DynamicType = ()>>(client: &Client, name: &str) -> Self {
         let objects = Api::all_with(client.clone(), &ApiResource::erase::<K>(&()));
-        Self { objects, name: name.to_owned() }
+        Self { client: client.clone(), objects, name: name.to_owned() }
     }
 
     pub(super) async fn get(&self) -> Result<Option<DynamicObject>, Error> {
-        Ok(get_if_exists(&self.objects, &self.name).await?)
+        Ok(self.objects.get_opt(&self.name).await?)
     }
 
     /// Yields the object now and after each change, and None when it is deleted. The server ends the
@@ -42,21 +42,25 @@ impl NodeObject {
         let fields = format!("metadata.name={}", self.name);
         let mut list = self.objects.list(&ListParams::default().fields(&fields)).await?;
         let version = list.metadata.resource_version.unwrap_or_default();
-        let events = self.objects.watch(&WatchParams::default().fields(&fields), &version).await?;
-        let changes = events.map_err(Error::from).try_filter_map(|event| async {
-            match event {
-                WatchEvent::Added(object) | WatchEvent::Modified(object) => Ok(Some(Some(object))),
-                WatchEvent::Deleted(_) => Ok(Some(None)),
-                WatchEvent::Bookmark(_) => Ok(None),
+        let query = WatchParams::default().fields(&fields);
+        let response = self.objects.watch(&self.client, query, &version, WATCH_SECONDS).await?;
+        let changes = stream::try_unfold(Changes::new(response), |mut changes| async {
+            match changes.next().await {
+                Ok(change) => Ok(change.map(|change| (change.event, changes))),
                 // Usually the version is too old, and a new list helps.
-                WatchEvent::Error(_) => Err(Error::Conflict),
+                Err(kube::Error::Api(_)) => Err(Error::Conflict),
+                Err(error) => Err(error.into()),
             }
+        });
+        let changes = changes.try_filter_map(|event| async {
+            Ok(event
+                .map(|event| if let Event::Apply(object) = event { Some(object) } else { None }))
         });
         Ok(stream::iter([Ok(list.items.pop())]).chain(changes).boxed())
     }
 
     pub(super) async fn patch(&self, patch: Value) -> Result<(), Error> {
-        self.objects.patch(&self.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        self.objects.patch(&self.name, &Patch::Merge(patch)).await?;
         Ok(())
     }
 }

@@ -7,10 +7,12 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
-use kube::api::{Api, ApiResource, DynamicObject};
+use kube::api::{ApiResource, DynamicObject};
 use serde_json::Value;
 
 use super::object::Retry;
+
+use crate::api::objects::Api;
 
 const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
@@ -33,7 +35,11 @@ impl OwnPod {
         }
         let name = self.name.as_ref()?;
         let resource = ApiResource::erase::<Pod>(&());
-        let pods = Api::<DynamicObject>::default_namespaced_with(client.clone(), &resource);
+        let pods = Api::<DynamicObject>::namespaced_with(
+            client.clone(),
+            client.default_namespace(),
+            &resource,
+        );
         let mut retry = Retry::new("read the pod to find its node");
         loop {
             match pods.get(name).await {

@@ -15,14 +15,15 @@ use futures_util::future::join_all;
 use k8s_openapi::api::storage::v1::{CSINode, CSIStorageCapacity, StorageClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::runtime::watcher::Event;
-use kube::{Api, Client, Resource, ResourceExt};
+use kube::{Client, Resource, ResourceExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::objects::{Objects, Subject};
 use super::classes::{Classes, is_immediate};
 use crate::api::error::Error;
 use crate::api::index::Index;
-use crate::api::watch::{Start, watch};
+use crate::api::objects::Api;
+use crate::api::watch::{Start, Watch};
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
 use crate::volumes::ownership::selects;
@@ -72,7 +73,9 @@ pub(super) fn start(
             changes.add(Change::Objects);
         }
     };
-    watches.spawn(watch(watched, Some(driver.selector()), Start::List, Box::new(listener)));
+    let labels = Some(driver.selector());
+    let watch = Watch { objects: watched, labels, start: Start::List, is_essential: false };
+    watches.add(watch, Box::new(listener));
     if driver.node().is_none() && driver.has_topology() {
         let (known, driver, changes) =
             (Arc::clone(&locations), Arc::clone(driver), Arc::clone(space));
@@ -82,12 +85,9 @@ pub(super) fn start(
                 changes.add(Change::Objects);
             }
         };
-        watches.spawn(watch(
-            Api::all(context.client.clone()),
-            None,
-            Start::Stream,
-            Box::new(listener),
-        ));
+        let objects = Api::all(context.client.clone());
+        let watch = Watch { objects, labels: None, start: Start::Stream, is_essential: false };
+        watches.add(watch, Box::new(listener));
     }
     let context = context.clone();
     watches.spawn(async move {
@@ -218,7 +218,10 @@ impl Capacity {
                 GetCapacityResponse { maximum_volume_size: Some(0), ..Default::default() };
             return driver.node().map(|_| nothing);
         }
-        let answer = plugin.capacity(class, Some(segment).filter(|_| driver.has_topology())).await;
+        // As in external-provisioner, the driver also gets those that begin with `csi.storage.k8s.io/`.
+        let parameters = class.parameters.clone().into_iter().flatten().collect();
+        let answer =
+            plugin.capacity_for(parameters, Some(segment).filter(|_| driver.has_topology())).await;
         let report = |error: &Error| {
             tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
             events.warning(class.object_ref(&()), "GetCapacityFailed", error);

@@ -4,6 +4,7 @@ mod creation;
 mod home;
 mod seen;
 
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::runtime::watcher::Event;
-use kube::{Api, Resource, ResourceExt};
+use kube::{Resource, ResourceExt};
 use tonic::Code;
 
 use self::seen::Seen;
@@ -26,6 +27,7 @@ use super::unfinished::Unfinished;
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::names::SELECTED_NODE;
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
@@ -33,6 +35,9 @@ use crate::volumes::driver::{Driver, Scope};
 use crate::volumes::ownership::Owner;
 use crate::volumes::topology::{Locations, Places, TopologyRequest};
 use crate::volumes::{attributes, secrets};
+
+/// A user can change the selected node again and again.
+const MAX_EARLIER_CALLS: usize = 4;
 
 pub(super) fn start(
     context: &Context,
@@ -60,7 +65,7 @@ pub(super) fn start(
             let (id, is_deleted) = (Id::of(claim), matches!(event, Event::Delete(_)));
             let is_needed = !is_deleted && needs_volume(claim, &driver);
             if is_needed || !unfinished.has(&id) {
-                claims.set(id, is_needed);
+                claims.see(claim, is_needed);
             }
         }
     }));
@@ -176,10 +181,14 @@ impl Worker for Claims {
                 {
                     return Ok(());
                 }
-                (
-                    labels(class_name(&claim), claim.spec.as_ref()),
-                    Box::pin(self.provision(claim, attempts)).await,
-                )
+                // Users can name any class, and a label stays in the metrics.
+                let class = self.classes.get(&class_name(&claim)).await;
+                let name = class.as_ref().map(ResourceExt::name_any).unwrap_or_default();
+                let labels = labels(name, claim.spec.as_ref());
+                match class {
+                    Ok(class) => (labels, Box::pin(self.provision(claim, class, attempts)).await),
+                    Err(error) => (labels, Err(error)),
+                }
             }
         };
         // What the watch has shown meanwhile may be from before our own changes.
@@ -208,8 +217,12 @@ impl Worker for Claims {
 
 /// StorageClass and kind of source, for metrics.
 fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static str, String); 2] {
-    let source = spec.and_then(|spec| Some(spec.data_source.as_ref()?.kind.clone()));
-    [("class", class), ("source", source.unwrap_or_default())]
+    let source = match spec.and_then(|spec| Some(spec.data_source.as_ref()?.kind.as_str())) {
+        None => "",
+        Some(kind @ ("PersistentVolumeClaim" | "VolumeSnapshot")) => kind,
+        Some(_) => "other",
+    };
+    [("class", class), ("source", source.to_owned())]
 }
 
 impl Claims {
@@ -217,9 +230,9 @@ impl Claims {
     async fn provision(
         &self,
         claim: PersistentVolumeClaim,
+        class: StorageClass,
         attempts: &mut Attempts,
     ) -> Result<bool, Error> {
-        let class = self.classes.get(&class_name(&claim)).await?;
         match next_step(&claim, &class) {
             Step::WaitForScheduler => Ok(false),
             Step::WaitForPopulator(kind) => {
@@ -235,13 +248,14 @@ impl Claims {
     }
 
     /// Repeats a call whose result is uncertain. Its volume may exist, even if the claim is gone.
-    async fn resume(&self, order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
+    async fn resume(&self, mut order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
         let Context { client, driver, .. } = &self.context;
         let class = self.classes.get(&order.class.name_any()).await.ok();
-        attempts.begin(
-            "create",
-            &(class.as_ref().unwrap_or(&order.class).uid(), order.node.as_ref()),
-        )?;
+        let claim = order.id().read::<PersistentVolumeClaim>(client).await.ok();
+        let claim = claim.filter(|claim| needs_volume(claim, driver));
+        let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
+        let node = node.or_else(|| order.node.clone());
+        attempts.begin("create", &(class.as_ref().unwrap_or(&order.class).uid(), node.as_ref()))?;
         let saved = self.saved(&order.name).await?;
         // If another node has made a volume meanwhile, ours has to be found and deleted.
         if saved.is_some_and(|it| driver.owner_of_volume(&it) != Owner::OtherNode) {
@@ -255,20 +269,35 @@ impl Claims {
         {
             return self.protection.unprotect(order).await.and(Err(error));
         }
-        // The old class may name a pool that will never answer.
-        if let Some(class) = class.filter(|it| it.uid() != order.class.uid())
-            && let Ok(claim) = order.id().read(client).await
-            && needs_volume(&claim, driver)
+        // The old class may name a pool that will never answer, and the old node may be dead.
+        if let Some(class) = class.filter(|it| it.uid() != order.class.uid() || node != order.node)
+            && let Some(claim) = claim
             && matches!(next_step(&claim, &class), Step::Create)
         {
-            let new = Order { is_new: order.is_new, ..self.collect(claim, class, attempts).await? };
-            match Box::pin(self.create(&new, attempts)).await {
-                // The old call has worked after all. Only the same call gets its volume.
-                Err(Error::Driver(Code::AlreadyExists, _)) => {}
-                result => return result,
+            let (new, mut earlier) =
+                (self.collect(claim, class, attempts).await?, take(&mut order.earlier));
+            tracing::info!(
+                volume = order.name,
+                earlier_node = order.node,
+                "asking for a volume with another node or StorageClass; the earlier outcome is unknown"
+            );
+            let is_new = order.is_new;
+            earlier.truncate(MAX_EARLIER_CALLS - 1);
+            earlier.push(order);
+            order = Order { is_new, earlier, ..new };
+        }
+        loop {
+            let result = self.create(&order, attempts).await;
+            let is_refused = result.is_err() && !self.unfinished.has(&order.id());
+            let Some(before) = order.earlier.pop().filter(|_| is_refused) else { return result };
+            // The refusal says nothing about the call before, which may have left a volume.
+            order = Order { earlier: order.earlier, is_new: order.is_new, ..before };
+            self.protection.begin(&order).await?;
+            // It has worked after all, and only the same call gets its volume.
+            if !matches!(result, Err(Error::Driver(Code::AlreadyExists, _))) {
+                return result;
             }
         }
-        self.create(&order, attempts).await
     }
 
     /// Reads the other objects that a volume is made from.

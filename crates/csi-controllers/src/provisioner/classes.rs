@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::storage::v1::StorageClass;
+use kube::ResourceExt;
 use kube::api::{ListParams, ObjectMeta};
-use kube::{Api, ResourceExt};
 
 use crate::api::cause::Cause;
 use crate::api::error::Error;
 use crate::api::index::Index;
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
@@ -61,7 +62,7 @@ impl Classes {
         if self.known.is_complete() {
             return Ok(self.known.values());
         }
-        let all = self.api.list(&ListParams::default()).await?;
+        let all = self.api.list(&ListParams::default()).await?.items;
         Ok(all.into_iter().filter(|class| self.driver.owns_class(class)).collect())
     }
 }

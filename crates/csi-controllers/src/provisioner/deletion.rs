@@ -9,9 +9,9 @@ use csi_proto::csi::v1::DeleteVolumeRequest;
 use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, Patch, Preconditions};
 use kube::runtime::watcher::Event;
-use kube::{Api, Resource, ResourceExt};
+use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::Code;
 
@@ -19,12 +19,13 @@ use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::merge_finalizer;
 use crate::api::names::{DELETION_SECRET, FINALIZER};
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
 use crate::volumes::access;
 use crate::volumes::attached::AttachedVolumes;
-use crate::volumes::driver::Driver;
+use crate::volumes::driver::{DRIVER_LABEL, Driver};
 use crate::volumes::secrets::{self, Values};
 use crate::volumes::space::Change;
 
@@ -33,6 +34,9 @@ const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Usually a change comes first.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The UID of a PV that a node has labelled. Nodes with the same topology would otherwise take turns.
+const LABELLED: &str = "csi-identity/labelled-uid";
 
 /// The step that changes only the metadata of a PersistentVolume.
 const UPDATE: &str = "update";
@@ -49,7 +53,7 @@ pub(super) fn start(context: &Context, watches: &mut Watches) {
         (Arc::clone(&context.driver), context.config.features.volume_finalizer);
     watches.volumes.push(Box::new(move |event| match event {
         Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.set(Id::of(volume), next_step(volume, &driver, protects) != Step::Nothing);
+            queue.see(volume, next_step(volume, &driver, protects) != Step::Nothing);
         }
         Event::Delete(volume) => queue.set(Id::of(volume), false),
         Event::Init | Event::InitDone => {}
@@ -71,7 +75,7 @@ enum Step {
     /// Its PersistentVolume may go, and the volume stays.
     Release,
     Delete,
-    /// Without the labels of this node, all nodes get its changes.
+    /// Without the labels of this node, it is missing from the lists of this node.
     Label,
 }
 
@@ -90,12 +94,22 @@ fn next_step(volume: &PersistentVolume, driver: &Driver, protects: bool) -> Step
         }
         (Some("Retain" | "Recycle"), _) if is_protected => Step::Release,
         _ if driver.node().is_some()
-            && !driver.labels().keys().any(|it| volume.labels().contains_key(it)) =>
+            && !driver.has_labelled(volume.labels())
+            && !is_labelled_since_creation(volume) =>
         {
             Step::Label
         }
         _ => Step::Nothing,
     }
+}
+
+/// A PV that is written again has the labels of the earlier object, but a new UID.
+fn is_labelled_since_creation(volume: &PersistentVolume) -> bool {
+    volume.labels().contains_key(DRIVER_LABEL)
+        && volume
+            .annotations()
+            .get(LABELLED)
+            .is_some_and(|uid| Some(uid) == volume.meta().uid.as_ref())
 }
 
 impl Worker for Deletion {
@@ -108,7 +122,7 @@ impl Worker for Deletion {
         let volume = volumes.get(name).await?;
         let step = next_step(&volume, driver, config.features.volume_finalizer);
         if let (Step::Delete, Some(attached)) = (step, &self.attached)
-            && attached.has(client, name).await?
+            && attached.has_now(client, &volume).await?
         {
             attempts.begin("wait", &id.uid)?;
             events.normal(
@@ -126,11 +140,12 @@ impl Worker for Deletion {
             }
             Step::Label => {
                 attempts.begin(UPDATE, &id.uid)?;
-                let patch = json!({"metadata": {"uid": volume.uid(), "labels": driver.labels()}});
-                Ok(volumes
-                    .patch(name, &PatchParams::default(), &Patch::Merge(patch))
-                    .await
-                    .map(drop)?)
+                let patch = json!({"metadata": {
+                    "uid": volume.uid(),
+                    "labels": driver.labels(),
+                    "annotations": {LABELLED: volume.uid()},
+                }});
+                Ok(volumes.patch(name, &Patch::Merge(patch)).await.map(drop)?)
             }
             Step::Delete => {
                 attempts.begin("delete", &id.uid)?;

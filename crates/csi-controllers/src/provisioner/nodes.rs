@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::CSINode;
+use kube::Client;
 use kube::core::PartialObjectMeta;
-use kube::{Api, Client};
 
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::update;
-use crate::api::missing::get_if_exists;
 use crate::api::names::{BIND_COMPLETED, SELECTED_NODE};
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 
 /// On a claim that no node takes: the one node that tells the user so.
@@ -29,7 +29,7 @@ pub(super) async fn problem(
     if Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(node).await?.is_none() {
         return Ok(Some(format!("node {node} does not exist")));
     }
-    Ok(match get_if_exists(&Api::<CSINode>::all(client.clone()), node).await? {
+    Ok(match Api::<CSINode>::all(client.clone()).get_opt(node).await? {
         None => Some(format!("node {node} has no CSINode")),
         Some(drivers) if driver.entry_in(&drivers).is_none() && waited >= REGISTRATION_TIME => {
             Some(format!("the driver is not registered on node {node}"))

@@ -54,6 +54,9 @@ pub(super) struct Order {
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
+    /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) earlier: Vec<Order>,
     /// Whether this process has begun it.
     #[serde(skip)]
     pub(super) is_new: bool,
@@ -116,6 +119,7 @@ impl Order {
             secrets,
             attributes: BTreeMap::new(),
             annotations,
+            earlier: Vec::new(),
             is_new: true,
         })
     }

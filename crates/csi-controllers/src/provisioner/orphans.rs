@@ -32,8 +32,8 @@ pub(super) enum Claim {
 
 impl Orphans {
     /// Starts to follow the claims of all volumes that are unfinished now.
-    pub(super) fn begin(&self, unfinished: Vec<Id>) {
-        let (mut claims, pending) = (self.0.lock(), Claim::Pending(Instant::now()));
+    pub(super) fn begin(&self, unfinished: Vec<Id>, led_until: Instant) {
+        let (mut claims, pending) = (self.0.lock(), Claim::Pending(led_until));
         let known = |id: Id| (id.clone(), claims.get(&id).copied().unwrap_or(pending));
         *claims = unfinished.into_iter().map(known).collect();
     }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use csi_identity::ControllerCapability::CreateDeleteSnapshot;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::ResourceExt;
 use kube::api::ListParams;
 use kube::runtime::watcher::Event;
-use kube::{Api, ResourceExt};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
@@ -22,6 +22,7 @@ use crate::api::error::Error;
 use crate::api::key::{Id, Key};
 use crate::api::metadata::{change_finalizer, update};
 use crate::api::names::{CLONE_FINALIZER, RESTORE_FINALIZER};
+use crate::api::objects::Api;
 use crate::api::pages;
 use crate::api::snapshots::VolumeSnapshot;
 use crate::runtime::context::Context;

@@ -10,16 +10,18 @@ use std::time::Duration;
 use csi_identity::ControllerCapability;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
+use kube::ResourceExt;
 use kube::api::ListParams;
 use kube::runtime::watcher::Event;
-use kube::{Api, ResourceExt};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::classes::{Classes, is_immediate};
 use super::order::{class_name, is_pending};
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::names::SELECTED_NODE;
+use crate::api::objects::Api;
 use crate::api::pages;
 use crate::api::quantity::to_bytes;
 use crate::runtime::context::Context;
@@ -29,6 +31,9 @@ use crate::volumes::driver::DRIVER_LABEL;
 
 /// By then most claims have a node, and a new class has its capacities.
 const DELAY: Duration = Duration::from_secs(10);
+/// The nodes of the first capacities of a class report, one after the other, because some may be down.
+const REPORTERS: u32 = 3;
+const TIME_PER_REPORTER: Duration = Duration::from_secs(2 * 60);
 /// Further claims go without an explanation. They may all be those of other drivers.
 const MAX_CLAIMS: usize = 200;
 
@@ -40,7 +45,8 @@ pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes)
         return;
     };
     let (classes, claims) = (classes.clone(), Mutex::default());
-    let shortage = Arc::new(Shortage { context: context.clone(), node, classes, claims });
+    let ranks = Default::default();
+    let shortage = Arc::new(Shortage { context: context.clone(), node, classes, claims, ranks });
     let queue = Queue::start(context, watches, Arc::clone(&shortage));
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
@@ -55,6 +61,8 @@ struct Shortage {
     classes: Classes,
     /// Those that wait for the scheduler, with their class.
     claims: Mutex<HashMap<Id, String>>,
+    /// The latest result of [`Self::rank`] for each class, which all claims of the class share.
+    ranks: tokio::sync::Mutex<HashMap<String, (Instant, Option<u32>)>>,
 }
 
 impl Worker for Shortage {
@@ -66,11 +74,14 @@ impl Worker for Shortage {
         attempts.begin("explain", &class)?;
         attempts.delay(DELAY)?;
         let result = match self.reason(&class).await? {
-            // A break of the watch can hide the deletion of a claim.
-            Some(reason) => match id.read::<PersistentVolumeClaim>(&self.context.client).await {
-                Ok(claim) if waits_for_scheduler(&claim) => return Err(reason.into()),
-                read => read.map(drop),
-            },
+            Some((rank, reason)) => {
+                attempts.delay(TIME_PER_REPORTER * rank)?;
+                // A break of the watch can hide the deletion of a claim.
+                match id.read::<PersistentVolumeClaim>(&self.context.client).await {
+                    Ok(claim) if waits_for_scheduler(&claim) => return Err(reason.into()),
+                    read => read.map(drop),
+                }
+            }
             None => Ok(()),
         };
         if matches!(result, Ok(()) | Err(Error::Gone)) {
@@ -97,35 +108,52 @@ impl Shortage {
         self.classes.has(&class) != Some(false) && claims.insert(id, class).is_none()
     }
 
-    /// Why the class has no room. None if some node may have room, or if another node reports it.
-    async fn reason(&self, name: &str) -> Result<Option<String>, Error> {
-        let Context { client, driver, config, plugin, .. } = &self.context;
+    /// Why the class has no free space, and how many nodes report that before this one. None if some node
+    /// may have free space, or if only other nodes report.
+    async fn reason(&self, name: &str) -> Result<Option<(u32, String)>, Error> {
+        let Context { driver, plugin, .. } = &self.context;
         let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
         let Some(class) = class.filter(|class| !is_immediate(class)) else { return Ok(None) };
         let answer = plugin.capacity(&class, driver.topology()).await;
         let Some(refusal) = answer.ok().and_then(|room| room.refusal) else { return Ok(None) };
 
+        let mut ranks = self.ranks.lock().await;
+        ranks.retain(|_, (time, _)| time.elapsed() < DELAY);
+        let rank = match ranks.get(name) {
+            Some((_, rank)) => *rank,
+            None => {
+                let rank = self.rank(name).await?;
+                ranks.insert(name.to_owned(), (Instant::now(), rank));
+                rank
+            }
+        };
+        let node = &self.node;
+        let reason = format!("no node has room for StorageClass {name}; on node {node}: {refusal}");
+        Ok(rank.map(|rank| (rank, reason)))
+    }
+
+    /// The place of this node among the reporters of a class, unless some node has free space.
+    async fn rank(&self, class: &str) -> Result<Option<u32>, Error> {
+        let Context { client, driver, config, .. } = &self.context;
         let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
         let api = Api::<CSIStorageCapacity>::namespaced(client.clone(), namespace);
         let query = ListParams::default().labels(&format!("{DRIVER_LABEL}={}", driver.name));
-        // The node of the first object reports, so all others stop reading there.
-        let (own, mut is_reporter) = (driver.labels(), None);
-        let is_not_needed = pages::any(&api, query, |it: CSIStorageCapacity| {
-            let is_own = || own.iter().all(|(key, value)| it.labels().get(key) == Some(value));
-            let largest = it.maximum_volume_size.as_ref().or(it.capacity.as_ref());
-            it.storage_class_name == name
-                && (!*is_reporter.get_or_insert_with(is_own)
-                    || largest.and_then(to_bytes) > Some(0))
+        // All nodes but the reporters stop reading after the first objects.
+        let (mut count, mut rank) = (0, None);
+        let is_not_needed = pages::any(&api, query, |capacity: CSIStorageCapacity| {
+            if capacity.storage_class_name != class {
+                return false;
+            }
+            rank = rank.or(driver.has_labelled(capacity.labels()).then_some(count));
+            count += 1;
+            let largest = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
+            (rank.is_none() && count >= REPORTERS) || largest.and_then(to_bytes) > Some(0)
         });
-        let is_not_needed = match is_not_needed.await.map_err(Error::from) {
+        match is_not_needed.await.map_err(Error::from) {
             // The scheduler does not wait for capacities then, and the log already names the API.
-            Err(Error::MissingApi(_)) => return Ok(None),
-            result => result?,
-        };
-        let (is_needed, node) = (!is_not_needed && is_reporter.is_some(), &self.node);
-        Ok(is_needed.then(|| {
-            format!("no node has room for StorageClass {name}; on node {node}: {refusal}")
-        }))
+            Ok(true) | Err(Error::MissingApi(_)) => Ok(None),
+            result => result.map(|_| rank),
+        }
     }
 }
 

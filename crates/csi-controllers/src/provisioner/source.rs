@@ -6,13 +6,13 @@ use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSour
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
 };
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
 use crate::api::cause::Cause;
 use crate::api::error::Error;
 use crate::api::key::{Id, Key};
-use crate::api::missing::get_if_exists;
+use crate::api::objects::Api;
 use crate::volumes::migration::InTree;
 
 use crate::api::names::{ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool};
@@ -92,7 +92,7 @@ impl Source {
         let (uid, handle, is_here) = match kind {
             Kind::Snapshot => {
                 let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
-                let Some(snapshot) = get_if_exists(&snapshots, name).await? else {
+                let Some(snapshot) = snapshots.get_opt(name).await? else {
                     return Err(missing(format!("VolumeSnapshot {name} does not exist")));
                 };
                 let content = content_of(client, &snapshot).await?;
@@ -136,7 +136,7 @@ pub(super) async fn content_of(
     snapshot: &VolumeSnapshot,
 ) -> Result<Option<Content>, Error> {
     match snapshot.status.as_ref().and_then(|it| it.bound_volume_snapshot_content_name.as_ref()) {
-        Some(name) => Ok(Api::all(client.clone()).get_opt(name).await?),
+        Some(name) => Ok(Api::all_with(client.clone(), &Default::default()).get_opt(name).await?),
         None => Ok(None),
     }
 }

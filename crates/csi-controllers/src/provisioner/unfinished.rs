@@ -1,9 +1,10 @@
 //! Volumes whose creation has begun, on disk, so that a restart in the middle leaves none behind.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -15,6 +16,9 @@ use crate::api::key::Id;
 
 /// File name extension while it is being written.
 const NEW: &str = "new";
+/// The parameters and mount options of a StorageClass can contain passwords.
+const FILE_MODE: u32 = 0o600;
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// The claim may be gone after a restart, so a file has everything that its volume is made from.
 #[derive(Clone)]
@@ -29,7 +33,8 @@ impl Unfinished {
     pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
         let mut orders = HashMap::new();
         let Some(dir) = dir else { return Ok(Self { dir: None, orders: Arc::default() }) };
-        fs::create_dir_all(&dir)?;
+        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(&dir)?;
+        make_private(&dir, DIRECTORY_MODE);
         for file in fs::read_dir(&dir)? {
             let path = file?.path();
             if path.extension().is_some_and(|it| it == NEW) {
@@ -37,6 +42,7 @@ impl Unfinished {
                 fs::remove_file(path)?;
                 continue;
             }
+            make_private(&path, if path.is_dir() { DIRECTORY_MODE } else { FILE_MODE });
             let order =
                 fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Order>(&text)?));
             match order {
@@ -75,7 +81,9 @@ impl Unfinished {
             let (path, text) = (dir.join(file_name(order)), serde_json::to_vec(order)?);
             let write = move || {
                 let new = path.with_extension(NEW);
-                let mut file = File::create(&new)?;
+                let mut options = File::options();
+                options.write(true).create(true).truncate(true).mode(FILE_MODE);
+                let mut file = options.open(&new)?;
                 file.write_all(&text)?;
                 file.sync_all()?;
                 fs::rename(new, path)?;
@@ -96,11 +104,29 @@ impl Unfinished {
         }
     }
 
-    /// Forgets those that are not on disk, and not for these claims.
+    /// Forgets those that are not on disk, and not for these claims. Only the log has their names then.
     pub(super) fn forget_except(&self, claims: &[Id]) {
-        if self.dir.is_none() {
-            self.orders.lock().retain(|claim, _| claims.contains(claim));
+        if self.dir.is_some() {
+            return;
         }
+        for (claim, order) in self.orders.lock().extract_if(|claim, _| !claims.contains(claim)) {
+            tracing::warn!(
+                volume = order.name,
+                claim = %claim.key,
+                "the outcome of CreateVolume is unknown; if no PV gets this name, look for the \
+                 volume in the storage"
+            );
+        }
+    }
+}
+
+/// Earlier releases let all users read.
+fn make_private(path: &Path, mode: u32) {
+    let is_plain = |metadata: fs::Metadata| !metadata.is_symlink();
+    if path.symlink_metadata().is_ok_and(is_plain)
+        && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode))
+    {
+        tracing::warn!(path = %path.display(), "cannot make a state file private: {error}");
     }
 }
 

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use kube::api::{Patch, PatchParams};
+use kube::api::Patch;
 use kube::runtime::watcher::Event;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 
 use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::api::key::Id;
+use crate::api::objects::Api;
 use crate::runtime::context::Context;
 use crate::runtime::queue::Queue;
 use crate::runtime::watch::Watches;
@@ -45,7 +46,7 @@ pub(super) fn watch(
             let may_be_ours = driver.node().is_none()
                 || driver.owner_of_claim(claim) == Some(Owner::Us)
                 || own.get(volume_name(claim)).is_some();
-            queue.set(Id::of(claim), may_be_ours && needs_work(claim));
+            queue.see(claim, may_be_ours && needs_work(claim));
         }
         Event::Delete(claim) => queue.set(Id::of(claim), false),
         Event::Init | Event::InitDone => {}
@@ -84,8 +85,7 @@ pub(super) async fn patch_volume(
 ) -> Result<(), Error> {
     patch["metadata"]["uid"] = json!(volume.metadata.uid);
     let volumes = Api::<PersistentVolume>::all(client.clone());
-    let saved =
-        volumes.patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    let saved = volumes.patch(&volume.name_any(), &Patch::Merge(patch)).await;
     saved.map(drop).map_err(Error::of_change)
 }
 
@@ -96,8 +96,7 @@ pub(super) async fn patch_status(
     patch: Value,
 ) -> Result<PersistentVolumeClaim, Error> {
     let claims = Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
-    let saved =
-        claims.patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    let saved = claims.patch_status(&claim.name_any(), &Patch::Merge(patch)).await;
     saved.map_err(Error::of_change)
 }
 

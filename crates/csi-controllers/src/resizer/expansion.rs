@@ -10,7 +10,7 @@ use csi_proto::csi::v1::{CapacityRange, ControllerExpandVolumeRequest};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{ApiResource, DynamicObject, ListParams};
-use kube::{Api, Resource, ResourceExt};
+use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tokio::sync::Mutex;
 use tonic::Code;
@@ -22,6 +22,7 @@ use self::claim::{
 use super::bound::{self, find_volume, patch_status, patch_volume, save_result};
 use crate::api::error::Error;
 use crate::api::key::Id;
+use crate::api::objects::Api;
 use crate::api::pages;
 use crate::api::quantity::{from_bytes, to_bytes};
 use crate::runtime::context::Context;

@@ -10,20 +10,20 @@ use std::time::Duration;
 use std::{env, fs};
 
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::PostParams;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::election::{Action, Election};
 use crate::api::error::Error;
 use crate::api::names::object_name;
+use crate::api::objects::Api;
 use crate::config::Config;
+use crate::runtime::health::STUCK_AFTER;
 use crate::runtime::presence::Presence;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const RELEASE_LIMIT: Duration = Duration::from_secs(1);
 const POD_NAMESPACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
 /// A replica that wants to hold a Lease.
@@ -58,30 +58,48 @@ impl<'a> Candidate<'a> {
             env::var("POD_NAMESPACE").ok(),
             fs::read_to_string(POD_NAMESPACE).ok(),
         ];
-        let leases = match namespaces.iter().flatten().map(|it| it.trim()).find(|it| !it.is_empty())
-        {
-            Some(namespace) => Api::namespaced(client, namespace),
-            None => Api::default_namespaced(client),
-        };
+        let namespace = namespaces.iter().flatten().map(|it| it.trim()).find(|it| !it.is_empty());
+        let leases =
+            Api::namespaced(client.clone(), namespace.unwrap_or(client.default_namespace()));
         let election = Election::new(identity.to_owned(), config.leader_election_lease_duration);
         let (name, renewed) = (String::new(), Instant::now());
         Self { leases, name, config, presence, election, renewed, transitions: None, holder: None }
     }
 
     /// Waits until this replica holds a Lease. Returns whether another may have led since it last did.
-    pub(crate) async fn acquire(&mut self, lease: &str) -> bool {
+    ///
+    /// Calls `set_stuck` with the reason while the Lease cannot be used, and with `None` when it can be
+    /// used again or another replica leads.
+    pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) -> bool {
         let lease = object_name(lease);
         let before = self.transitions.filter(|_| self.name == lease);
         self.name.clone_from(&lease);
-        let mut logged = None;
+        let (mut logged, mut failing_since) = (None, None);
         loop {
+            let start = Instant::now();
             let result = timeout(self.config.leader_election_renew_deadline, self.update()).await;
+            let is_holding = matches!(result, Ok(Ok(Action::Hold | Action::HandOver)));
             let state = match result {
-                Ok(Ok(Action::Hold | Action::HandOver)) => break,
                 Ok(Ok(_) | Err(Error::Conflict)) => Ok(self.holder.clone()),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err("no answer in time".to_owned()),
             };
+            let is_long = |since: Instant| since.elapsed() >= STUCK_AFTER;
+            match &state {
+                Err(error) if is_long(*failing_since.get_or_insert(start)) => {
+                    set_stuck(Some(&format!("Lease {lease}: {error}")));
+                }
+                Err(_) => {}
+                Ok(holder) => {
+                    let mut other = holder.iter().filter(|it| **it != self.election.identity);
+                    if failing_since.take().is_some_and(is_long) || other.any(|it| !it.is_empty()) {
+                        set_stuck(None);
+                    }
+                }
+            }
+            if is_holding {
+                break;
+            }
             match &state {
                 state if logged.as_ref() == Some(state) => {}
                 Ok(holder) => tracing::info!(lease, holder, "waiting for a Lease"),
@@ -125,24 +143,39 @@ impl<'a> Candidate<'a> {
         }
     }
 
+    /// When this replica last surely held the Lease.
+    pub(crate) fn renewed(&self) -> Instant {
+        self.renewed
+    }
+
+    /// Leaves a free Lease to other replicas for one lease duration, because this one could not work.
+    pub(crate) fn step_back(&mut self) {
+        self.election.step_back();
+    }
+
     /// Lets another replica take over at once. No call may still be running.
-    pub(crate) async fn release(&self, reason: &str) {
+    ///
+    /// If that fails within `limit`, this replica no longer renews the Lease, so it expires.
+    pub(crate) async fn release(&mut self, reason: &str, limit: Duration) {
+        self.election.resign();
         let release = async {
             loop {
-                let mut lease = self.leases.get(&self.name).await?;
-                if !self.election.release(&mut lease) {
-                    return Ok(());
-                }
-                match self.write(&lease).await {
+                match self.try_release().await {
                     Err(Error::Conflict) => {}
+                    Err(Error::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
                     result => return result,
                 }
             }
         };
-        match timeout(RELEASE_LIMIT, release).await {
+        match timeout(limit, release).await {
             Ok(Ok(())) => tracing::info!(lease = self.name, "released a Lease: {reason}"),
             _ => tracing::warn!(lease = self.name, "cannot release a Lease; it expires by itself"),
         }
+    }
+
+    async fn try_release(&self) -> Result<(), Error> {
+        let mut lease = self.leases.get(&self.name).await?;
+        if self.election.release(&mut lease) { self.write(&lease).await } else { Ok(()) }
     }
 
     async fn update(&mut self) -> Result<Action, Error> {
@@ -166,8 +199,8 @@ impl<'a> Candidate<'a> {
 
     async fn write(&self, lease: &Lease) -> Result<(), Error> {
         let result = match lease.metadata.resource_version {
-            None => self.leases.create(&PostParams::default(), lease).await,
-            Some(_) => self.leases.replace(&self.name, &PostParams::default(), lease).await,
+            None => self.leases.create(lease).await,
+            Some(_) => self.leases.replace(&self.name, lease).await,
         };
         match result {
             Err(kube::Error::Api(status)) if status.is_already_exists() => Err(Error::Conflict),

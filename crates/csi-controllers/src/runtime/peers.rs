@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::storage::v1::CSINode;
+use kube::Client;
 use kube::api::ListParams;
-use kube::{Api, Client};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::api::error::Error;
+use crate::api::objects::Api;
 use crate::api::pages::PAGE_SIZE;
 use crate::volumes::driver::Driver;
 
@@ -66,7 +67,7 @@ impl Peers {
 async fn count(client: &Client, driver: &Driver) -> Result<u32, Error> {
     let page =
         Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;
-    let first = page.iter().filter(|node| driver.entry_in(node).is_some()).count();
+    let first = page.items.iter().filter(|node| driver.entry_in(node).is_some()).count();
     let rest = page.metadata.remaining_item_count.unwrap_or_default();
     Ok(u32::try_from(first as i64 + rest).unwrap_or(GUESS).max(1))
 }

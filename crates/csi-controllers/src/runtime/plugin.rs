@@ -1,6 +1,7 @@
 //! Calls the driver over its socket.
 
 use std::any::type_name;
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt;
 use std::panic::AssertUnwindSafe;
@@ -208,15 +209,24 @@ impl Plugin {
         Err(Error::Driver(code, message))
     }
 
-    /// Asks how much room there is for volumes of a class.
+    /// Asks how much free space there is for one volume of a class.
     pub(crate) async fn capacity(
         &self,
         class: &StorageClass,
         segment: Option<&Topology>,
     ) -> Result<Room, Error> {
         // A wrong parameter is reported on the claim, which needs a node with capacity for that.
+        self.capacity_for(for_driver(class.parameters.iter().flatten()), segment).await
+    }
+
+    /// Like `capacity`, but the driver gets exactly these parameters.
+    pub(crate) async fn capacity_for(
+        &self,
+        parameters: HashMap<String, String>,
+        segment: Option<&Topology>,
+    ) -> Result<Room, Error> {
         let request = GetCapacityRequest {
-            parameters: for_driver(class.parameters.iter().flatten()),
+            parameters,
             accessible_topology: segment.cloned(),
             ..GetCapacityRequest::default()
         };

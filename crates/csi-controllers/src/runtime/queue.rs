@@ -4,6 +4,7 @@
 //! with work to do.
 
 mod attempts;
+mod edits;
 mod schedule;
 
 use std::convert::Infallible;
@@ -12,8 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use kube::Resource;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -85,6 +88,19 @@ impl Queue {
             self.add(id);
         } else if self.0.schedule.lock().cancel(&id) {
             self.0.stats.set_waiting(self.0.name, &id.key, false);
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Like `set`, for an object from a watch. If somebody has edited its labels or annotations, its
+    /// backoff ends: that is how operators ask for another attempt.
+    pub(crate) fn see(&self, object: &impl Resource, needs_work: bool) {
+        let id = Id::of(object);
+        if needs_work {
+            let fingerprint = edits::fingerprint(object);
+            self.change(|schedule| schedule.see(id, fingerprint, Instant::now()));
+        } else {
+            self.set(id, false);
         }
     }
 
@@ -122,7 +138,9 @@ impl Queue {
         let first = config.retry_interval_start;
         let backoff = Backoff { first, longest: config.longest_backoff };
         let mut running = JoinSet::new();
+        let mut length = Length { gauge: self.0.stats.queue_length(W::NAME), own: 0 };
         loop {
+            length.set(self.0.schedule.lock().len());
             while running.len() < workers {
                 let guard = busy.enter().await;
                 let Some((id, attempts)) = self.0.schedule.lock().begin(Instant::now()) else {
@@ -169,6 +187,25 @@ impl Queue {
             }
         }
         self.0.schedule.lock().end(&id, error.map(|_| attempts), Instant::now());
+    }
+}
+
+/// One queue's share of a gauge.
+struct Length {
+    gauge: Gauge,
+    own: i64,
+}
+
+impl Length {
+    fn set(&mut self, length: usize) {
+        let length = length.try_into().unwrap_or(i64::MAX);
+        self.gauge.inc_by(length - std::mem::replace(&mut self.own, length));
+    }
+}
+
+impl Drop for Length {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 

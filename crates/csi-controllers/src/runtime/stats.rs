@@ -1,5 +1,6 @@
 //! Numbers for Prometheus, with the names that external-provisioner gives them.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use crate::Controller;
 use crate::api::key::Key;
+use crate::api::watch::Problem;
 
 /// Upper bounds in seconds. These are the ones of external-provisioner.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -28,6 +31,17 @@ pub(crate) struct Stats {
     /// CSIStorageCapacities that there should be.
     pub(crate) capacities: Gauge,
     waiting: Family<Labels<3>, Gauge>,
+    stuck: Family<Labels<1>, Gauge>,
+    queues: Family<Labels<1>, Gauge>,
+    watches: Family<Labels<2>, Gauge>,
+}
+
+/// Shows how long the watches of some controllers have been failing, until it is dropped.
+pub(crate) struct WatchGauges<'a> {
+    family: &'a Family<Labels<2>, Gauge>,
+    controllers: &'a [Controller],
+    /// Seconds by resource.
+    shown: HashMap<String, u64>,
 }
 
 #[derive(Clone)]
@@ -47,17 +61,40 @@ impl Stats {
         let capacities = Gauge::default();
         let text = "Number of CSIStorageCapacity objects that are supposed to be managed";
         registry.register("csistoragecapacities_desired_goal", text, capacities.clone());
+        let (stuck, queues, watches) = (Family::default(), Family::default(), Family::default());
+        let text = "1 if a controller cannot work; its log says why";
+        registry.register("csi_controller_stuck", text, stuck.clone());
+        let text = "Objects that are being worked on, or wait for their next attempt";
+        registry.register("csi_controller_queue_length", text, queues.clone());
+        let text = "How long a watch has not been current; 0 while it works";
+        registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
         let stats = Self {
             created: Outcomes::new(&mut registry, "persistentvolumeclaim_provision", "provisioned"),
             deleted: Outcomes::new(&mut registry, "persistentvolume_delete", "deleted"),
             capacities,
             waiting,
+            stuck,
+            queues,
+            watches,
         };
         let registry = Arc::new(registry);
         metrics.add_text(move |text| {
             prometheus_text::encode(text, &registry).expect("a string takes any text");
         });
         stats
+    }
+
+    pub(crate) fn set_stuck(&self, controller: &str, is_stuck: bool) {
+        self.stuck.get_or_create(&[("controller", controller.to_owned())]).set(is_stuck.into());
+    }
+
+    /// Queues with the same name share it.
+    pub(crate) fn queue_length(&self, queue: &str) -> Gauge {
+        self.queues.get_or_create(&[("queue", queue.to_owned())]).clone()
+    }
+
+    pub(crate) fn watch_gauges<'a>(&'a self, controllers: &'a [Controller]) -> WatchGauges<'a> {
+        WatchGauges { family: &self.watches, controllers, shown: HashMap::new() }
     }
 
     /// Sets whether an object waits for its next attempt.
@@ -72,6 +109,35 @@ impl Stats {
         } else {
             self.waiting.remove(&labels);
         }
+    }
+}
+
+impl WatchGauges<'_> {
+    /// Of several watches for one resource, the worst counts.
+    pub(crate) fn set<'a>(&mut self, watches: impl Iterator<Item = (&'a str, Option<Problem>)>) {
+        self.shown.values_mut().for_each(|seconds| *seconds = 0);
+        for (resource, problem) in watches {
+            let worst = self.shown.entry(resource.to_owned()).or_default();
+            *worst = problem.map_or(0, |problem| problem.since.elapsed().as_secs()).max(*worst);
+        }
+        for (labels, seconds) in self.series() {
+            self.family.get_or_create(&labels).set(seconds.try_into().unwrap_or(i64::MAX));
+        }
+    }
+
+    fn series(&self) -> impl Iterator<Item = (Labels<2>, u64)> {
+        self.controllers.iter().flat_map(|controller| {
+            self.shown.iter().map(|(resource, seconds)| {
+                let controller = ("controller", controller.name().to_owned());
+                ([controller, ("resource", resource.clone())], *seconds)
+            })
+        })
+    }
+}
+
+impl Drop for WatchGauges<'_> {
+    fn drop(&mut self) {
+        self.series().for_each(|(labels, _)| _ = self.family.remove(&labels));
     }
 }
 

@@ -1,7 +1,6 @@
 //! The watches that controllers share.
 
 use std::convert::Infallible;
-use std::fmt::Debug;
 use std::future::pending;
 use std::mem::take;
 use std::sync::Arc;
@@ -13,13 +12,13 @@ use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use kube::runtime::watcher::Event;
-use kube::{Api, Client, Resource};
-use serde::de::DeserializeOwned;
+use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::api::index::Index;
-use crate::api::watch::{Listener, Start, watch};
+use crate::api::objects::{Api, Object};
+use crate::api::watch::{Listener, Session, Start, Watch};
 use crate::runtime::peers::Peers;
 use crate::volumes::access::csi_volume;
 use crate::volumes::attached::AttachedVolumes;
@@ -29,6 +28,9 @@ use crate::volumes::ownership::Owner;
 /// The longest time that claims wait for other lists, which may be long or forbidden.
 const HEAD_START: Duration = Duration::from_secs(1);
 
+/// All nodes together read their objects again at most once in this time.
+const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
+
 /// Who wants to know of which changes, and what else the controllers do all the time.
 pub(crate) struct Watches {
     /// All claims in the cluster.
@@ -37,6 +39,9 @@ pub(crate) struct Watches {
     pub(crate) volumes: Listeners<PersistentVolume>,
     pub(crate) classes: Listeners<StorageClass>,
     pub(crate) attachments: Listeners<VolumeAttachment>,
+    /// Whether the attachments are the work itself, and not only a condition for deletions.
+    pub(crate) needs_attachments: bool,
+    pub(crate) session: Session,
     client: Client,
     driver: Arc<Driver>,
     tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
@@ -48,13 +53,15 @@ pub(crate) struct Watches {
 pub(crate) type Listeners<K> = Vec<Listener<K>>;
 
 impl Watches {
-    pub(crate) fn new(client: Client, driver: Arc<Driver>) -> Self {
+    pub(crate) fn new(client: Client, session: Session, driver: Arc<Driver>) -> Self {
         let (claims, volumes, classes, attachments, tasks) = Default::default();
         Self {
             claims,
             volumes,
             classes,
             attachments,
+            needs_attachments: false,
+            session,
             client,
             driver,
             tasks,
@@ -66,6 +73,11 @@ impl Watches {
     /// Runs something as long as the controllers.
     pub(crate) fn spawn(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
         self.tasks.push(Box::pin(task));
+    }
+
+    /// Runs a watch that only one controller needs.
+    pub(crate) fn add<K: Object>(&mut self, watch: Watch<K>, listener: Listener<K>) {
+        self.spawn(watch.run(self.session.clone(), listener));
     }
 
     /// Which volumes are attached. Each change is known here before the listeners that are added later.
@@ -104,50 +116,63 @@ impl Watches {
     /// Runs what was asked for. Panics if one of the listeners does.
     pub(crate) async fn run(mut self) -> Infallible {
         let lists = join(listed(&mut self.classes), listed(&mut self.volumes));
-        let (claims, volumes) = (take(&mut self.claims), Arc::new(take(&mut self.volumes)));
+        let (claims, volumes) = (take(&mut self.claims), take(&mut self.volumes));
         let (classes, attachments) = (take(&mut self.classes), take(&mut self.attachments));
-        self.watch(None, Start::List, classes.into(), |_| true);
-        self.watch(None, Start::List, attachments.into(), |_| true);
-        let driver = Arc::clone(&self.driver);
+        let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
+        self.spawn(async move { session.keep_checking().await });
+        // A class that the watch has not shown is read.
+        self.share(Start::List, false, classes, |_| true);
+        self.share(Start::List, self.needs_attachments, attachments, |_| true);
         if driver.node().is_none() {
-            self.watch(None, Start::List, volumes, |_| true);
+            self.share(Start::List, true, volumes, |_| true);
             // A claim that comes before these lists costs three more requests.
             tokio::select! {
                 _ = timeout(HEAD_START, lists) => {}
                 Some(never) = self.tasks.next() => return never,
             }
-            self.watch(None, Start::List, claims.into(), |_| true);
+            self.share(Start::List, true, claims, |_| true);
         } else {
-            self.watch(None, Start::Stream, claims.into(), |_| true);
-            self.watch(Some(driver.selector()), Start::Stream, Arc::clone(&volumes), |_| true);
-            // People and the sidecars write volumes without our labels.
-            let labels: Vec<_> = driver.labels().keys().map(|key| format!("!{key}")).collect();
-            self.watch(Some(labels.join(",")), Start::Stream, volumes, move |event| {
-                matches!(event, Event::Apply(it) if driver.owner_of_volume(it) == Owner::Us)
+            self.spread_resyncs();
+            self.share(Start::Stream, true, claims, |_| true);
+            // Only the affinity says where a volume is. A selector would hide a PV that was written
+            // again for this node with the labels of another.
+            self.share(Start::Stream, true, volumes, move |volume: &PersistentVolume| {
+                driver.owner_of_volume(volume) == Owner::Us || driver.has_labelled(volume.labels())
             });
         }
         self.tasks.next().await;
         pending().await
     }
 
-    fn watch<K>(
+    /// Lets the time between the resyncs of a node grow with the number of nodes.
+    fn spread_resyncs(&mut self) {
+        let Some(peers) = self.peers.clone() else { return };
+        // Nodes start together, and should not read together.
+        let (session, share) = (self.session.clone(), 1.0 + fastrand::f64());
+        self.spawn(async move {
+            loop {
+                session.delay_resyncs(peers.round(RESYNC_TIME_PER_NODE).await.mul_f64(share));
+                sleep(RESYNC_TIME_PER_NODE).await;
+            }
+        });
+    }
+
+    fn share<K: Object<DynamicType = ()>>(
         &mut self,
-        labels: Option<String>,
         start: Start,
-        listeners: Arc<Listeners<K>>,
-        is_wanted: impl Fn(&Event<K>) -> bool + Send + Sync + 'static,
-    ) where
-        K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + Sync + 'static,
-    {
+        is_essential: bool,
+        listeners: Listeners<K>,
+        is_wanted: impl Fn(&K) -> bool + Send + Sync + 'static,
+    ) {
         if listeners.is_empty() {
             return;
         }
-        let tell = move |event: &Event<K>| {
-            if is_wanted(event) {
-                listeners.iter().for_each(|listener| listener(event));
-            }
+        let tell = move |event: &Event<K>| match event {
+            Event::Apply(object) | Event::Delete(object) if !is_wanted(object) => {}
+            _ => listeners.iter().for_each(|listener| listener(event)),
         };
-        self.spawn(watch(Api::all(self.client.clone()), labels, start, Box::new(tell)));
+        let objects = Api::all(self.client.clone());
+        self.add(Watch { objects, labels: None, start, is_essential }, Box::new(tell));
     }
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use kube::Api;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -21,10 +20,13 @@ use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::api::key::Id;
 use crate::api::names::MANAGED_BY;
+use crate::api::objects::Api;
 use crate::api::snapshots::Content;
 use crate::runtime::peers::Peers;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
+use crate::volumes::access::csi_volume;
+use crate::volumes::ownership::Owner;
 
 /// How often some node says that none has taken a content.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -100,13 +102,18 @@ impl Worker for Adoption {
 }
 
 impl Adoption {
-    /// Reads the volumes again, because the watch for those without our labels shows no deletions.
+    /// Reads the volumes again, because a break of the watch can hide that one was deleted or replaced.
     async fn has_all(&self, handles: &[String]) -> Result<bool, Error> {
         let volumes = Api::<PersistentVolume>::all(self.snapshots.context.client.clone());
+        let driver = &self.snapshots.context.driver;
         for handle in handles {
             loop {
                 let Some(name) = self.handles.find(|it| it == handle) else { return Ok(false) };
-                if volumes.get_opt(&name).await?.is_some() {
+                let is_same = |volume: PersistentVolume| {
+                    driver.owner_of_volume(&volume) == Owner::Us
+                        && csi_volume(&volume).is_ok_and(|(_, csi)| csi.volume_handle == *handle)
+                };
+                if volumes.get_opt(&name).await?.is_some_and(is_same) {
                     break;
                 }
                 self.handles.remove(&name);

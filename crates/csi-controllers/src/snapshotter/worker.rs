@@ -6,20 +6,21 @@ use std::sync::OnceLock;
 use csi_identity::ControllerCapability;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DynamicObject, Patch, PatchParams};
-use kube::{Api, ResourceExt};
+use kube::ResourceExt;
+use kube::api::{DynamicObject, Patch};
 use serde_json::{Value, from_value, json};
 use tonic::Code;
 
 use super::calls::{self, Answer, Handle, Volumes};
 use super::content::{Source, Step};
-use super::group;
+use super::group::Groups;
 use super::names::{GROUP, IMPORTED_MEMBER, SINGLE};
 use crate::api::error::Error;
-use crate::api::events::shorten;
 use crate::api::key::Id;
 use crate::api::metadata::set_finalizer;
+use crate::api::objects::Api;
 use crate::api::snapshots::{Content, Kind};
+use crate::api::text::one_line;
 use crate::runtime::context::Context;
 use crate::runtime::plugin::UNCERTAIN;
 use crate::runtime::queue::{Attempts, Worker};
@@ -30,6 +31,7 @@ pub(super) struct Snapshots {
     pub(super) context: Context,
     /// Known before there is any work.
     kind: OnceLock<Kind>,
+    groups: Groups,
 }
 
 impl Worker for Snapshots {
@@ -49,7 +51,12 @@ impl Worker for Snapshots {
                     Source::New(volumes) => self.create(content, volumes).await?,
                     Source::Existing(handle) => self.check(content, handle).await?,
                 };
-                self.patch_status(id, content.status_for(&answer)).await?;
+                let saved = self.patch_status(id, content.status_for(&answer)).await;
+                if let Err(Error::Gone) = saved {
+                    let (content, snapshot) = (&id.key.name, &answer.snapshot.snapshot_id);
+                    tracing::warn!(content, snapshot, "left a snapshot whose content has vanished");
+                }
+                saved?;
                 let is_ready = answer.snapshot.ready_to_use;
                 if is_ready {
                     // A failure from here on must not call it unready.
@@ -85,7 +92,7 @@ impl Worker for Snapshots {
         self.context.events.warning(id.reference::<Content>(&self.kind()), reason, error);
         if ["create", "check"].contains(&step) {
             let error =
-                json!({"message": shorten(&error.to_string()), "time": Time(Timestamp::now())});
+                json!({"message": one_line(&error.to_string()), "time": Time(Timestamp::now())});
             // If this fails, the event still says it.
             _ = self.patch_status(id, json!({"readyToUse": false, "error": error})).await;
         }
@@ -94,7 +101,7 @@ impl Worker for Snapshots {
 
 impl Snapshots {
     pub(super) fn new(context: Context) -> Self {
-        Self { context, kind: OnceLock::new() }
+        Self { context, kind: OnceLock::new(), groups: Groups::default() }
     }
 
     pub(super) fn set_kind(&self, kind: Kind) {
@@ -130,10 +137,7 @@ impl Snapshots {
 
     pub(super) async fn patch(&self, id: &Id, patch: Value) -> Result<(), Error> {
         let (name, patch) = (&id.key.name, Patch::Merge(patch));
-        self.contents()
-            .patch(name, &PatchParams::default(), &patch)
-            .await
-            .map_err(Error::of_change)?;
+        self.contents().patch(name, &patch).await.map_err(Error::of_change)?;
         Ok(())
     }
 
@@ -173,7 +177,7 @@ impl Snapshots {
         // could undo what the snapshot-controller has just written.
         if content.is_made_with_group()
             && !self.context.driver.can(ControllerCapability::ListSnapshots)
-            && group::is_waiting(&self.context, content).await?
+            && self.groups.is_waiting(&self.context, content).await?
         {
             return Err(Error::Pending("its group is not ready yet"));
         }
@@ -237,8 +241,7 @@ impl Snapshots {
 
     async fn patch_status(&self, id: &Id, status: Value) -> Result<(), Error> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        let saved =
-            self.contents().patch_status(&id.key.name, &PatchParams::default(), &patch).await;
+        let saved = self.contents().patch_status(&id.key.name, &patch).await;
         saved.map(drop).map_err(Error::of_change)
     }
 

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::objects::{Metadata, Time};
+use super::objects::{Metadata, Time, is_recent};
 use super::reader::{CORE, List, ReadError, Reader};
-use super::waiting::is_recent;
 use crate::api::cause::{self, Cause};
 
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".

@@ -7,10 +7,9 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::installation::plugin_namespaces;
-use super::objects::{Metadata, Time};
+use super::objects::{Metadata, PATIENCE_SECONDS, Time};
 use super::pods::Pods;
 use super::reader::{List, ReadError, Reader};
-use super::waiting::PATIENCE_SECONDS;
 use crate::Controller;
 use crate::api::names::object_name;
 

@@ -6,11 +6,10 @@ use csi_identity::State;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::objects::Metadata;
+use super::objects::{Metadata, PATIENCE_SECONDS};
 use super::pods::{Change, Pods, Writer};
 use super::reader::{List, ReadError, Reader, STORAGE};
 use super::topology::{Health, Topology};
-use super::waiting::PATIENCE_SECONDS;
 use crate::identity::annotation::{Identity, PREFIX};
 
 /// A driver on a node.

@@ -6,6 +6,14 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
+/// Without an error, a wait up to this long is ordinary work.
+pub(super) const PATIENCE_SECONDS: i64 = 60;
+
+/// Whether a time is within the last minute. A node's clock may be ahead by as much.
+pub(super) fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
+    time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= PATIENCE_SECONDS)
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Object<Spec: Default, Status: Default> {

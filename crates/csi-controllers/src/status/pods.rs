@@ -10,9 +10,8 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
 use super::events::recent_subjects;
-use super::objects::{Object, Time};
+use super::objects::{Object, PATIENCE_SECONDS, Time, is_recent};
 use super::reader::{CORE, List, ReadError, Reader};
-use super::waiting::{PATIENCE_SECONDS, is_recent};
 
 /// For more pods than this, one list of their namespace is faster than a request for each.
 const MAX_SINGLE_PODS: usize = 200;

@@ -29,7 +29,7 @@ pub(super) fn of_claim(claim: &Claim, classes: &Classes, pod: Option<&Workload>)
         && !metadata.owner_references.iter().any(|owner| owner.controller && owner.uid == pod.uid);
     let is_unbound = spec.volume_name.is_empty();
     let since = pod.since.max(metadata.creation_timestamp.0).max(deleted);
-    let wait = wait.for_pod(pod).since(since);
+    let wait = wait.for_pod(&pod.name, pod.node.as_deref()).since(since);
     let reason = if status.phase == "Lost" {
         return Some(wait.because(Limit::Now, &lost()));
     } else if deleted.is_some() && (refusal.is_some() || !is_protected || is_unbound) {
@@ -79,7 +79,7 @@ pub(super) fn of_missing_claim(name: &str, classes: &Classes, pod: &Workload) ->
     };
     let driver = class.map_or("", |class| &class.provisioner);
     Wait::new(driver, Operation::Use, name.to_owned(), "")
-        .for_pod(pod)
+        .for_pod(&pod.name, pod.node.as_deref())
         .since(pod.since)
         .because(Limit::AfterPatience, reason)
 }

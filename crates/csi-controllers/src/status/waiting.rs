@@ -4,11 +4,9 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
 use super::events::Event;
-use super::workloads::Workload;
+use super::objects::PATIENCE_SECONDS;
 use crate::api::cause::Cause;
 
-/// Without an error, a wait up to this long is ordinary work.
-pub(super) const PATIENCE_SECONDS: i64 = 60;
 /// The gRPC codes that healthy drivers return too, as the upstream sidecars and as we print them.
 const TRANSIENT_CODES: [&str; 4] =
     ["code = DeadlineExceeded", "DEADLINE_EXCEEDED", "code = Aborted", "ABORTED"];
@@ -115,9 +113,9 @@ impl Wait {
         self
     }
 
-    pub(super) fn for_pod(mut self, pod: &Workload) -> Self {
-        self.waiting.pod = Some(pod.name.clone());
-        self.waiting.node.clone_from(&pod.node);
+    pub(super) fn for_pod(mut self, pod: &str, node: Option<&str>) -> Self {
+        self.waiting.pod = Some(pod.to_owned());
+        self.waiting.node = node.map(str::to_owned);
         self
     }
 
@@ -180,11 +178,6 @@ impl Wait {
             Limit::Now => true,
         }
     }
-}
-
-/// Whether a time is within the last minute. A node's clock may be ahead by as much.
-pub(super) fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
-    time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= PATIENCE_SECONDS)
 }
 
 /// The reasons of the events about an operation.

@@ -305,6 +305,7 @@ impl Workload {
     }
 
     fn new_wait(&self, driver: &str, operation: Operation, name: &str) -> Wait {
-        Wait::new(driver, operation, name.to_owned(), &self.uid).for_pod(self)
+        Wait::new(driver, operation, name.to_owned(), &self.uid)
+            .for_pod(&self.name, self.node.as_deref())
     }
 }

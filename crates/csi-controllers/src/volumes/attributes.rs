@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use csi_identity::ControllerCapability;
+use kube::Client;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
-use kube::{Api, Client};
 use serde_json::from_value;
 
 use crate::api::error::Error;
-use crate::api::missing::get_if_exists;
+use crate::api::objects::Api;
 use crate::volumes::driver::Driver;
 
 /// What a class means for the driver, or why it cannot be used.
@@ -23,7 +23,7 @@ pub(crate) async fn parameters(
     let kind = GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass");
     let kind = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");
     let classes = Api::<DynamicObject>::all_with(client.clone(), &kind);
-    let Some(class) = get_if_exists(&classes, name).await? else {
+    let Some(class) = classes.get_opt(name).await? else {
         return Err(format!("VolumeAttributesClass {name} does not exist").into());
     };
     if class.data["driverName"] != *driver.name {

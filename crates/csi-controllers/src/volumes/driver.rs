@@ -65,7 +65,7 @@ impl Driver {
     /// Labels of objects that are taken care of here.
     ///
     /// external-provisioner puts them on CSIStorageCapacities, with the same values. We put them on
-    /// PersistentVolumes too, because a node cannot watch its volumes otherwise.
+    /// PersistentVolumes too, so that a node can list its volumes.
     pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let manager = self.node().map(|node| managed_by(&node.name));
         BTreeMap::from([
@@ -75,6 +75,12 @@ impl Driver {
                 manager.unwrap_or_else(|| MANAGER.to_owned()),
             ),
         ])
+    }
+
+    /// Whether an object has the [`labels`](Self::labels) of this process.
+    pub(crate) fn has_labelled(&self, labels: &BTreeMap<String, String>) -> bool {
+        labels.get(DRIVER_LABEL) == Some(&self.name)
+            && self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
     /// The [`labels`](Self::labels) as the API server wants them in a query.

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::{Secret, SecretReference};
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::Error;
 use crate::api::names::RESERVED;
+use crate::api::objects::Api;
 use crate::volumes::parameters::find_unknown;
 
 const MAX_NAMESPACE: usize = 63;

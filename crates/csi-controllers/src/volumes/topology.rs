@@ -10,13 +10,13 @@ use k8s_openapi::api::core::v1::{Node, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::api::error::Error;
-use crate::api::missing::get_if_exists;
+use crate::api::objects::Api;
 use crate::api::pages;
 use crate::volumes::driver::Driver;
 
@@ -238,7 +238,7 @@ impl Locations {
         // The node alone is enough, or has joined since the last look at all.
         let name = request.node.unwrap_or_default();
         let node = Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(name).await?;
-        let drivers = get_if_exists(&Api::<CSINode>::all(client.clone()), name).await?;
+        let drivers = Api::<CSINode>::all(client.clone()).get_opt(name).await?;
         let own = node
             .zip(drivers)
             .map(|(node, drivers)| location(node.metadata.labels, &drivers, driver));

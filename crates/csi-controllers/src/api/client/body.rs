@@ -1,4 +1,4 @@
-//! Gives up an answer that has begun and does not go on.
+//! Gives up an answer that has begun and does not go on, or that is too large.
 
 use std::error::Error as _;
 use std::future::poll_fn;
@@ -10,6 +10,16 @@ use hyper::body::{Body, Bytes, Frame, Incoming};
 use tokio::time::{Sleep, sleep};
 
 use super::error::ConnectError;
+use crate::api::error::with_causes;
+
+/// The limit of a response, and of one event of a watch.
+const MAX_BYTES: usize = 64 << 20;
+const TOO_LARGE: &str = "the response has more than 64 MiB";
+
+/// Whether a request has failed because of the size of its response.
+pub(crate) fn is_too_large(error: &kube::Error) -> bool {
+    with_causes(error).ends_with(TOO_LARGE)
+}
 
 /// How long a body may be silent, and what a longer silence means.
 #[derive(Clone, Copy, Debug)]
@@ -22,29 +32,40 @@ pub(super) enum Silence {
 pub(super) struct LimitedBody {
     /// None after its end.
     body: Option<Incoming>,
-    /// What `rewrite` has left for the reader.
+    /// The whole body, if it is in memory.
     buffered: Option<Bytes>,
     silence: Silence,
+    /// Whether the size limit applies to each line.
+    is_watch: bool,
+    bytes: usize,
     /// It runs only while the reader waits.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl LimitedBody {
-    pub(super) fn new(body: Incoming, silence: Silence) -> Self {
-        Self { body: Some(body), buffered: None, silence, timer: None }
+    pub(super) fn new(body: Incoming, silence: Silence, is_watch: bool) -> Self {
+        Self { body: Some(body), buffered: None, silence, is_watch, bytes: 0, timer: None }
     }
 
-    /// Reads the whole body, and replaces it if `change` returns another.
-    pub(super) async fn rewrite(
-        &mut self,
-        change: impl FnOnce(&[u8]) -> Option<String>,
-    ) -> Result<(), ConnectError> {
+    /// Takes the whole body out.
+    pub(super) async fn take(&mut self) -> Result<Vec<u8>, ConnectError> {
         let mut bytes = Vec::new();
         while let Some(frame) = poll_fn(|context| Pin::new(&mut *self).poll_frame(context)).await {
-            bytes.extend(frame?.into_data().unwrap_or_default());
+            bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
         }
-        self.buffered = Some(change(&bytes).map_or(bytes, String::into_bytes).into());
-        Ok(())
+        Ok(bytes)
+    }
+
+    /// Gives the reader these bytes, after [`take`](Self::take).
+    pub(super) fn put(&mut self, bytes: Vec<u8>) {
+        self.buffered = Some(bytes.into());
+    }
+
+    fn count(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, ConnectError> {
+        let data = frame.data_ref().map_or(&[][..], |data| data);
+        let last_line = self.is_watch.then(|| data.iter().rev().position(|byte| *byte == b'\n'));
+        self.bytes = last_line.flatten().unwrap_or(self.bytes + data.len());
+        if self.bytes > MAX_BYTES { Err(ConnectError(TOO_LARGE.to_owned())) } else { Ok(frame) }
     }
 }
 
@@ -60,7 +81,7 @@ impl Body for LimitedBody {
             return Poll::Ready(self.buffered.take().map(|bytes| Ok(Frame::data(bytes))));
         };
         let frame = match Pin::new(body).poll_frame(context) {
-            Poll::Ready(frame) => frame.map(|it| it.map_err(lost)),
+            Poll::Ready(frame) => frame.map(|it| self.count(it.map_err(lost)?)),
             Poll::Pending => {
                 let (Silence::Fails(limit) | Silence::Ends(limit)) = self.silence;
                 let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(limit)));

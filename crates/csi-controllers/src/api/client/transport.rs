@@ -3,12 +3,15 @@
 //! TCP keepalive is not enough, because a load balancer answers it for a server that is gone. Calls
 //! use HTTP/1 and have time limits. Watches are silent for minutes, so they share one connection of
 //! HTTP/2 with pings. If the server has no HTTP/2, it is asked to end each watch early.
+//!
+//! A load balancer keeps a connection on one server, also when that server is sick. So calls get new
+//! connections after a server error or a long wait, and a watch without HTTP/2 always gets a new one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, HeaderValue};
 use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri, Version};
 use hyper_rustls::MaybeHttpsStream;
@@ -20,6 +23,7 @@ use kube::client::Body;
 use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt};
@@ -27,19 +31,23 @@ use tower::{BoxError, ServiceExt};
 use super::body::{LimitedBody, Silence};
 use super::error::ConnectError;
 use super::proxy::Proxy;
+use super::refusal::Refusal;
 use super::{Server, TIME_LIMIT};
-use crate::api::missing;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// After this silence comes a ping.
 const PING_AFTER: Duration = Duration::from_secs(25);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// The server ends a watch after 290 seconds. A proxy that answers pings may not pass that on.
+/// The server sends a bookmark each minute. A proxy that answers pings may have lost the server.
 const LONG_SILENCE: Duration = Duration::from_secs(300);
 /// Without pings. The server sends a bookmark shortly before the end.
 const SHORT_WATCH: &str = "timeoutSeconds=35";
 const SHORT_SILENCE: Duration = Duration::from_secs(40);
+/// Calls keep their connections at least so long, because a webhook can cause many server errors.
+const SHORTEST_USE: Duration = Duration::from_secs(2);
+/// A call that is given up after this time has waited for the server.
+const LONG_WAIT: Duration = Duration::from_secs(3);
 /// Bytes of a watch that may wait in memory. hyper's default is 2 MB.
 const WINDOW: u32 = 64 * 1024;
 
@@ -48,9 +56,17 @@ type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 type Connector<S = Stream> = BoxCloneSyncService<Uri, S, BoxError>;
 type Pool = legacy::Client<Connector<MaybeHttpsStream<Stream>>, Body>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Any,
+    /// All requests use the connection of the watches.
+    Watches,
+}
+
 pub(super) struct Transport {
     server: Arc<Server>,
-    pools: Mutex<Option<Arc<Pools>>>,
+    purpose: Purpose,
+    pools: Mutex<Option<Pools>>,
     lacks_http2: AtomicBool,
 }
 
@@ -59,12 +75,25 @@ struct Pools {
     certificate: Option<Arc<CertifiedKey>>,
     http1: Pool,
     http2: Pool,
+    /// When `http1` was new, and the server's count of reconnections at that time.
+    renewed: (Instant, u64),
+}
+
+/// Asks for new connections if a request is dropped after a long wait, as at a timeout.
+struct Waiting<'a>(Option<(&'a Server, Instant)>);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if let Some((server, _)) = self.0.filter(|(_, start)| start.elapsed() > LONG_WAIT) {
+            server.reconnect();
+        }
+    }
 }
 
 impl Transport {
-    pub(super) fn new(server: Arc<Server>) -> Self {
+    pub(super) fn new(server: Arc<Server>, purpose: Purpose) -> Self {
         let is_plain = server.config.cluster_url.scheme() == Some(&Scheme::HTTP);
-        Self { server, pools: Mutex::default(), lacks_http2: is_plain.into() }
+        Self { server, purpose, pools: Mutex::default(), lacks_http2: is_plain.into() }
     }
 
     pub(super) async fn send(
@@ -75,18 +104,20 @@ impl Transport {
         if let Some(token) = &credentials.token {
             request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.clone());
         }
-        let pools = self.pools(&credentials.certificate);
         let is_watch = parameters(request.uri()).any(|it| it == "watch=true");
-        let is_long = is_watch && !self.lacks_http2.load(Ordering::Relaxed);
-        if is_watch
-            && !is_long
-            && let Some(uri) = shorten(request.uri())
-        {
-            *request.uri_mut() = uri;
+        let is_shared = is_watch || self.purpose == Purpose::Watches;
+        let is_long = is_shared && !self.lacks_http2.load(Ordering::Relaxed);
+        if is_watch && !is_long {
+            request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            if let Some(uri) = shorten(request.uri()) {
+                *request.uri_mut() = uri;
+            }
         }
-        let pool = if is_long { &pools.http2 } else { &pools.http1 };
         let uri = request.uri().clone();
-        let response = pool.request(request).await.map_err(|error| ConnectError::of(&error))?;
+        let mut waiting = Waiting(Some((&self.server, Instant::now())));
+        let response = self.pool(&credentials.certificate, is_long).request(request).await;
+        waiting.0 = None;
+        let response = response.map_err(|error| ConnectError::of(&error))?;
         if response.status() == StatusCode::UNAUTHORIZED {
             credentials.on_refusal();
         }
@@ -100,23 +131,56 @@ impl Transport {
             self.lacks_http2.store(true, Ordering::Relaxed);
             Silence::Ends(SHORT_SILENCE)
         };
-        let mut response = response.map(|body| LimitedBody::new(body, silence));
-        if response.status() == StatusCode::NOT_FOUND {
-            let prefix = self.server.config.cluster_url.path().trim_end_matches('/');
-            let path = uri.path().strip_prefix(prefix).unwrap_or(uri.path());
-            response.body_mut().rewrite(|body| missing::explain(path, body)).await?;
-            response.headers_mut().remove(CONTENT_LENGTH);
+        let mut response = response.map(|body| LimitedBody::new(body, silence, is_watch));
+        if !response.status().is_success() {
+            self.inspect_error(&uri, &mut response).await?;
+        }
+        if response.status().is_server_error() {
+            self.server.reconnect();
+        } else {
+            self.server.has_responded.store(true, Ordering::Relaxed);
         }
         Ok(response)
     }
 
-    /// The server checks the certificate of a connection at each request, so a new one needs new pools.
-    fn pools(&self, certificate: &Option<Arc<CertifiedKey>>) -> Arc<Pools> {
+    async fn inspect_error(
+        &self,
+        uri: &Uri,
+        response: &mut Response<LimitedBody>,
+    ) -> Result<(), ConnectError> {
+        // As the upgrade to a WebSocket, which a user of `connect` may ask for
+        if response.status().is_informational() {
+            return Ok(());
+        }
+        let prefix = self.server.config.cluster_url.path().trim_end_matches('/');
+        let path = uri.path().strip_prefix(prefix).unwrap_or(uri.path());
+        let mut body = response.body_mut().take().await?;
+        if let Refusal::Replaced(code, text) = Refusal::of(response.status(), path, &body) {
+            (*response.status_mut(), body) = (code, text.into_bytes());
+            response.headers_mut().remove(CONTENT_LENGTH);
+        }
+        response.body_mut().put(body);
+        Ok(())
+    }
+
+    fn pool(&self, certificate: &Option<Arc<CertifiedKey>>, is_http2: bool) -> Pool {
         let mut pools = self.pools.lock();
+        // The server checks the certificate of a connection at each request, so a new one needs new pools.
         let chain = certificate.as_ref().map(|it| &it.cert);
         pools.take_if(|it| it.certificate.as_ref().map(|it| &it.cert) != chain);
-        let new = || Arc::new(Pools::new(&self.server, certificate.clone()));
-        Arc::clone(pools.get_or_insert_with(new))
+        let new = || Pools::new(&self.server, certificate.clone());
+        let pools = pools.get_or_insert_with(new);
+        if is_http2 {
+            return pools.http2.clone();
+        }
+        let (time, count) = pools.renewed;
+        if count != self.server.reconnections.load(Ordering::Relaxed)
+            && time.elapsed() > SHORTEST_USE
+        {
+            let Pools { http1, renewed, .. } = new();
+            (pools.http1, pools.renewed) = (http1, renewed);
+        }
+        pools.http1.clone()
     }
 }
 
@@ -167,7 +231,8 @@ impl Pools {
             .http2_keep_alive_while_idle(true)
             .http2_initial_stream_window_size(WINDOW)
             .build(offer(&["h2", "http/1.1"]));
-        Self { certificate, http1, http2 }
+        let renewed = (Instant::now(), server.reconnections.load(Ordering::Relaxed));
+        Self { certificate, http1, http2, renewed }
     }
 }
 

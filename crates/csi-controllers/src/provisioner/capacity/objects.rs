@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use csi_proto::csi::v1::GetCapacityResponse;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
-use kube::api::{DeleteParams, ListParams, PostParams};
-use kube::{Api, ResourceExt};
+use kube::ResourceExt;
+use kube::api::{DeleteParams, ListParams};
 
 use crate::api::error::Error;
 use crate::api::index::Index;
+use crate::api::objects::Api;
 use crate::api::pages;
 use crate::api::quantity::{from_bytes, to_bytes};
 use crate::volumes::driver::Driver;
@@ -84,7 +85,7 @@ impl<'a> Objects<'a> {
             // Charts allow to list them, but not all allow to get one.
             Some(Known { name, .. }) => {
                 let query = ListParams::default().fields(&format!("metadata.name={name}"));
-                let mut found = self.api.list(&query).await?.into_iter();
+                let mut found = self.api.list(&query).await?.items.into_iter();
                 found.find(|it| it.name_any() == *name).ok_or(Error::Conflict)?
             }
             None => self.new_object(subject.clone()),
@@ -94,8 +95,8 @@ impl<'a> Objects<'a> {
             object.metadata.owner_references = Some(vec![owner.clone()]);
         }
         let written = match &object.metadata.name {
-            Some(name) => self.api.replace(name, &PostParams::default(), &object).await?,
-            None => self.api.create(&PostParams::default(), &object).await?,
+            Some(name) => self.api.replace(name, &object).await?,
+            None => self.api.create(&object).await?,
         };
         self.remember(written);
         Ok(())

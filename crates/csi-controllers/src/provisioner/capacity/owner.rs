@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use tokio::time::sleep;
 
 use crate::api::error::Error;
+use crate::api::objects::Api;
 use crate::config::Config;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

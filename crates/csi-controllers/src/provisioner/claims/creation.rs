@@ -1,12 +1,12 @@
 //! Calls CreateVolume, and acts on its answer.
 
 use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
-use kube::{Api, ResourceExt};
+use kube::ResourceExt;
 use tonic::Code;
 
 use super::{Claims, home};
-use crate::api::client::create;
 use crate::api::error::Error;
+use crate::api::objects::Api;
 use crate::provisioner::nodes;
 use crate::provisioner::order::{Order, requested_bytes};
 use crate::runtime::context::Context;
@@ -121,7 +121,7 @@ impl Claims {
         };
         volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
         space.add(Change::of(&volume));
-        match create(&Api::all(client.clone()), &volume).await {
+        match Api::all(client.clone()).add(&volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 return self.settle(order, id).await.map(|()| false);

@@ -5,12 +5,13 @@ use std::time::Duration;
 use csi_proto::csi::v1::Topology;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use kube::ResourceExt;
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
-use kube::{Api, ResourceExt};
 
 use crate::api::error::Error;
 use crate::api::names::MANAGED_BY;
+use crate::api::objects::Api;
 use crate::api::snapshots::VolumeSnapshot;
 use crate::provisioner::nodes;
 use crate::provisioner::source::{Kind, Source, content_of, volume_of};

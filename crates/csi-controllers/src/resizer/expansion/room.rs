@@ -7,11 +7,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 
 use super::claim::{OLD_SIZE, actual, capacity, has_expanded};
 use crate::api::error::Error;
 use crate::api::key::Id;
+use crate::api::objects::Api;
 use crate::api::quantity::{from_bytes, to_bytes};
 use crate::runtime::context::Context;
 
@@ -39,7 +40,7 @@ pub(super) async fn find_obstacle(
         _ => None,
     };
     let labels = ListParams::default().labels(&driver.selector());
-    let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?;
+    let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?.items;
     let answer = plugin.capacity(&class.unwrap_or_default(), driver.topology()).await?;
     // The volume may be elsewhere than new ones of its class, as in a renamed pool. The kubelet finds out.
     if answer.refusal.is_some() {

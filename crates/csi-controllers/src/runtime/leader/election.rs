@@ -25,6 +25,10 @@ pub(super) struct Election {
     seen: Option<((String, Option<MicroTime>), Instant)>,
     /// Since when we hold the Lease with a driver that is not ready.
     not_ready_since: Option<Instant>,
+    /// Whether a Lease that still names us counts as that of another replica.
+    has_resigned: bool,
+    /// Whether others come first, because we could not work the last time.
+    steps_back: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +45,23 @@ pub(super) enum Action {
 
 impl Election {
     pub(super) fn new(identity: String, duration: Duration) -> Self {
-        Self { identity, duration, seen: None, not_ready_since: None }
+        Self {
+            identity,
+            duration,
+            seen: None,
+            not_ready_since: None,
+            has_resigned: false,
+            steps_back: false,
+        }
+    }
+
+    /// Stops renewing the Lease, whether or not its release arrives.
+    pub(super) fn resign(&mut self) {
+        self.has_resigned = true;
+    }
+
+    pub(super) fn step_back(&mut self) {
+        self.steps_back = true;
     }
 
     /// Decides what to do, and changes the Lease for that.
@@ -55,21 +75,22 @@ impl Election {
         let duration = duration.map_or(self.duration, Duration::from_secs);
         let free_for =
             if holder.is_empty() { Some(unchanged) } else { unchanged.checked_sub(duration) };
-        let is_ours = holder == self.identity;
+        let is_ours = holder == self.identity && !self.has_resigned;
         self.not_ready_since = (is_ours && !is_ready).then(|| self.not_ready_since.unwrap_or(now));
 
         let annotations = lease.annotations_mut();
         if !is_ours && free_for.is_none() {
-            let is_offered = annotations.get(NOT_READY) == Some(&holder);
+            let is_offered = annotations.get(NOT_READY) == Some(&holder) && holder != self.identity;
             if is_ready && is_offered && !annotations.contains_key(SUCCESSOR) {
                 annotations.insert(SUCCESSOR.to_owned(), self.identity.clone());
                 return Action::Apply;
             }
             return Action::Wait;
         }
-        if !is_ours && !is_ready && free_for < Some(self.duration) {
+        if !is_ours && (!is_ready || self.steps_back) && free_for < Some(self.duration) {
             return Action::Wait;
         }
+        (self.has_resigned, self.steps_back) = (false, false);
         let has_successor = annotations.get(SUCCESSOR).is_some_and(|it| *it != self.identity);
         let action = match self.not_ready_since.map(|since| now - since) {
             Some(time) if has_successor || time >= self.duration * TURNS_WITHOUT_DRIVER => {
@@ -149,6 +170,28 @@ mod tests {
         assert_eq!(actions, [Wait, Wait, Hold, Hold, Hold, HandOver]);
         assert!(replica("us").release(lease));
         assert_eq!([77, 91, 92, 93].map(|second| step(lease, second)), [Wait, Wait, Hold, Hold]);
+    }
+
+    #[test]
+    fn a_lease_that_could_not_be_released_expires() {
+        for (is_stuck, takes_at) in [(false, 16), (true, 31)] {
+            let (start, lease) = (Instant::now(), &mut Lease::default());
+            let (mut first, mut second) = (replica("first"), replica("second"));
+            let at = |second| start + Duration::from_secs(second);
+            assert_eq!(first.step(lease, true, at(0)), Hold);
+            first.resign();
+            if is_stuck {
+                first.step_back();
+            }
+            for second in 1..takes_at {
+                assert_eq!(first.step(lease, true, at(second)), Wait, "{second}");
+            }
+            assert_eq!(
+                [1, 16].map(|it| second.step(&mut lease.clone(), true, at(it))),
+                [Wait, Hold]
+            );
+            assert_eq!(first.step(lease, true, at(takes_at)), Hold);
+        }
     }
 
     #[test]

@@ -19,11 +19,22 @@ struct Entry {
     /// The latest object with this key.
     id: Arc<Id>,
     state: State,
+    /// Of its labels and annotations, if a watch has shown them.
+    fingerprint: Option<u64>,
 }
 
 enum State {
     Waiting { due: Instant, attempts: Option<Box<Attempts>> },
     Running { has_changed: bool, skips_backoff: bool },
+}
+
+impl State {
+    fn end_backoff(&mut self) {
+        match self {
+            Self::Running { skips_backoff, .. } => *skips_backoff = true,
+            Self::Waiting { attempts, .. } => attempts.iter_mut().for_each(|it| it.end_backoff()),
+        }
+    }
 }
 
 impl Schedule {
@@ -40,7 +51,17 @@ impl Schedule {
         }
         self.waiting.insert((now, Arc::clone(&id)));
         let state = State::Waiting { due: now, attempts: None };
-        self.entries.insert(Arc::clone(&id), Entry { id, state });
+        self.entries.insert(Arc::clone(&id), Entry { id, state, fingerprint: None });
+    }
+
+    /// Like `add`, and another fingerprint than the last ends the backoff.
+    pub(super) fn see(&mut self, id: Id, fingerprint: u64, now: Instant) {
+        self.add(id.clone(), now);
+        if let Some((_, entry)) = self.find(&id)
+            && entry.fingerprint.replace(fingerprint).is_some_and(|old| old != fingerprint)
+        {
+            entry.state.end_backoff();
+        }
     }
 
     pub(super) fn wake(&mut self, id: &Id, now: Instant) {
@@ -62,14 +83,7 @@ impl Schedule {
 
     /// The cause of the failures is gone.
     pub(super) fn end_backoffs(&mut self, now: Instant) {
-        for entry in self.entries.values_mut() {
-            match &mut entry.state {
-                State::Running { skips_backoff, .. } => *skips_backoff = true,
-                State::Waiting { attempts, .. } => {
-                    attempts.iter_mut().for_each(|it| it.end_backoff());
-                }
-            }
-        }
+        self.entries.values_mut().for_each(|entry| entry.state.end_backoff());
         self.wake_all(now);
     }
 
@@ -108,6 +122,10 @@ impl Schedule {
         };
         entry.state = State::Waiting { due, attempts: attempts.map(Box::new) };
         self.waiting.insert((due, key));
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
     }
 
     pub(super) fn ids(&self) -> Vec<Arc<Id>> {

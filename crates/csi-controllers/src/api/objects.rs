@@ -1,0 +1,168 @@
+//! Reads and writes objects of one kind.
+//!
+//! This takes the place of kube's `Api`, which logs a whole response that it cannot parse, fails a
+//! whole list for one object, and takes a missing API for a missing object.
+
+use std::any::TypeId;
+use std::marker::PhantomData;
+
+use http::Response;
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::{
+    DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, Request, WatchParams,
+};
+use kube::client::Body;
+use kube::core::request::Error as BuildError;
+use kube::{Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::api::missing::is_missing_api;
+use crate::api::parse::{self, Page};
+
+/// What an object has to be for [`Api`].
+pub(crate) trait Object:
+    Resource<Scope: 'static> + DeserializeOwned + Send + 'static
+{
+}
+
+impl<K: Resource<Scope: 'static> + DeserializeOwned + Send + 'static> Object for K {}
+
+pub(crate) struct Api<K> {
+    client: Client,
+    path: Request,
+    /// The path of one namespace, if `path` spans all.
+    narrow_path: Option<String>,
+    kind: PhantomData<fn() -> K>,
+}
+
+impl<K> Clone for Api<K> {
+    fn clone(&self) -> Self {
+        let (client, path) = (self.client.clone(), self.path.clone());
+        Self { client, path, narrow_path: self.narrow_path.clone(), kind: PhantomData }
+    }
+}
+
+impl<K: Object<DynamicType = ()>> Api<K> {
+    pub(crate) fn all(client: Client) -> Self {
+        Self::all_with(client, &())
+    }
+
+    pub(crate) fn namespaced(client: Client, namespace: &str) -> Self {
+        Self::namespaced_with(client, namespace, &())
+    }
+}
+
+impl<K: Object> Api<K> {
+    pub(crate) fn all_with(client: Client, kind: &K::DynamicType) -> Self {
+        let has_namespace = TypeId::of::<K::Scope>() == TypeId::of::<NamespaceResourceScope>();
+        let narrow_path = has_namespace.then(|| K::url_path(kind, Some("default")));
+        Self { client, path: Request::new(K::url_path(kind, None)), narrow_path, kind: PhantomData }
+    }
+
+    pub(crate) fn namespaced_with(client: Client, namespace: &str, kind: &K::DynamicType) -> Self {
+        let path = Request::new(K::url_path(kind, Some(namespace)));
+        Self { client, path, narrow_path: None, kind: PhantomData }
+    }
+
+    /// The name of the resource, such as `persistentvolumes`.
+    pub(crate) fn plural(&self) -> &str {
+        self.path.url_path.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// A path in which a name selects one key of etcd.
+    pub(crate) fn narrow_path(&self) -> &str {
+        self.narrow_path.as_ref().unwrap_or(&self.path.url_path)
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> kube::Result<K> {
+        let build = if K::metadata_api() { Request::get_metadata } else { Request::get };
+        parse::object(&send(&self.client, build(&self.path, name, &GetParams::default())).await?)
+    }
+
+    /// None if the object does not exist. A missing API is an error.
+    pub(crate) async fn get_opt(&self, name: &str) -> kube::Result<Option<K>> {
+        match self.get(name).await {
+            Err(kube::Error::Api(status)) if status.is_not_found() && !is_missing_api(&status) => {
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    /// Reads one page. [`pages`](super::pages) reads whole lists.
+    pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<Page<K>> {
+        let build = if K::metadata_api() { Request::list_metadata } else { Request::list };
+        parse::page(&send(&self.client, build(&self.path, query)).await?)
+    }
+
+    /// Starts a watch over the connection of `client`. The server ends it after `seconds`.
+    pub(crate) async fn watch(
+        &self,
+        client: &Client,
+        query: WatchParams,
+        version: &str,
+        seconds: u32,
+    ) -> kube::Result<Response<Body>> {
+        let request = self.path.watch(&WatchParams { timeout: None, ..query }, version);
+        let mut request = request.map_err(kube::Error::BuildRequest)?;
+        // kube refuses more than 294 s.
+        let timeout = format!("timeoutSeconds={seconds}");
+        let uri = request.uri().to_string().replacen("timeoutSeconds=290", &timeout, 1);
+        *request.uri_mut() =
+            uri.try_into().map_err(http::Error::from).map_err(kube::Error::HttpError)?;
+        let response = client.send(request.map(Body::from)).await?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let body = response.into_body().collect_bytes().await?;
+        Err(serde_json::from_slice(&body).map_or_else(|_| parse::foreign(), kube::Error::Api))
+    }
+
+    pub(crate) async fn patch(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
+        let build = if K::metadata_api() { Request::patch_metadata } else { Request::patch };
+        let request = build(&self.path, name, &PatchParams::default(), patch);
+        parse::object(&send(&self.client, request).await?)
+    }
+
+    pub(crate) async fn patch_status(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
+        let request = self.path.patch_subresource("status", name, &PatchParams::default(), patch);
+        parse::object(&send(&self.client, request).await?)
+    }
+
+    pub(crate) async fn delete(&self, name: &str, parameters: &DeleteParams) -> kube::Result<()> {
+        send(&self.client, self.path.delete(name, parameters)).await.map(drop)
+    }
+}
+
+impl<K: Object + Serialize> Api<K> {
+    pub(crate) async fn create(&self, object: &K) -> kube::Result<K> {
+        parse::object(&self.post(object).await?)
+    }
+
+    /// Like `create`, but parses only enough of the response to know that it is the API server's.
+    pub(crate) async fn add(&self, object: &K) -> kube::Result<()> {
+        let saved = parse::names(&self.post(object).await?);
+        saved.resource_version.map(drop).ok_or_else(parse::foreign)
+    }
+
+    /// The API server keeps the `managedFields`, which our objects do not have.
+    pub(crate) async fn replace(&self, name: &str, object: &K) -> kube::Result<K> {
+        let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
+        let request = self.path.replace(name, &PostParams::default(), body);
+        parse::object(&send(&self.client, request).await?)
+    }
+
+    async fn post(&self, object: &K) -> kube::Result<String> {
+        let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
+        send(&self.client, self.path.create(&PostParams::default(), body)).await
+    }
+}
+
+pub(super) async fn send(
+    client: &Client,
+    request: Result<http::Request<Vec<u8>>, BuildError>,
+) -> kube::Result<String> {
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await
+}

@@ -1,0 +1,176 @@
+//! Parses responses so that a bad object affects only itself, and no error quotes a response.
+
+use std::borrow::Cow;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
+use kube::Resource;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, Error as _};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::api::lean::Lean;
+use crate::api::text::one_line;
+
+/// One page of a list.
+pub(crate) struct Page<K> {
+    pub(crate) metadata: ListMeta,
+    pub(crate) items: Vec<K>,
+    pub(crate) unreadable: Vec<Unreadable>,
+}
+
+/// An object that the API server has accepted, but that our types cannot hold, for example because of
+/// a date at the end of the year 9999.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot parse {} at or after its field {field:?}", one_line(&self.full_name()))]
+pub(crate) struct Unreadable {
+    pub(crate) names: Names,
+    field: String,
+}
+
+/// The metadata that can always be parsed.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Names {
+    namespace: Option<String>,
+    name: String,
+    uid: Option<String>,
+    pub(crate) resource_version: Option<String>,
+}
+
+/// One line of a watch.
+#[derive(Deserialize)]
+pub(crate) struct Line<'a> {
+    #[serde(rename = "type", borrow)]
+    pub(crate) change: Cow<'a, str>,
+    #[serde(borrow)]
+    pub(crate) object: &'a RawValue,
+}
+
+/// Parses the response to a request for one object.
+pub(crate) fn object<K: Resource + DeserializeOwned>(text: &str) -> kube::Result<K> {
+    match item::<K>(text) {
+        Ok(object) if object.meta().name.is_some() => Ok(object),
+        Err(unreadable) if !unreadable.names.name.is_empty() => Err(unreadable.into()),
+        _ => Err(foreign()),
+    }
+}
+
+pub(crate) fn page<K: DeserializeOwned>(text: &str) -> kube::Result<Page<K>> {
+    #[derive(Deserialize)]
+    struct List<'a> {
+        metadata: ListMeta,
+        #[serde(borrow, default)]
+        items: Option<Vec<&'a RawValue>>,
+    }
+    let list: List<'_> = serde_json::from_str(text).map_err(|_| foreign())?;
+    let mut page = Page { metadata: list.metadata, items: Vec::new(), unreadable: Vec::new() };
+    for text in list.items.unwrap_or_default() {
+        match item(text.get()) {
+            Ok(object) => page.items.push(object),
+            Err(unreadable) => page.unreadable.push(unreadable),
+        }
+    }
+    Ok(page)
+}
+
+pub(crate) fn line(text: &str) -> kube::Result<Line<'_>> {
+    serde_json::from_str(text).map_err(|_| foreign())
+}
+
+/// Parses an object of a list or a watch.
+pub(crate) fn item<K: DeserializeOwned>(text: &str) -> Result<K, Unreadable> {
+    // serde's message can quote a value.
+    serde_json::from_str(text)
+        .map(|Lean(object)| object)
+        .map_err(|error| Unreadable { names: names(text), field: last_field(text, &error) })
+}
+
+pub(crate) fn names(text: &str) -> Names {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Names,
+    }
+    serde_json::from_str::<Object>(text).map(|object| object.metadata).unwrap_or_default()
+}
+
+/// The error for a response that the API server would never send.
+pub(crate) fn foreign() -> kube::Error {
+    kube::Error::Service("the response is incomplete, or comes from a proxy or gateway".into())
+}
+
+impl Unreadable {
+    /// An object with only the name and the UID, which is enough to report a deletion.
+    pub(crate) fn stub<K: DeserializeOwned>(&self) -> Option<K> {
+        let Names { namespace, name, uid, .. } = &self.names;
+        let metadata = json!({"namespace": namespace, "name": name, "uid": uid});
+        item(&json!({"metadata": metadata}).to_string()).ok()
+    }
+
+    fn full_name(&self) -> String {
+        let Names { namespace, name, .. } = &self.names;
+        namespace.iter().chain([name]).map(String::as_str).collect::<Vec<_>>().join("/")
+    }
+}
+
+impl From<Unreadable> for kube::Error {
+    fn from(unreadable: Unreadable) -> Self {
+        Self::SerdeError(serde_json::Error::custom(unreadable))
+    }
+}
+
+/// The name of the last field before an error, if it looks like a field of the API.
+fn last_field(text: &str, error: &serde_json::Error) -> String {
+    let lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
+    let position = lines.map(str::len).sum::<usize>() + error.column();
+    let before = text[..text.floor_char_boundary(position)].rsplit_once("\":");
+    let field = before.and_then(|(before, _)| before.rsplit('"').next());
+    let is_plain = |field: &&str| field.len() < 64 && field.chars().all(char::is_alphanumeric);
+    field.filter(is_plain).unwrap_or("metadata").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim as Claim;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const FAR: &str = "9999-12-31T23:59:59Z";
+
+    #[test]
+    fn a_bad_object_affects_only_itself() {
+        let deep = format!("{}{{}}{}", r#"{"f:a":"#.repeat(500), "}".repeat(500));
+        let fields = format!(r#"[{{"time": "{FAR}", "fieldsV1": {deep}}}]"#);
+        let good = format!(r#"{{"metadata": {{"name": "good", "managedFields": {fields}}}}}"#);
+        let bad = json!({
+            "metadata": {"namespace": "team", "name": "bad", "annotations": {"a": "secret"}},
+            "status": {"conditions": [{"lastProbeTime": FAR}]},
+        });
+        let page: Page<Claim> =
+            page(&format!(r#"{{"metadata": {{}}, "items": [{bad}, {good}]}}"#)).unwrap();
+        assert_eq!(page.items[0].metadata.name.as_deref(), Some("good"));
+        let expected = r#"cannot parse team/bad at or after its field "lastProbeTime""#;
+        assert_eq!(page.unreadable[0].to_string(), expected);
+        let stub = page.unreadable[0].stub::<Claim>().unwrap();
+        assert_eq!(stub.metadata.name.as_deref(), Some("bad"));
+    }
+
+    #[test]
+    fn a_foreign_response_is_neither_an_object_nor_an_empty_list() {
+        for text in ["", "{}", "[]", "<html>secret</html>", r#"{"status": "secret"}"#] {
+            for error in [object::<Claim>(text).err(), page::<Claim>(text).err()] {
+                assert_eq!(error.unwrap().to_string(), foreign().to_string(), "{text}");
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_error_quotes_a_value(value in "(?s).{0,30}", is_pretty: bool) {
+            let bad = json!({"metadata": {"name": "a"}, "spec": {"accessModes": value + "secret"}});
+            let text = if is_pretty { format!("{bad:#}") } else { bad.to_string() };
+            prop_assert!(!object::<Claim>(&text).unwrap_err().to_string().contains("secret"));
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! The connection that some watches share, and whether those watches are current.
+//!
+//! An API server that has lost etcd keeps its connections, answers pings and accepts new watches, but
+//! sends no changes. Only a real read over the same connection shows that. If the read fails, all
+//! watches move to a new connection, which a load balancer gives to a healthy server.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kube::Client;
+use kube::api::{ListParams, Request};
+use parking_lot::Mutex;
+use serde::de::IgnoredAny;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::client::Server;
+use crate::api::error::Error;
+use crate::api::{objects, parse};
+
+const CHECK_LIMIT: Duration = Duration::from_secs(10);
+const SHORTEST_RESYNC: Duration = Duration::from_secs(10);
+/// A resync may cost one page of objects in 10 s, for each resource.
+const RESYNC_TIME_PER_OBJECT: Duration = Duration::from_millis(100);
+
+/// How much a session may ask of the API server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pace {
+    /// The time between two checks of the connection.
+    check_interval: Duration,
+    /// The time between two checks while something fails.
+    recheck_interval: Duration,
+    /// The server ends each watch after this time. A longer silence shows that the watch is broken.
+    pub(super) watch_seconds: u32,
+}
+
+impl Pace {
+    /// For the one process that works for the whole cluster.
+    pub(crate) const CLUSTER: Self = Self {
+        check_interval: Duration::from_secs(5),
+        recheck_interval: Duration::from_secs(2),
+        watch_seconds: 30,
+    };
+    /// For one of thousands of nodes.
+    pub(crate) const NODE: Self = Self {
+        check_interval: Duration::from_secs(60),
+        recheck_interval: Duration::from_secs(15),
+        watch_seconds: 590,
+    };
+}
+
+/// Clones share the connection.
+#[derive(Clone)]
+pub(crate) struct Session(Arc<Shared>);
+
+struct Shared {
+    server: Arc<Server>,
+    pace: Pace,
+    connection: watch::Sender<Client>,
+    resync_period: Duration,
+    shortest_resync: Mutex<Duration>,
+    /// Changes when all watches have to read their objects again.
+    rewinds: watch::Sender<()>,
+    wants_check: Notify,
+    vitals: Mutex<Vec<Weak<Vitals>>>,
+}
+
+/// The state of one watch, or of the connection. The session knows it until it is dropped.
+pub(crate) struct Vitals {
+    /// The name of the resource.
+    pub(crate) subject: String,
+    /// Whether the controller cannot work without it.
+    is_essential: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    problem: Option<Problem>,
+    /// The path for a check, once a watch has used the shared connection or has failed to.
+    path: Option<String>,
+    /// Without HTTP/2, each watch gets a new connection after 35 s, which needs no check.
+    is_http2: bool,
+    /// The latest resource version that the watch has seen.
+    version: Option<u64>,
+}
+
+/// Why a watch is not current.
+#[derive(Clone, Debug)]
+pub(crate) struct Problem {
+    pub(crate) since: Instant,
+    pub(crate) text: String,
+    /// Whether the controller cannot work because of it.
+    pub(crate) is_blocking: bool,
+}
+
+impl Session {
+    pub(crate) fn new(server: Arc<Server>, pace: Pace, resync_period: Duration) -> Self {
+        Self(Arc::new(Shared {
+            connection: watch::Sender::new(server.client_for_watches()),
+            server,
+            pace,
+            resync_period,
+            shortest_resync: Mutex::new(SHORTEST_RESYNC),
+            rewinds: watch::Sender::default(),
+            wants_check: Notify::new(),
+            vitals: Mutex::default(),
+        }))
+    }
+
+    pub(crate) fn register(&self, subject: &str, is_essential: bool) -> Arc<Vitals> {
+        let state = Mutex::default();
+        let vitals = Arc::new(Vitals { subject: subject.to_owned(), is_essential, state });
+        self.0.vitals.lock().push(Arc::downgrade(&vitals));
+        vitals
+    }
+
+    pub(crate) fn vitals(&self) -> Vec<Arc<Vitals>> {
+        self.0.vitals.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Sets the shortest time between two resyncs, whatever their period is.
+    pub(crate) fn delay_resyncs(&self, time: Duration) {
+        *self.0.shortest_resync.lock() = time;
+    }
+
+    /// Checks the connection again and again, with each resource in turn.
+    pub(crate) async fn keep_checking(&self) -> Infallible {
+        let own = self.register("connection", true);
+        let Pace { check_interval, recheck_interval, .. } = self.0.pace;
+        let mut turn = 0;
+        loop {
+            // All nodes lose their connections at the same time.
+            sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
+            if own.problem().is_none() {
+                let rest = check_interval.saturating_sub(recheck_interval);
+                _ = timeout(rest, self.0.wants_check.notified()).await;
+            }
+            turn += 1;
+            let Some((path, version)) = self.next_check(turn) else {
+                own.succeed();
+                continue;
+            };
+            let (start, client) = (Instant::now(), self.0.connection.borrow().clone());
+            match self.check(&client, &path, version).await {
+                Err(error @ Error::Unreachable(_)) => {
+                    if own.fail(start, &error) {
+                        tracing::warn!("the watches may be stale, connecting again: {error}");
+                    }
+                    self.reconnect();
+                }
+                // A refusal says nothing about the connection, and the watch reports it.
+                _ => own.succeed(),
+            }
+        }
+    }
+
+    pub(super) fn pace(&self) -> Pace {
+        self.0.pace
+    }
+
+    pub(super) fn connection(&self) -> watch::Receiver<Client> {
+        self.0.connection.subscribe()
+    }
+
+    pub(super) fn rewinds(&self) -> watch::Receiver<()> {
+        self.0.rewinds.subscribe()
+    }
+
+    /// Asks for an early check, because a watch has failed.
+    pub(super) fn suspect(&self, vitals: &Vitals) {
+        if vitals.is_essential {
+            self.0.wants_check.notify_one();
+        }
+    }
+
+    /// How long a watch that began with so many objects may run before it reads them all again.
+    pub(super) fn resync_period(&self, objects: u32) -> Duration {
+        let shortest = *self.0.shortest_resync.lock();
+        self.0.resync_period.max(shortest).max(RESYNC_TIME_PER_OBJECT * objects)
+    }
+
+    /// Makes a read that needs etcd, and only the permission to list.
+    ///
+    /// If etcd is behind the version that a watch has `seen`, it was restored from a backup. The watches
+    /// would then stay silent until etcd reaches that version again.
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        path: &str,
+        seen: Option<u64>,
+    ) -> Result<(), Error> {
+        let query = ListParams::default().fields("metadata.name=csi-identity-check").limit(1);
+        let read = objects::send(client, Request::new(path).list(&query));
+        let late = format!("API server: no response to a read within {CHECK_LIMIT:?}");
+        let text = match timeout(CHECK_LIMIT, read).await.map_err(|_| Error::Unreachable(late))? {
+            // New connections would only add to the server's load.
+            Err(kube::Error::Api(status)) if status.code == 429 => return Ok(()),
+            text => text?,
+        };
+        let current = parse::page::<IgnoredAny>(&text)?.metadata.resource_version;
+        let current = current.and_then(|version| version.parse::<u64>().ok());
+        if let Some((seen, current)) = seen.zip(current).filter(|(seen, current)| current < seen) {
+            tracing::warn!(seen, current, "etcd has gone back in time, reading all objects again");
+            self.0.rewinds.send_replace(());
+        }
+        Ok(())
+    }
+
+    /// None if no check is needed.
+    fn next_check(&self, turn: usize) -> Option<(String, Option<u64>)> {
+        let (mut working, mut failing) = (Vec::new(), Vec::new());
+        for vitals in self.vitals().iter().filter(|vitals| vitals.is_essential) {
+            let state = vitals.state.lock();
+            let check = state.path.clone().map(|path| (path, state.version));
+            match &state.problem {
+                None => working.extend(check.filter(|_| state.is_http2)),
+                Some(problem) => failing.extend(check.filter(|_| problem.is_blocking)),
+            }
+        }
+        // One resource can fail by itself, for example because of a conversion webhook.
+        let checks = if working.is_empty() { failing } else { working };
+        checks.get(turn.checked_rem(checks.len())?).cloned()
+    }
+
+    fn reconnect(&self) {
+        self.0.server.reconnect();
+        self.0.connection.send_replace(self.0.server.client_for_watches());
+    }
+}
+
+impl Vitals {
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        self.state.lock().problem.clone()
+    }
+
+    pub(crate) fn succeed(&self) {
+        self.state.lock().problem = None;
+    }
+
+    /// Records an attempt that has not shown anything since `start`. Returns whether the error is new.
+    pub(crate) fn fail(&self, start: Instant, error: &Error) -> bool {
+        // Without its API, there are no objects to work on.
+        self.record(start, error, self.is_essential && !matches!(error, Error::MissingApi(_)))
+    }
+
+    /// Like `fail`, if the controller can work anyway.
+    pub(super) fn degrade(&self, start: Instant, error: &Error) -> bool {
+        self.record(start, error, false)
+    }
+
+    fn record(&self, start: Instant, error: &Error, is_blocking: bool) -> bool {
+        let (mut state, text) = (self.state.lock(), error.to_string());
+        let old = state.problem.take();
+        let is_new = old.as_ref().is_none_or(|old| old.text != text);
+        let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
+        state.problem = Some(Problem { since, text, is_blocking });
+        is_new
+    }
+
+    /// A list goes on. It may take long, and the controller gets current objects meanwhile.
+    pub(super) fn on_progress(&self) {
+        let mut state = self.state.lock();
+        if let Some(problem) = state.problem.as_mut().filter(|problem| problem.is_blocking) {
+            problem.since = Instant::now();
+        }
+    }
+
+    pub(super) fn on_request(&self, path: &str) {
+        self.state.lock().path.get_or_insert_with(|| path.to_owned());
+    }
+
+    pub(super) fn on_response(&self, is_http2: bool) {
+        self.state.lock().is_http2 = is_http2;
+    }
+
+    pub(super) fn version(&self) -> Option<u64> {
+        self.state.lock().version
+    }
+
+    pub(super) fn set_version(&self, version: Option<&str>) {
+        self.state.lock().version = version.and_then(|version| version.parse().ok());
+    }
+}

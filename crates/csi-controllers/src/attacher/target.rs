@@ -1,0 +1,104 @@
+//! Which disk was attached to which machine.
+//!
+//! A PV can be replaced by one with another disk, and a node by another machine with the same name. So
+//! the VolumeAttachment records what the driver was asked for, and a detach uses that record.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::ResourceExt;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::api::error::Error;
+use crate::api::names::NODE_ID;
+use crate::volumes::access;
+
+pub(super) const HANDLE: &str = "csi-identity/volume-handle";
+/// As `namespace/name`.
+const SECRET: &str = "csi-identity/publish-secret";
+/// A JSON list of the machines that had the node's name before, and may still have the disk.
+const EARLIER_NODE_IDS: &str = "csi-identity/earlier-node-ids";
+
+/// What it takes to detach a disk.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Disk {
+    pub(super) handle: Box<str>,
+    pub(super) secret: Option<Box<SecretReference>>,
+}
+
+/// A disk, and the machines to which it may be attached.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) disk: Disk,
+    /// The latest is the last.
+    pub(super) node_ids: Vec<String>,
+}
+
+impl Disk {
+    pub(super) fn of(volume: &PersistentVolume) -> Result<Self, Error> {
+        let (_, csi) = access::csi_volume(volume)?;
+        let secret = csi.controller_publish_secret_ref.map(Box::new);
+        Ok(Self { handle: csi.volume_handle.into(), secret })
+    }
+
+    /// None if external-attacher or an older release has attached it.
+    pub(super) fn recorded(attachment: &VolumeAttachment) -> Option<Self> {
+        let annotations = attachment.annotations();
+        let secret = annotations.get(SECRET).and_then(|text| text.split_once('/'));
+        let secret = secret.map(|(namespace, name)| {
+            Box::new(SecretReference { namespace: Some(namespace.into()), name: Some(name.into()) })
+        });
+        Some(Self { handle: annotations.get(HANDLE)?.as_str().into(), secret })
+    }
+}
+
+impl Target {
+    /// A merge patch for the annotations of the VolumeAttachment.
+    pub(super) fn annotations(&self) -> Value {
+        let secret = self.disk.secret.as_ref().map(|secret| {
+            [&secret.namespace, &secret.name].map(|it| it.as_deref().unwrap_or_default()).join("/")
+        });
+        let (latest, earlier) = self.node_ids.split_last().unzip();
+        let earlier = earlier.filter(|ids| !ids.is_empty()).map(|ids| json!(ids).to_string());
+        json!({HANDLE: self.disk.handle, SECRET: secret, NODE_ID: latest, EARLIER_NODE_IDS: earlier})
+    }
+
+    /// Makes this machine the latest.
+    pub(super) fn add(&mut self, node_id: String) {
+        self.node_ids.retain(|known| *known != node_id);
+        self.node_ids.push(node_id);
+    }
+}
+
+/// The machines that the VolumeAttachment has recorded. The latest is the last.
+pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
+    let annotations = attachment.annotations();
+    let earlier = annotations.get(EARLIER_NODE_IDS).and_then(|it| serde_json::from_str(it).ok());
+    let mut ids: Vec<String> = earlier.unwrap_or_default();
+    ids.extend(annotations.get(NODE_ID).filter(|id| !ids.contains(id)).cloned());
+    ids
+}
+
+/// Whether the PV surely has another disk than the VolumeAttachment was created for.
+pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
+    // The handle of an in-tree volume is the result of a translation, which may change.
+    let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { return false };
+    match attachment.annotations().get(HANDLE) {
+        Some(handle) => *handle != csi.volume_handle,
+        // A tool may name its attachments in another way, but then the PV is the older object.
+        None => {
+            !fits_name(attachment, &csi.volume_handle)
+                && volume.metadata.name.is_some()
+                && volume.creation_timestamp() >= attachment.creation_timestamp()
+        }
+    }
+}
+
+/// Kubernetes names a VolumeAttachment by a hash of handle, driver and node. Other names fit all disks.
+pub(super) fn fits_name(attachment: &VolumeAttachment, handle: &str) -> bool {
+    let name = attachment.name_any();
+    let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };
+    let spec = &attachment.spec;
+    let digest = Sha256::digest([handle, &spec.attacher, &spec.node_name].concat());
+    digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>() == hash
+}

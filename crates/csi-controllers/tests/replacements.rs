@@ -1,0 +1,182 @@
+//! Nodes, PVs and VolumeAttachments that operators replace or remove by force.
+
+use csi_controllers::Controller;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::cluster::{self, attachment, start_with_attachment};
+use crate::driver::{NAME, TOPOLOGY_KEY};
+use crate::{Cluster, eventually};
+
+/// What Kubernetes calls the attachment of the handle `data` to `node-1`.
+const HASHED: &str = "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
+
+fn force_delete(cluster: &Cluster, plural: &str, name: &str) {
+    let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
+    cluster.api.patch(plural, name, &json!({"metadata": metadata}));
+}
+
+fn replace_node(cluster: &Cluster) {
+    let drivers = json!([{"name": NAME, "nodeID": "new machine"}]);
+    cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
+}
+
+fn replace_volume(cluster: &Cluster) {
+    force_delete(cluster, "persistentvolumes", "data");
+    let metadata = json!({"name": "data", "finalizers": ["external-attacher/disk-acme-io"]});
+    let csi = json!({"driver": NAME, "volumeHandle": "restored"});
+    let spec = json!({"csi": csi, "claimRef": {"name": "data"}});
+    cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
+}
+
+async fn attach(cluster: &Cluster) {
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(cluster)["status"]["attached"] == true).await;
+}
+
+async fn detach(cluster: &Cluster, name: &str) -> Vec<[String; 2]> {
+    cluster.api.delete("volumeattachments", name);
+    eventually("it is gone", || cluster.api.get("volumeattachments", name).is_none()).await;
+    cluster.driver.detached()
+}
+
+#[tokio::test]
+async fn a_detach_names_the_disk_that_was_attached() {
+    for change in [replace_volume, |it: &Cluster| force_delete(it, "persistentvolumes", "data")] {
+        let cluster = start_with_attachment().await;
+        attach(&cluster).await;
+        change(&cluster);
+        assert_eq!(detach(&cluster, "a").await, [["data", "id of node-1"]]);
+        assert_eq!(cluster.driver.secrets()["password"], "secret");
+    }
+}
+
+#[tokio::test]
+async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
+    for is_replaced in [false, true] {
+        let cluster = start_with_attachment().await;
+        let mut old = attachment(&cluster);
+        cluster.api.delete("volumeattachments", "a");
+        old["metadata"] = json!({"name": HASHED, "finalizers": ["external-attacher/disk-acme-io"]});
+        old["status"] = json!({"attached": true});
+        cluster.api.put("volumeattachments", old);
+        if is_replaced {
+            replace_volume(&cluster);
+        }
+        cluster.run_controllers();
+        assert_eq!(detach(&cluster, HASHED).await.is_empty(), is_replaced);
+        if is_replaced {
+            cluster.wait_for_event("AttachmentFailed", "detach the earlier disk by hand").await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_replaced_node_gets_its_volume_and_both_machines_lose_it() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
+    attach(&cluster).await;
+    replace_node(&cluster);
+    let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
+    eventually("the new machine has it", || machine() == "new machine").await;
+    assert_eq!(detach(&cluster, "a").await, [["data", "new machine"], ["data", "id of node-1"]]);
+}
+
+#[tokio::test]
+async fn an_earlier_machine_keeps_a_disk_that_it_needs_under_another_name() {
+    let cluster = start_with_attachment().await;
+    attach(&cluster).await;
+    let mut other = attachment(&cluster);
+    (other["metadata"]["name"], other["metadata"]["uid"]) = (json!("b"), Value::Null);
+    other["spec"]["nodeName"] = json!("node-2");
+    let drivers = json!([{"name": NAME, "nodeID": "id of node-1"}]);
+    cluster.api.patch("csinodes", "node-2", &json!({"spec": {"drivers": drivers}}));
+    cluster.api.put("volumeattachments", other);
+    replace_node(&cluster);
+    // The attacher remembers the ID of a node for 500 ms.
+    tokio::time::sleep(std::time::Duration::from_millis(600)).await;
+    assert_eq!(detach(&cluster, "a").await, [["data", "new machine"]]);
+}
+
+#[tokio::test]
+async fn a_lost_inline_volume_is_attached_again() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
+    let spec = cluster.api.get("persistentvolumes", "data").unwrap()["spec"].take();
+    let source = json!({"persistentVolumeName": null, "inlineVolumeSpec": spec});
+    cluster.api.patch("volumeattachments", "a", &json!({"spec": {"source": source}}));
+    attach(&cluster).await;
+    cluster.driver.detach("data");
+    eventually("it is attached again", || cluster.driver.is_attached("data")).await;
+}
+
+#[tokio::test]
+async fn a_disk_is_detached_if_its_attachment_vanishes_before_it_has_the_result() {
+    for fails in [false, true] {
+        let cluster = start_with_attachment().await;
+        cluster.driver.close();
+        cluster.driver.fail(fails.then(|| Status::deadline_exceeded("slow")));
+        cluster.run_controllers();
+        eventually("the call", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+        force_delete(&cluster, "volumeattachments", "a");
+        cluster.driver.open();
+        eventually("a detach", || cluster.driver.detached() == [["data", "id of node-1"]]).await;
+    }
+}
+
+/// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.
+async fn move_claim(errors: impl IntoIterator<Item = Status>) -> Cluster {
+    let mut cluster = cluster::start(Controller::Provisioner).await;
+    cluster.set("--retry-interval-start=5m");
+    cluster.driver.fail([Status::deadline_exceeded("the node is dead")].into_iter().chain(errors));
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    cluster.wait_for_event("ProvisioningFailed", "the node is dead").await;
+    cluster.select_node("data", Some("node-2"));
+    cluster
+}
+
+fn zone(volume: &Value) -> &Value {
+    let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+    &terms[0]["matchExpressions"][0]["values"][0]
+}
+
+#[tokio::test]
+async fn another_node_counts_after_a_timeout_unless_the_first_call_has_worked() {
+    for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
+        let cluster = move_claim(error).await;
+        eventually("the claim is bound", || cluster.is_bound("data")).await;
+        assert_eq!(zone(&cluster.api.all("persistentvolumes")[0]), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_timeout_on_the_second_node_does_not_hide_the_first_call() {
+    let errors = [Status::deadline_exceeded("slow too"), Status::already_exists("in zone a")];
+    let cluster = move_claim(errors).await;
+    cluster.wait_for_event("ProvisioningFailed", "slow too").await;
+    let edit = json!({"metadata": {"labels": {"retry": "now"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &edit);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert_eq!(zone(&cluster.api.all("persistentvolumes")[0]), "a");
+}
+
+#[tokio::test]
+async fn a_node_deletes_a_volume_that_was_written_again_with_the_labels_of_another() {
+    let cluster = Cluster::start().await;
+    let labels = json!({
+        "csi.storage.k8s.io/drivername": NAME,
+        "csi.storage.k8s.io/managed-by": "external-provisioner-old-node",
+    });
+    let term = json!({"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]}]});
+    let spec = json!({
+        "csi": {"driver": NAME, "volumeHandle": "data"},
+        "claimRef": {"name": "data", "uid": "gone"},
+        "persistentVolumeReclaimPolicy": "Delete",
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+    });
+    let metadata = json!({"name": "data", "labels": labels});
+    cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
+    cluster.run_controllers();
+    eventually("it is deleted", || cluster.driver.count("DeleteVolume") == 1).await;
+}
