@@ -15,7 +15,7 @@ CAPACITIES = "/apis/storage.k8s.io/v1/namespaces/default/csistoragecapacities"
 ROUNDS = 10
 # Until the nodes have counted each other
 WARM_UP = 35
-# The server ends each watch after 290 s, so each restarts twice in this time.
+# The server ends each watch after 590 s or 290 s, so each restarts in this time.
 IDLE_MINUTES = 10
 # What only claims cause. An idle node reads CSINodes.
 OF_CLAIMS = r"persistentvolume\w*|storageclasses|nodes|events"
@@ -30,8 +30,8 @@ server counts them. No other program was measured.
 {rows}
 Each node is a driver and an agent, without a kubelet; only the API server runs. Claims are the mean of {rounds}, without the two
 requests that update a capacity. Each node also receives every change of a claim. The idle figures are means of {minutes} minutes.
-The server ends each watch after 290 s, and starting it again is one request. The watches of an agent share one HTTP/2
-connection; its pings are not requests.
+The server ends each watch after 5 or 10 minutes, and starting it again is one request. The watches of the controllers share one
+HTTP/2 connection, which one request checks each minute; its pings are not requests. No resync falls into this time.
 
 The last column is not measured. It takes the cost of a claim as constant, and multiplies the rest of the column
 before it. Above 300 nodes, `--node-deployment-max-delay` brings the turns of nodes closer together, so several can try to

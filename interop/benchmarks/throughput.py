@@ -3,7 +3,6 @@
 import os
 import subprocess
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import cycle, islice, permutations
@@ -16,7 +15,7 @@ from uuid import uuid4
 from harness import cluster, load
 from harness.cluster import api
 from harness.measure import sidecar_versions
-from harness.objects import ATTACHMENTS, CLAIMS, EVENTS, VOLUMES
+from harness.objects import CLAIMS, EVENTS, VOLUMES
 from harness.processes import BUILT, Failure, accepts, wait_for
 from harness.scripted import UNLIMITED
 
@@ -29,9 +28,6 @@ ORIGINAL, OURS, WRITER = (
     "csi-identity",
     "a Python script that only writes the same PersistentVolumes",
 )
-# For each number of objects, whether ours are the next
-TURNS = {1_000: [False, True, True, False, False, True], 10_000: [False, True]}
-STEPS = ["created", "attached", "detached", "deleted"]
 PAGE = """\
 ## Thousands of objects at once
 
@@ -46,14 +42,6 @@ All share {cores} cores with the API server and etcd. The script shows how fast 
 csi-identity has, but reads no claims and calls no driver.
 
 {sizes}
-
-The other steps and sizes, with external-provisioner and external-attacher first in each cell and csi-identity second:
-
-| volumes | seconds | requests | CPU seconds | peak memory, MB |
-| --- | --- | --- | --- | --- |
-{rows}
-These are means of 3 alternating runs for 1,000, and one run for 10,000, the originals first.
-Deleting needs both programs, and has their sum. Ours read each volume again before they delete it.
 
 The objects wait before the programs start. The time is from the first call to the driver until the API server has the last
 result; requests and CPU seconds include the start.
@@ -74,6 +62,15 @@ class Result(NamedTuple):
 
 def measure() -> str:
     """Returns a section for docs/benchmarks.md."""
+    driver = prepare()
+    first, sizes = race(), growth()
+    driver.terminate()
+    versions = sidecar_versions("provisioner")
+    return PAGE.format(versions=versions, race=first, sizes=sizes, races=RACES, workers=WORKERS, cores=os.cpu_count())
+
+
+def prepare() -> "subprocess.Popen[str]":
+    """Returns the process of the driver."""
     load.isolate()
     load.add_node(NODE, DRIVER)
     load.add_class(NODE, DRIVER)
@@ -89,13 +86,7 @@ def measure() -> str:
     flags = ["--network", "--bare", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
     driver = cluster.run(BUILT / "scripted-driver", *flags, log="throughput-driver")
     wait_for("the driver", lambda: accepts(DIR / "csi.sock"))
-    first, sizes = race(), growth()
-    rows = "".join(compare_lives(count, turns) for count, turns in TURNS.items())
-    driver.terminate()
-    versions = sidecar_versions("provisioner", "attacher")
-    return PAGE.format(
-        versions=versions, race=first, sizes=sizes, rows=rows, races=RACES, workers=WORKERS, cores=os.cpu_count()
-    )
+    return driver
 
 
 def race() -> str:
@@ -144,19 +135,6 @@ def remove_volumes() -> dict[str, Any]:
     return volumes[0]
 
 
-def compare_lives(count: int, turns: list[bool]) -> str:
-    results: dict[tuple[str, bool], list[Result]] = defaultdict(list)
-    for ours in turns:
-        for step, result in zip(STEPS, life(count, ours)):
-            results[step, ours].append(result)
-    rows = ""
-    for step in STEPS[1:] if count == RACE_SIZE else STEPS:
-        means = [average(results[step, ours]) for ours in (False, True)]
-        cells = [f"{theirs:,.{digits}f} / {ours:,.{digits}f}" for digits, theirs, ours in zip((1, 0, 1, 0), *means)]
-        rows += f"| {count:,} {step} | {' | '.join(cells)} |\n"
-    return rows
-
-
 def average(results: list[Result]) -> Result:
     return Result(*map(mean, zip(*results)))
 
@@ -167,24 +145,6 @@ def add_claims(count: int) -> None:
 
 def provision(ours: bool, count: int) -> Result:
     return run_until(ours, ["provisioner"], VOLUMES, b'{"type":"ADDED"', count)
-
-
-def life(count: int, ours: bool) -> list[Result]:
-    """Takes volumes through all steps. Between them, this does what Kubernetes would."""
-    add_claims(count)
-    created = provision(ours, count)
-    names = [volume.name for volume in (DIR / "volumes").iterdir()]
-    spec = {"attacher": DRIVER, "nodeName": NODE}
-    bodies = [{"metadata": {"name": name}, "spec": spec | {"source": {"persistentVolumeName": name}}} for name in names]
-    load.send([("POST", ATTACHMENTS, body) for body in bodies])
-    attached = run_until(ours, ["attacher"], ATTACHMENTS, b'"attached":true', count)
-    load.send([("DELETE", ATTACHMENTS, {}), ("DELETE", CLAIMS, {})])
-    detached = run_until(ours, ["attacher"], ATTACHMENTS, b'{"type":"DELETED"', count)
-    load.send([("PATCH", f"{VOLUMES}/{name}/status", {"status": {"phase": "Released"}}) for name in names])
-    deleted = run_until(ours, ["provisioner", "attacher"], VOLUMES, b'{"type":"DELETED"', count)
-    if len(names) != count or any((DIR / "volumes").iterdir()):
-        raise Failure("the driver has other volumes than the cluster")
-    return [created, attached, detached, deleted]
 
 
 def only_write(volume: dict[str, Any], count: int) -> Result:

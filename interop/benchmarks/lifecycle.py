@@ -1,0 +1,83 @@
+"""10,000 volumes from their creation to their deletion, with our controllers and with the upstream sidecars."""
+
+import os
+
+from benchmarks.throughput import DIR, DRIVER, NODE, WORKERS, Result, add_claims, average, prepare, provision, run_until
+from harness import load
+from harness.cluster import expect
+from harness.measure import sidecar_versions
+from harness.objects import ATTACHMENTS, CLAIMS, EVENTS, VOLUMES
+from harness.processes import Failure
+
+COUNT = 10_000
+# Whether ours are the next. The speed of a machine drifts, so each is once the first of a pair.
+TURNS = [False, True, True, False]
+STEPS = ["create", "attach", "detach", "delete"]
+# The largest share of upstream's seconds, requests, CPU time and memory
+LIMITS = [1.05, 1.1, 0.6, 0.2]
+PAGE = """\
+## {count:,} volumes from creation to deletion
+
+Each cell has the value of {versions}, the value of csi-identity, and their ratio.
+
+| step | seconds | requests | CPU seconds | peak memory, MB |
+| --- | --- | --- | --- | --- |
+{rows}| limit of the ratio | {limits} |
+
+These are means of two turns for each, in the order upstream, ours, ours, upstream. Deleting needs the provisioner and the
+attacher, and has their sum.
+
+The objects wait before the controllers start. The time is from the first call to the driver until the API server has the last
+result; requests and CPU seconds include the start. Both have {workers} workers and no limit on requests, and both drop events
+that they cannot write in time. They share {cores} cores with the API server and etcd. The driver responds at once, and the rest of
+Kubernetes is stopped. Memory is `VmHWM`.
+
+`interop/cluster/run lifecycle --write` repeats this and writes this section.
+"""
+
+
+def measure() -> str:
+    """Returns a section for docs/benchmarks.md. Fails if a ratio is above its limit."""
+    driver = prepare()
+    results: dict[bool, list[list[Result]]] = {False: [], True: []}
+    for ours in TURNS:
+        results[ours].append(life(COUNT, ours))
+        print("ours:" if ours else "upstream:", *results[ours][-1], sep="\n", flush=True)
+        load.send([("DELETE", EVENTS, {})])
+    driver.terminate()
+    rows, is_within_limits = "", True
+    for number, step in enumerate(STEPS):
+        theirs, own = (average([turn[number] for turn in results[ours]]) for ours in (False, True))
+        cells: list[str] = []
+        for digits, limit, their_value, own_value in zip((1, 0, 1, 0), LIMITS, theirs, own):
+            cells.append(f"{their_value:,.{digits}f} / {own_value:,.{digits}f} = {own_value / their_value:.2f}")
+            is_within_limits &= own_value <= limit * their_value
+        rows += f"| {step} | {' | '.join(cells)} |\n"
+    section = PAGE.format(
+        count=COUNT,
+        versions=sidecar_versions("provisioner", "attacher").replace(", ", " or "),
+        rows=rows,
+        limits=" | ".join(map(str, LIMITS)),
+        workers=WORKERS,
+        cores=os.cpu_count(),
+    )
+    expect(is_within_limits, f"a ratio is above its limit\n\n{section}")
+    return section
+
+
+def life(count: int, ours: bool) -> list[Result]:
+    """Takes volumes through all steps. Between them, this does what Kubernetes would."""
+    add_claims(count)
+    created = provision(ours, count)
+    names = [volume.name for volume in (DIR / "volumes").iterdir()]
+    spec = {"attacher": DRIVER, "nodeName": NODE}
+    bodies = [{"metadata": {"name": name}, "spec": spec | {"source": {"persistentVolumeName": name}}} for name in names]
+    load.send([("POST", ATTACHMENTS, body) for body in bodies])
+    attached = run_until(ours, ["attacher"], ATTACHMENTS, b'"attached":true', count)
+    load.send([("DELETE", ATTACHMENTS, {}), ("DELETE", CLAIMS, {})])
+    detached = run_until(ours, ["attacher"], ATTACHMENTS, b'{"type":"DELETED"', count)
+    load.send([("PATCH", f"{VOLUMES}/{name}/status", {"status": {"phase": "Released"}}) for name in names])
+    deleted = run_until(ours, ["provisioner", "attacher"], VOLUMES, b'{"type":"DELETED"', count)
+    if len(names) != count or any((DIR / "volumes").iterdir()):
+        raise Failure("the driver has other volumes than the cluster")
+    return [created, attached, detached, deleted]
