@@ -119,6 +119,21 @@ tests:
               summary: A claim, volume or snapshot waits for a CSI driver.
               description: The controller "provisioner" of disk keeps failing for shop/data. The object's events say why.
 
+  - name: controller stuck
+    interval: 1m
+    input_series:
+      - {series: 'csi_controller_stuck{job="disk", instance="a", controller="attacher"}', values: 1 1 0 1 1 0 1 1}
+      - {series: 'csi_controller_stuck{job="disk", instance="b", controller="attacher"}', values: 1 1 0x5}
+    alert_rule_test:
+      - alertname: CSIControllerStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disk, instance: a, controller: attacher}
+            exp_annotations:
+              summary: A controller of a CSI driver cannot work.
+              description: >-
+                The attacher of disk on a cannot use the API server. Its log and /healthz/leader-election say why.
+
   - name: pool down
     interval: 1m
     input_series:

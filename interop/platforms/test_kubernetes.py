@@ -330,7 +330,7 @@ def test_identity_and_startup_taint_follow_the_readiness(driver):
     patch(node, {"spec": {"taints": taints}})
     container = {"name": "agent", "image": "agent", "args": ["--publish-identity"]}
     create(PODS, named(driver.node, spec={"nodeName": driver.node, "containers": [container]}))
-    state = {"running": {"startedAt": field(pod, "metadata.creationTimestamp")}}
+    state = {"running": {"startedAt": "2020-01-01T00:00:00Z"}}
     status = {"name": "agent", "image": "agent", "imageID": "", "ready": True, "restartCount": 0, "state": state}
     patch(f"{pod}/status", {"status": {"phase": "Running", "containerStatuses": [status]}})
 

@@ -70,6 +70,18 @@ groups:
             No pod of the driver is scraped, so no other alert about it can fire. Check that the pods run, and that
             Prometheus selects their PodMonitor.
 
+      # A stuck leader gives up its Lease and tries again later, so the metric can drop to 0 for a moment.
+      - alert: CSIControllerStuck
+        expr: max_over_time(csi_controller_stuck{job=~".+"}[2m]) == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A controller of a CSI driver cannot work.
+          description: >-
+            The {{ $labels.controller }} of {{ $labels.job }} on {{ $labels.instance }} cannot use the API server.
+            Its log and /healthz/leader-election say why.
+
       # Prometheus renames the object's namespace to exported_namespace, because the target has one too.
       - alert: CSIObjectWaiting
         expr: csi_controller_waiting{job=~".+"} == 1
