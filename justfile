@@ -16,7 +16,7 @@ lint-features:
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
     cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
 
-commands := "interop/run interop/bench interop/disks/run interop/kernels interop/platforms/arm64 interop/platforms/kubernetes interop/platforms/nomad"
+commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/platforms/arm64 interop/platforms/kubernetes interop/platforms/nomad"
 
 # The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
@@ -27,6 +27,7 @@ scripts:
     ruff check deploy
     pyright deploy/release deploy/*.py
     python3 deploy/test_release.py
+    cd interop && python3 -m pytest --quiet controllers/comparison
 
 # What was public in the newest release has to stay; `just api --all` compares with each release
 api *OPTIONS:
