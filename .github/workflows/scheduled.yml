@@ -29,7 +29,7 @@ jobs:
       - uses: ./.github/actions/tools
       - run: deploy/runner as-root .ci/scheduled
         # On the step, so that the logs are still uploaded
-        timeout-minutes: 120
+        timeout-minutes: 180
       - if: failure()
         uses: ./.github/actions/logs
         with: {name: scheduled}
