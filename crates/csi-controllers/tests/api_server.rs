@@ -264,7 +264,7 @@ async fn handle(
 ) -> Response {
     // /api/VERSION or /apis/GROUP/VERSION, then [/namespaces/NAMESPACE]/PLURAL[/NAME]
     let mut path: Vec<&str> = uri.path().split('/').skip(1).collect();
-    let group = path[1];
+    let (group, api) = (path[1], path[1..3].join("/"));
     path.drain(..if path[0] == "api" { 2 } else { 3 });
     let namespace = if path[0] == "namespaces" { path.drain(..2).nth(1) } else { None };
     let (plural, name) = (path[0], path.get(1).copied());
@@ -285,7 +285,7 @@ async fn handle(
     });
     store.requests.push(request);
     store.headers = headers.clone();
-    if store.missing.contains(&group) {
+    if store.missing.contains(&group) || store.missing.contains(&api.as_str()) {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
     if store.missing.contains(&plural) {

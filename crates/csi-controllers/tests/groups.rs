@@ -4,7 +4,6 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::api_server::Fault;
 use crate::{Cluster, cluster, crash_everywhere, driver, eventually};
 
 const CONTENTS: &str = "volumegroupsnapshotcontents";
@@ -82,8 +81,7 @@ async fn an_imported_group_is_deleted_only_with_its_secret() {
     let handles = json!({"volumeGroupSnapshotHandle": "old", "volumeSnapshotHandles": ["id of a"]});
     let cluster = start(json!({"groupSnapshotHandles": handles})).await;
     // The cluster has only the older version of the API.
-    let request = "GET volumegroupsnapshotcontents";
-    cluster.api.fail(Fault { request, status: 404, times: 1, is_late: false });
+    cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.driver.add_snapshot("a");
     cluster.run_controllers();
     eventually("it is ready", || status(&cluster)["volumeGroupSnapshotHandle"] == "old").await;

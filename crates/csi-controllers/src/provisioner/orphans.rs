@@ -6,10 +6,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::Client;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::order::is_pending;
 use crate::api::error::Error;
@@ -18,6 +19,8 @@ use crate::api::key::Id;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After a longer time without news, the claim may have had a volume whose data somebody keeps.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
+/// One read that hangs on a sick API server must not use up that time.
+const READ_LIMIT: Duration = Duration::from_secs(8);
 
 /// By their claims. Clones share them.
 #[derive(Clone, Default)]
@@ -38,10 +41,15 @@ impl Orphans {
         *claims = unfinished.into_iter().map(known).collect();
     }
 
-    /// Stops following. Returns the claims that are gone.
+    /// Stops following. Returns the claims that surely have had no volume from another leader.
     pub(super) fn end(&self) -> Vec<Id> {
-        self.0.lock().retain(|_, claim| *claim == Claim::Gone);
-        self.ids()
+        let mut claims = self.0.lock();
+        claims.retain(
+            |_, claim| !matches!(claim, Claim::Pending(seen) if seen.elapsed() > MAX_SILENCE),
+        );
+        let ids = claims.keys().cloned().collect();
+        claims.retain(|_, claim| *claim == Claim::Gone);
+        ids
     }
 
     pub(super) fn ids(&self) -> Vec<Id> {
@@ -55,15 +63,19 @@ impl Orphans {
     pub(super) async fn follow(&self, client: &Client) -> Infallible {
         loop {
             sleep(POLL_INTERVAL).await;
-            for id in self.ids() {
-                let Some(Claim::Pending(seen)) = self.get(&id) else { continue };
-                let claim = next(seen, &id.read(client).await, Instant::now());
-                let mut claims = self.0.lock();
-                // This replica may lead again by now.
-                if claims.remove(&id).is_some() {
-                    claims.extend(claim.map(|claim| (id, claim)));
-                }
-            }
+            join_all(self.ids().into_iter().map(|id| self.read(client, id))).await;
+        }
+    }
+
+    async fn read(&self, client: &Client, id: Id) {
+        let Some(Claim::Pending(seen)) = self.get(&id) else { return };
+        let late = |_| Err(Error::Unreachable("no response in time".to_owned()));
+        let read = timeout(READ_LIMIT, id.read(client)).await.unwrap_or_else(late);
+        let claim = next(seen, &read, Instant::now());
+        let mut claims = self.0.lock();
+        // This replica may lead again by now.
+        if claims.remove(&id).is_some() {
+            claims.extend(claim.map(|claim| (id, claim)));
         }
     }
 }
@@ -84,6 +96,35 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_hangs_does_not_hide_the_deletion_of_a_claim() {
+        let mut is_first = true;
+        let server = tower::service_fn(move |_| {
+            let hangs = std::mem::take(&mut is_first);
+            async move {
+                if hangs {
+                    sleep(MAX_SILENCE).await;
+                }
+                let status = json!({"code": 404, "reason": "NotFound"}).to_string().into_bytes();
+                http::Response::builder().status(404).body(kube::client::Body::from(status))
+            }
+        });
+        let (client, orphans) = (Client::new(server, "default"), Orphans::default());
+        orphans.begin(vec![Id::named("data")], Instant::now());
+        timeout(MAX_SILENCE * 2, orphans.follow(&client)).await.unwrap_err();
+        assert_eq!(orphans.get(&Id::named("data")), Some(Claim::Gone));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_that_leads_again_keeps_the_claims_that_were_just_pending() {
+        for (seconds, expected) in [(1, 1), (31, 0)] {
+            let orphans = Orphans::default();
+            orphans.begin(vec![Id::named("data")], Instant::now());
+            sleep(Duration::from_secs(seconds)).await;
+            assert_eq!(orphans.end().len(), expected);
+        }
+    }
 
     #[test]
     fn a_claim_counts_as_gone_only_if_it_was_pending_just_before() {
