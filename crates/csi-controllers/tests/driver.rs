@@ -221,7 +221,7 @@ impl Controller for Driver {
         state.calls.push("ControllerUnpublishVolume");
         let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
             request.into_inner();
-        state.attached.retain(|volume, node| (&*volume, &*node) != (&volume_id, &node_id));
+        state.attached.retain(|volume, node| *volume != volume_id || *node != node_id);
         state.detached.push([volume_id, node_id]);
         state.secrets = secrets;
         Ok(Response::new(ControllerUnpublishVolumeResponse {}))

@@ -1,6 +1,7 @@
 //! Controllers between a driver on a real socket and an API server over real HTTP.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
+#![allow(clippy::disallowed_types, reason = "users of `connect` have the Api of kube")]
 
 mod api_server;
 mod claims;
