@@ -31,7 +31,7 @@ fn a_missing_snapshot_controller_is_named() {
         (
             |it| {
                 it.last(SNAPSHOTS)["spec"] =
-                    json!({"source": {"persistentVolumeClaimName": "data"}})
+                    json!({"source": {"persistentVolumeClaimName": "data"}});
             },
             1,
             UNTOUCHED,
@@ -51,7 +51,7 @@ fn a_missing_snapshot_controller_is_named() {
         (
             |it| {
                 add_content(it, json!({"readyToUse": true}))["metadata"] =
-                    json!({"managedFields": [{"time": NOW}]})
+                    json!({"managedFields": [{"time": NOW}]});
             },
             0,
             "not processed",

@@ -161,7 +161,7 @@ fn an_infeasible_change_counts_at_once() {
         (
             |it| {
                 it.last(CLAIMS)["status"]["allocatedResourceStatuses"] =
-                    json!({"storage": "NodeResizeInfeasible"})
+                    json!({"storage": "NodeResizeInfeasible"});
             },
             1,
             "NodeResizeInfeasible",
