@@ -199,7 +199,8 @@ mod tests {
     #[test]
     fn the_nodes_show_whether_a_key_names_one_node() {
         let many = ["1", "2", "3", "4", "5", "6", "7"].map(|serial| ("node", serial));
-        let cases: [(&[(&str, &str)], &str, bool); 9] = [
+        type Labels<'a> = &'a [(&'a str, &'a str)];
+        let cases: [(Labels<'_>, &str, bool); 9] = [
             (&[("a", "a")], "place", true),
             (&[("a.example.org", "a")], "place", true),
             (&[("a", "id-a")], "place", true),
