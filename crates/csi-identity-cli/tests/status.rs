@@ -235,6 +235,11 @@ impl Cluster {
             false if self.missing.contains(&plural) => 404,
             false => 200,
         };
+        // Only a Status counts as a refusal of the API server.
+        let message =
+            if code == 404 { "the server could not find the requested resource" } else { "" };
+        let status = json!({"kind": "Status", "code": code, "message": message});
+        let body = if code == 200 { body.to_string() } else { status.to_string() };
         let answer = format!("HTTP/1.1 {code} \r\ndate: {DATE}\r\nconnection: close\r\n\r\n{body}");
         let _ = stream.write_all(answer.as_bytes());
     }
