@@ -19,7 +19,8 @@ fn listen() -> (String, Receiver<String>) {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let _ = sender.send(lines.take_while(|it| !it.is_empty()).collect());
-            let _ = write!(stream, "HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\n");
+            let status = r#"{"kind": "Status", "code": 403}"#;
+            let _ = write!(stream, "HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\n{status}");
         }
     });
     (url, heads)
