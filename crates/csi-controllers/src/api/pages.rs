@@ -26,7 +26,7 @@ impl<'a, K: Object> Pages<'a, K> {
         let Some(mut query) = self.query.take() else { return Ok(None) };
         let page = loop {
             match (self.objects.list(&query).await, &mut query.limit) {
-                // One team's large objects must not hide those of other teams.
+                // One team's large objects must not hide other teams' objects.
                 (Err(error), Some(limit)) if is_too_large(&error) && *limit > 1 => {
                     *limit = limit.div_ceil(4);
                 }

@@ -25,7 +25,7 @@ pub(super) struct Event {
     pub(super) volume: Option<String>,
     /// The latest one.
     pub(super) message: String,
-    /// Only the warnings of our own controllers have it, and not those of older releases.
+    /// Only our controllers' warnings have it. The warnings of older releases do not.
     pub(super) cause: Option<Cause>,
     pub(super) is_warning: bool,
     pub(super) count: u32,

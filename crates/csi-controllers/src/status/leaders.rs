@@ -73,7 +73,7 @@ impl Leases {
     }
 
     /// Any user can create a Lease with the right name, so a Lease counts only in the namespaces of the
-    /// driver. Those are the known `namespaces`, and those of the node plugins on the driver's `node`.
+    /// driver. These are the known `namespaces`, and the namespaces of the node plugins on its `node`.
     pub(super) async fn leaders(
         &self,
         reader: &Reader,

@@ -1,4 +1,4 @@
-//! Tells the API server's own errors from those of a gateway or proxy in front of it.
+//! Tells the API server's own errors from the errors of a gateway or proxy.
 //!
 //! Callers act on some codes: 404 ends the work on an object, 403 turns an optional feature off. So
 //! these codes pass only if the API server has sent them. A foreign body never passes, because kube

@@ -25,7 +25,7 @@ pub(super) struct Election {
     seen: Option<((String, Option<MicroTime>), Instant)>,
     /// Since when we hold the Lease with a driver that is not ready.
     not_ready_since: Option<Instant>,
-    /// Whether a Lease that still names us counts as that of another replica.
+    /// Whether a Lease that still names us counts as another replica's Lease.
     has_resigned: bool,
     /// Whether others come first, because we could not work the last time.
     steps_back: bool,
