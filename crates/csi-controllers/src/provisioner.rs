@@ -57,7 +57,8 @@ impl Provisioner {
 
     /// No other replica has led until the time `led_until`.
     pub(crate) fn on_handover(&self, led_until: Instant) {
-        self.orphans.begin(self.unfinished.claims(), led_until);
+        let is_deleted = |claim: &_| self.unfinished.is_deleted(claim);
+        self.orphans.begin(self.unfinished.claims(), is_deleted, led_until);
     }
 
     /// Notices the claims that go after a handover.

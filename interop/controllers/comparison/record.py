@@ -10,8 +10,8 @@ from controllers.comparison.differences import Record
 from controllers.comparison.side import Side
 
 VOLATILE = ["managedFields", "generation"]
-# Lists without a meaningful order: several controllers add finalizers, and upstream takes expressions from a Go map.
-UNORDERED = ["finalizers", "matchExpressions"]
+# Lists without an order: several controllers add finalizers and conditions, and upstream takes expressions from a map.
+UNORDERED = ["finalizers", "conditions", "matchExpressions"]
 GENERATED = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{10,64})(?![0-9a-f])")
 # The driver's own times are in 2001, and stay as they are.
 RECENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.]+Z")

@@ -63,6 +63,9 @@ pub(super) fn start(
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
             let (id, is_deleted) = (Id::of(claim), matches!(event, Event::Delete(_)));
+            if is_deleted || claim.metadata.deletion_timestamp.is_some() {
+                unfinished.mark_deleted(&id);
+            }
             let is_needed = !is_deleted && needs_volume(claim, &driver);
             if is_needed || !unfinished.has(&id) {
                 claims.see(claim, is_needed);
@@ -251,8 +254,12 @@ impl Claims {
     async fn resume(&self, mut order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
         let Context { client, driver, .. } = &self.context;
         let class = self.classes.get(&order.class.name_any()).await.ok();
-        let claim = order.id().read::<PersistentVolumeClaim>(client).await.ok();
-        let claim = claim.filter(|claim| needs_volume(claim, driver));
+        let claim = order.id().read::<PersistentVolumeClaim>(client).await;
+        // A watch that starts again does not show what was deleted meanwhile.
+        if matches!(claim, Err(Error::Gone)) {
+            self.unfinished.mark_deleted(&order.id());
+        }
+        let claim = claim.ok().filter(|claim| needs_volume(claim, driver));
         let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
         let node = node.or_else(|| order.node.clone());
         attempts.begin("create", &(class.as_ref().unwrap_or(&order.class).uid(), node.as_ref()))?;

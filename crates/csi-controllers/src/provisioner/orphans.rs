@@ -35,9 +35,17 @@ pub(super) enum Claim {
 
 impl Orphans {
     /// Starts to follow the claims of all volumes that are unfinished now.
-    pub(super) fn begin(&self, unfinished: Vec<Id>, led_until: Instant) {
-        let (mut claims, pending) = (self.0.lock(), Claim::Pending(led_until));
-        let known = |id: Id| (id.clone(), claims.get(&id).copied().unwrap_or(pending));
+    pub(super) fn begin(
+        &self,
+        unfinished: Vec<Id>,
+        is_deleted: impl Fn(&Id) -> bool,
+        led_until: Instant,
+    ) {
+        let mut claims = self.0.lock();
+        let known = |id: Id| {
+            let claim = if is_deleted(&id) { Some(Claim::Gone) } else { claims.get(&id).copied() };
+            (id, claim.unwrap_or(Claim::Pending(led_until)))
+        };
         *claims = unfinished.into_iter().map(known).collect();
     }
 
@@ -111,7 +119,7 @@ mod tests {
             }
         });
         let (client, orphans) = (Client::new(server, "default"), Orphans::default());
-        orphans.begin(vec![Id::named("data")], Instant::now());
+        orphans.begin(vec![Id::named("data")], |_| false, Instant::now());
         timeout(MAX_SILENCE * 2, orphans.follow(&client)).await.unwrap_err();
         assert_eq!(orphans.get(&Id::named("data")), Some(Claim::Gone));
     }
@@ -120,10 +128,18 @@ mod tests {
     async fn a_replica_that_leads_again_keeps_the_claims_that_were_just_pending() {
         for (seconds, expected) in [(1, 1), (31, 0)] {
             let orphans = Orphans::default();
-            orphans.begin(vec![Id::named("data")], Instant::now());
+            orphans.begin(vec![Id::named("data")], |_| false, Instant::now());
             sleep(Duration::from_secs(seconds)).await;
             assert_eq!(orphans.end().len(), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pvc_that_was_deleted_before_the_handover_needs_no_read() {
+        let orphans = Orphans::default();
+        orphans.begin(vec![Id::named("data")], |_| true, Instant::now());
+        sleep(MAX_SILENCE * 10).await;
+        assert_eq!(orphans.end(), [Id::named("data")]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Volumes whose creation has begun, on disk, so that a restart in the middle leaves none behind.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -21,18 +21,20 @@ const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
 /// The claim may be gone after a restart, so a file has everything that its volume is made from.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Unfinished {
     /// None if a restart may leave volumes behind, as with external-provisioner.
     dir: Option<PathBuf>,
     orders: Arc<Mutex<HashMap<Id, Order>>>,
+    /// The keys of `orders` whose PVC is known to be deleted.
+    deleted: Arc<Mutex<HashSet<Id>>>,
 }
 
 impl Unfinished {
     /// Finds what an earlier process has left.
     pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
         let mut orders = HashMap::new();
-        let Some(dir) = dir else { return Ok(Self { dir: None, orders: Arc::default() }) };
+        let Some(dir) = dir else { return Ok(Self::default()) };
         DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(&dir)?;
         make_private(&dir, DIRECTORY_MODE);
         for file in fs::read_dir(&dir)? {
@@ -53,7 +55,7 @@ impl Unfinished {
                 }
             }
         }
-        Ok(Self { dir: Some(dir), orders: Arc::new(Mutex::new(orders)) })
+        Ok(Self { dir: Some(dir), orders: Arc::new(Mutex::new(orders)), deleted: Arc::default() })
     }
 
     pub(super) fn claims(&self) -> Vec<Id> {
@@ -66,6 +68,18 @@ impl Unfinished {
 
     pub(super) fn has(&self, claim: &Id) -> bool {
         self.orders.lock().contains_key(claim)
+    }
+
+    /// Records that a PVC is deleted, if its volume is unfinished.
+    pub(super) fn mark_deleted(&self, claim: &Id) {
+        let orders = self.orders.lock();
+        if orders.contains_key(claim) {
+            self.deleted.lock().insert(claim.clone());
+        }
+    }
+
+    pub(super) fn is_deleted(&self, claim: &Id) -> bool {
+        self.deleted.lock().contains(claim)
     }
 
     /// Whether the volume of some claim is being copied from some source.
@@ -98,6 +112,7 @@ impl Unfinished {
     /// The result is certain: the volume is saved in the API server, or was not created.
     pub(super) fn remove(&self, order: &Order) -> io::Result<()> {
         self.orders.lock().remove(&order.id());
+        self.deleted.lock().remove(&order.id());
         match &self.dir {
             Some(dir) => fs::remove_file(dir.join(file_name(order))),
             None => Ok(()),
@@ -110,6 +125,7 @@ impl Unfinished {
             return;
         }
         for (claim, order) in self.orders.lock().extract_if(|claim, _| !claims.contains(claim)) {
+            self.deleted.lock().remove(&claim);
             tracing::warn!(
                 volume = order.name,
                 claim = %claim.key,
