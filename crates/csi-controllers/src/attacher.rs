@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use self::latest::{Known, Latest};
 use self::node_ids::NodeIds;
 use self::target::{Disk, Target};
-use self::unconfirmed::Unconfirmed;
+pub(crate) use self::unconfirmed::Unconfirmed;
 use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::api::key::Id;
@@ -40,7 +40,7 @@ use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
 use crate::volumes::{access, secrets};
 
-pub(crate) fn start(context: &Context, watches: &mut Watches) {
+pub(crate) fn start(context: &Context, watches: &mut Watches, unconfirmed: &Unconfirmed) {
     let protected = Index::default();
     let (known, ours) = (protected.clone(), finalizer(&context.driver));
     watches.volumes.push(Box::new(move |event| {
@@ -54,10 +54,12 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
         latest: Mutex::default(),
         node_ids: NodeIds::default(),
         protected,
-        unconfirmed: Unconfirmed::default(),
+        unconfirmed: unconfirmed.clone(),
     });
     watches.needs_attachments = true;
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
+    // The watch does not show what has vanished before its start.
+    unconfirmed.names().iter().for_each(|name| queue.add(Id::named(name)));
     comparison::start(watches, Arc::clone(&attachments), queue.clone());
     release::start(context, watches);
     watches.attachments.push(Box::new(move |event| match event {
@@ -120,6 +122,12 @@ struct Attachments {
     /// PersistentVolumes that have our finalizer.
     protected: Index<Disk>,
     unconfirmed: Unconfirmed,
+}
+
+impl Drop for Attachments {
+    fn drop(&mut self) {
+        self.unconfirmed.log_all();
+    }
 }
 
 impl Worker for Attachments {

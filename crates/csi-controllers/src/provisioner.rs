@@ -48,26 +48,28 @@ impl Provisioner {
     }
 
     pub(crate) fn on_lead(&self, has_other_led: bool) {
-        let orphans = self.orphans.end();
+        let pending = self.orphans.end();
         // What this replica had begun, the other one may have finished long ago.
         if has_other_led {
-            self.unfinished.forget_except(&orphans);
+            let deleted = self.unfinished.deleted_claims();
+            self.unfinished.forget_except(&[pending, deleted].concat());
         }
     }
 
     /// No other replica has led until the time `led_until`.
     pub(crate) fn on_handover(&self, led_until: Instant) {
-        let is_deleted = |claim: &_| self.unfinished.is_deleted(claim);
-        self.orphans.begin(self.unfinished.claims(), is_deleted, led_until);
+        self.orphans.begin(&self.unfinished, led_until);
     }
 
     /// Notices the claims that go after a handover.
     pub(crate) async fn follow_orphans(&self, client: &Client) -> Infallible {
-        self.orphans.follow(client).await
+        self.orphans.follow(client, |claim| self.unfinished.mark_deleted(claim)).await
     }
 
     pub(crate) fn may_have_orphans(&self) -> bool {
-        self.orphans.ids().iter().any(|id| self.unfinished.has(id))
+        let is_orphan = |claim| self.orphans.has(claim) || self.unfinished.is_deleted(claim);
+        let claims = self.unfinished.claims();
+        claims.iter().any(is_orphan)
     }
 
     /// Saves the volumes of those claims, so that the leader deletes them. This needs no Lease.

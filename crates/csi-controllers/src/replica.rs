@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::api::client::Server;
 use crate::api::events::Events;
 use crate::api::watch::{Pace, Session};
+use crate::attacher::Unconfirmed;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
 use crate::runtime::context::{Busy, Context};
@@ -49,6 +50,7 @@ pub(crate) struct Replica {
     pub(crate) stats: Stats,
     pub(crate) health: Health,
     pub(crate) provisioner: Provisioner,
+    pub(crate) unconfirmed: Unconfirmed,
     pub(crate) space: Arc<SpaceChanges>,
     pub(crate) stop: watch::Receiver<bool>,
 }
@@ -95,6 +97,8 @@ impl Replica {
             };
             if is_provisioner {
                 self.provisioner.on_lead(has_other_led);
+            } else if *controller == Controller::Attacher && has_other_led {
+                self.unconfirmed.forget_all();
             }
 
             let (busy, successor, is_stuck) = (Busy::default(), Notify::new(), Notify::new());
@@ -182,7 +186,9 @@ impl Replica {
             for &controller in controllers {
                 let context = &self.context(controller, &driver, events.clone(), busy.clone());
                 match controller {
-                    Controller::Attacher => attacher::start(context, &mut watches),
+                    Controller::Attacher => {
+                        attacher::start(context, &mut watches, &self.unconfirmed)
+                    }
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
                     Controller::Resizer => resizer::start(context, &mut watches),
                     Controller::Snapshotter => snapshotter::start(context, &mut watches),

@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 
 use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Server, Throttle};
 use crate::api::error::with_causes;
+use crate::attacher::Unconfirmed;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
 use crate::replica::Replica;
@@ -252,6 +253,7 @@ async fn run_controllers(
         presence,
         stats: stats.clone(),
         provisioner,
+        unconfirmed: Unconfirmed::default(),
         space: Arc::default(),
         stop,
     };

@@ -35,6 +35,8 @@ struct State {
     attached: BTreeMap<String, String>,
     /// Volume and node of each ControllerUnpublishVolume.
     detached: Vec<[String; 2]>,
+    /// ControllerUnpublishVolume always fails for this node.
+    deleted_machine: Option<&'static str>,
     /// The last ones of any volume.
     attributes: HashMap<String, String>,
     /// By name.
@@ -90,6 +92,10 @@ impl Driver {
     /// Lets the next calls of CreateVolume fail.
     pub(crate) fn fail(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
+    }
+
+    pub(crate) fn delete_machine(&self, node_id: &'static str) {
+        self.lock().deleted_machine = Some(node_id);
     }
 
     /// Lets calls hang.
@@ -221,6 +227,9 @@ impl Controller for Driver {
         state.calls.push("ControllerUnpublishVolume");
         let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
             request.into_inner();
+        if state.deleted_machine == Some(&node_id) {
+            return Err(Status::internal("no such machine"));
+        }
         state.attached.retain(|volume, node| *volume != volume_id || *node != node_id);
         state.detached.push([volume_id, node_id]);
         state.secrets = secrets;

@@ -156,3 +156,22 @@ async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
     assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [2, 1]);
     tokio::join!(leader.stop(), other.stop());
 }
+
+#[tokio::test]
+async fn a_former_leader_that_saw_the_deletion_of_a_pvc_need_not_read_it() {
+    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "the array is slow").await;
+    first.delete_claim("data");
+    // The watch shows the changes in their order.
+    provision(&first, "later").await;
+    let request = "GET persistentvolumeclaims";
+    first.api.fail(Fault { request, status: 502, times: usize::MAX, is_late: false });
+    first.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    first.driver.readiness.set("array", Readiness::Ready);
+    eventually("the call is repeated", || first.driver.count("CreateVolume") == 3).await;
+    tokio::join!(leader.stop(), other.stop());
+}

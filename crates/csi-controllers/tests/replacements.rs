@@ -4,6 +4,7 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use crate::api_server::Fault;
 use crate::cluster::{self, attachment, start_with_attachment};
 use crate::driver::{NAME, TOPOLOGY_KEY};
 use crate::{Cluster, eventually};
@@ -122,6 +123,78 @@ async fn a_disk_is_detached_if_its_attachment_vanishes_before_it_has_the_result(
         cluster.driver.open();
         eventually("a detach", || cluster.driver.detached() == [["data", "id of node-1"]]).await;
     }
+}
+
+#[tokio::test]
+async fn an_unconfirmed_attach_outlasts_the_lease_unless_another_replica_has_led() {
+    for has_other_led in [false, true] {
+        let mut cluster = start_with_attachment().await;
+        cluster.options.cluster.as_mut().unwrap().leader_election = true;
+        cluster.set(
+            "--leader-election-retry-period=50ms --leader-election-lease-duration=2s \
+             --leader-election-renew-deadline=1s --retry-interval-start=5m",
+        );
+        cluster.driver.fail([Status::deadline_exceeded("slow")]);
+        cluster.run_controllers();
+        let has_failed = || !attachment(&cluster)["status"]["attachError"].is_null();
+        eventually("the attach has timed out", has_failed).await;
+
+        let request = "PUT leases";
+        cluster.api.fail(Fault { request, status: 500, times: usize::MAX, is_late: false });
+        tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+        force_delete(&cluster, "volumeattachments", "a");
+        if has_other_led {
+            let lease = "external-attacher-leader-disk-acme-io";
+            let spec = json!({"holderIdentity": "", "leaseTransitions": 7});
+            cluster.api.patch("leases", lease, &json!({"spec": spec}));
+        }
+        cluster.api.heal();
+        let before = cluster.api.count(request);
+        eventually("it leads again", || cluster.api.count(request) > before + 10).await;
+        eventually("the result", || cluster.driver.detached().is_empty() == has_other_led).await;
+    }
+}
+
+#[tokio::test]
+async fn the_detach_for_a_vanished_attachment_ends_after_ten_minutes() {
+    let mut cluster = start_with_attachment().await;
+    cluster.set("--retry-interval-max=20ms");
+    cluster.driver.delete_machine("id of node-1");
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the call", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    force_delete(&cluster, "volumeattachments", "a");
+    cluster.driver.open();
+    let calls = || cluster.driver.count("ControllerUnpublishVolume");
+    eventually("several attempts", || calls() > 3).await;
+    skip_minutes(10).await;
+    let pause = || tokio::time::sleep(std::time::Duration::from_millis(500));
+    pause().await;
+    let before = calls();
+    pause().await;
+    assert_eq!(calls(), before);
+}
+
+async fn skip_minutes(minutes: u64) {
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(60 * minutes)).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn a_deleted_machine_keeps_an_attachment_for_only_two_minutes() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
+    attach(&cluster).await;
+    replace_node(&cluster);
+    let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
+    eventually("the new machine has it", || machine() == "new machine").await;
+    cluster.driver.delete_machine("id of node-1");
+    cluster.api.delete("volumeattachments", "a");
+    eventually("an error", || !attachment(&cluster)["status"]["detachError"].is_null()).await;
+    skip_minutes(2).await;
+    eventually("it is gone", || cluster.api.get("volumeattachments", "a").is_none()).await;
+    cluster.wait_for_event("AttachmentFailed", "may stay attached").await;
 }
 
 /// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.

@@ -69,3 +69,33 @@ pub(crate) async fn any<K: Object>(
     }
     Ok(false)
 }
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::PersistentVolume;
+    use kube::Client;
+    use kube::client::Body;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Callers delete and detach what no object in a list needs.
+    #[tokio::test]
+    async fn a_list_that_fails_on_a_later_page_is_an_error() {
+        let server = tower::service_fn(async |request: http::Request<Body>| {
+            let (code, body) = if request.uri().to_string().contains("continue=") {
+                (410, json!({"code": 410, "reason": "Expired"}))
+            } else {
+                (
+                    200,
+                    json!({"metadata": {"continue": "x"}, "items": [{"metadata": {"name": "a"}}]}),
+                )
+            };
+            http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
+        });
+        let volumes = Api::<PersistentVolume>::all(Client::new(server, "default"));
+        let mut seen = 0;
+        let result = for_each(&volumes, ListParams::default(), |_| seen += 1).await;
+        assert_eq!((seen, result.is_err()), (1, true));
+    }
+}

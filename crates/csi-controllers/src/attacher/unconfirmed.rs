@@ -5,16 +5,27 @@
 //! then. An attachment that was confirmed is not kept here, because a pod may still use its disk.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::target::{Disk, Target};
 
 /// By the name of the VolumeAttachment. A new object with the same name takes the call over.
-#[derive(Default)]
-pub(super) struct Unconfirmed(Mutex<HashMap<String, Target>>);
+/// Clones share the calls, which outlast a loss of the Lease.
+#[derive(Clone, Default)]
+pub(crate) struct Unconfirmed(Arc<Mutex<HashMap<String, Target>>>);
 
 impl Unconfirmed {
+    /// Another leader may have confirmed the calls, so pods may use the disks by now.
+    pub(crate) fn forget_all(&self) {
+        self.0.lock().clear();
+    }
+
+    pub(super) fn names(&self) -> Vec<String> {
+        self.0.lock().keys().cloned().collect()
+    }
+
     pub(super) fn insert(&self, name: String, target: Target) {
         self.0.lock().insert(name, target);
     }
@@ -39,11 +50,10 @@ impl Unconfirmed {
             calls.remove(name);
         }
     }
-}
 
-impl Drop for Unconfirmed {
-    fn drop(&mut self) {
-        for (attachment, Target { disk, node_ids }) in self.0.get_mut().drain() {
+    /// This process may never work on the calls again.
+    pub(super) fn log_all(&self) {
+        for (attachment, Target { disk, node_ids }) in &*self.0.lock() {
             let volume = &*disk.handle;
             tracing::warn!(
                 attachment,

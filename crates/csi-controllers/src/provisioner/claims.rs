@@ -20,7 +20,7 @@ use self::seen::Seen;
 use super::classes::{Classes, is_immediate};
 use super::nodes;
 use super::order::{Order, class_name, is_pending, requested_bytes, volume_name};
-use super::orphans::{Claim, Orphans, POLL_INTERVAL};
+use super::orphans::{Orphans, POLL_INTERVAL};
 use super::protection::Protection;
 use super::source::{DataSource, Source, Target};
 use super::unfinished::Unfinished;
@@ -101,7 +101,7 @@ pub(super) fn finish_orphans(
     };
     let worker = WithoutLease { claims, orphans: orphans.clone() };
     let queue = Queue::start(context, watches, Arc::new(worker));
-    orphans.ids().into_iter().for_each(|id| queue.add(id));
+    unfinished.claims().into_iter().for_each(|id| queue.add(id));
 }
 
 struct WithoutLease {
@@ -114,10 +114,13 @@ impl Worker for WithoutLease {
     const BY_UID: bool = true;
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        match self.orphans.get(id) {
-            Some(Claim::Gone) => self.claims.work(id, attempts).await,
-            Some(Claim::Pending(_)) => Err(attempts.wait(POLL_INTERVAL)),
-            None => Ok(()),
+        // In the other order, a deletion between the two questions would be missed.
+        if self.orphans.has(id) {
+            Err(attempts.wait(POLL_INTERVAL))
+        } else if self.claims.unfinished.is_deleted(id) {
+            self.claims.work(id, attempts).await
+        } else {
+            Ok(())
         }
     }
 

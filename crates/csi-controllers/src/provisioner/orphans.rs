@@ -6,96 +6,115 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::Client;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::order::is_pending;
+use super::unfinished::Unfinished;
 use crate::api::error::Error;
 use crate::api::key::Id;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After a longer time without news, the claim may have had a volume whose data somebody keeps.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
-/// One read that hangs on a sick API server must not use up that time.
-const READ_LIMIT: Duration = Duration::from_secs(8);
+/// A read that takes longer may hang or may only be slow, so another read runs beside it.
+const SLOW_READ: Duration = Duration::from_secs(4);
 
-/// By their claims. Clones share them.
+/// When each PVC was last seen without a volume. Clones share the times.
 #[derive(Clone, Default)]
-pub(super) struct Orphans(Arc<Mutex<HashMap<Id, Claim>>>);
+pub(super) struct Orphans(Arc<Mutex<HashMap<Id, Instant>>>);
 
+/// What a read proves about a PVC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+enum Claim {
     /// When it was last seen without a volume.
     Pending(Instant),
-    Gone,
+    /// It was deleted before it got a volume.
+    Deleted,
+    Bound,
+    /// Anything may have happened since the last read.
+    Unknown,
 }
 
 impl Orphans {
-    /// Starts to follow the claims of all volumes that are unfinished now.
-    pub(super) fn begin(
-        &self,
-        unfinished: Vec<Id>,
-        is_deleted: impl Fn(&Id) -> bool,
-        led_until: Instant,
-    ) {
-        let mut claims = self.0.lock();
-        let known = |id: Id| {
-            let claim = if is_deleted(&id) { Some(Claim::Gone) } else { claims.get(&id).copied() };
-            (id, claim.unwrap_or(Claim::Pending(led_until)))
-        };
-        *claims = unfinished.into_iter().map(known).collect();
+    /// Starts to follow the PVCs of all volumes that are unfinished now.
+    pub(super) fn begin(&self, unfinished: &Unfinished, led_until: Instant) {
+        let ids = unfinished.claims().into_iter().filter(|id| !unfinished.is_deleted(id));
+        *self.0.lock() = ids.map(|id| (id, led_until)).collect();
     }
 
-    /// Stops following. Returns the claims that surely have had no volume from another leader.
+    /// Stops following. Returns the PVCs that were pending just now.
     pub(super) fn end(&self) -> Vec<Id> {
         let mut claims = self.0.lock();
-        claims.retain(
-            |_, claim| !matches!(claim, Claim::Pending(seen) if seen.elapsed() > MAX_SILENCE),
-        );
-        let ids = claims.keys().cloned().collect();
-        claims.retain(|_, claim| *claim == Claim::Gone);
-        ids
+        claims.drain().filter(|(_, seen)| seen.elapsed() <= MAX_SILENCE).map(|(id, _)| id).collect()
     }
 
-    pub(super) fn ids(&self) -> Vec<Id> {
-        self.0.lock().keys().cloned().collect()
+    pub(super) fn has(&self, id: &Id) -> bool {
+        self.0.lock().contains_key(id)
     }
 
-    pub(super) fn get(&self, id: &Id) -> Option<Claim> {
-        self.0.lock().get(id).copied()
-    }
-
-    pub(super) async fn follow(&self, client: &Client) -> Infallible {
+    /// Calls `on_deleted` with each PVC that is deleted before it gets a volume.
+    pub(super) async fn follow(&self, client: &Client, on_deleted: impl Fn(&Id)) -> Infallible {
         loop {
             sleep(POLL_INTERVAL).await;
-            join_all(self.ids().into_iter().map(|id| self.read(client, id))).await;
+            let claims = self.0.lock().clone();
+            let checks = claims.iter().map(|(id, seen)| self.check(client, id, *seen, &on_deleted));
+            join_all(checks).await;
         }
     }
 
-    async fn read(&self, client: &Client, id: Id) {
-        let Some(Claim::Pending(seen)) = self.get(&id) else { return };
+    async fn check(&self, client: &Client, id: &Id, seen: Instant, on_deleted: impl Fn(&Id)) {
         let late = |_| Err(Error::Unreachable("no response in time".to_owned()));
-        let read = timeout(READ_LIMIT, id.read(client)).await.unwrap_or_else(late);
-        let claim = next(seen, &read, Instant::now());
+        let read = timeout(MAX_SILENCE, read(client, id)).await.unwrap_or_else(late);
         let mut claims = self.0.lock();
-        // This replica may lead again by now.
-        if claims.remove(&id).is_some() {
-            claims.extend(claim.map(|claim| (id, claim)));
+        // This replica may have led again meanwhile.
+        if claims.get(id) != Some(&seen) {
+            return;
+        }
+        match next(seen, &read, Instant::now()) {
+            Claim::Pending(seen) => {
+                claims.insert(id.clone(), seen);
+                return;
+            }
+            Claim::Deleted => on_deleted(id),
+            Claim::Bound => {}
+            Claim::Unknown => tracing::warn!(
+                claim = %id.key,
+                uid = id.uid,
+                "could not read a PVC for {MAX_SILENCE:?} after the loss of the Lease; if it has \
+                 no PV, look for its volume in the storage"
+            ),
+        }
+        claims.remove(id);
+    }
+}
+
+/// Fails only when no read is left that could still succeed.
+async fn read(client: &Client, id: &Id) -> Result<PersistentVolumeClaim, Error> {
+    let mut reads = FuturesUnordered::from_iter([id.read(client)]);
+    loop {
+        match timeout(SLOW_READ, reads.next()).await {
+            Ok(Some(read)) if matches!(read, Ok(_) | Err(Error::Gone)) || reads.is_empty() => {
+                return read;
+            }
+            Ok(_) => {}
+            Err(_) => reads.push(id.read(client)),
         }
     }
 }
 
-/// None if this replica should stop following the claim.
-fn next(seen: Instant, read: &Result<PersistentVolumeClaim, Error>, now: Instant) -> Option<Claim> {
+fn next(seen: Instant, read: &Result<PersistentVolumeClaim, Error>, now: Instant) -> Claim {
     match read {
-        Ok(claim) if is_pending(claim) => Some(Claim::Pending(now)),
-        _ if now - seen > MAX_SILENCE => None,
-        Ok(claim) => claim.metadata.deletion_timestamp.is_some().then_some(Claim::Gone),
-        Err(Error::Gone) => Some(Claim::Gone),
-        Err(_) => Some(Claim::Pending(seen)),
+        Ok(claim) if is_pending(claim) => Claim::Pending(now),
+        Ok(claim) if claim.metadata.deletion_timestamp.is_none() => Claim::Bound,
+        _ if now - seen > MAX_SILENCE => Claim::Unknown,
+        Ok(_) | Err(Error::Gone) => Claim::Deleted,
+        Err(_) => Claim::Pending(seen),
     }
 }
 
@@ -105,41 +124,47 @@ mod tests {
 
     use super::*;
 
+    fn pending_now() -> Orphans {
+        Orphans(Arc::new(Mutex::new([(Id::named("data"), Instant::now())].into())))
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn a_read_that_hangs_does_not_hide_the_deletion_of_a_claim() {
-        let mut is_first = true;
-        let server = tower::service_fn(move |_| {
-            let hangs = std::mem::take(&mut is_first);
-            async move {
-                if hangs {
-                    sleep(MAX_SILENCE).await;
+    async fn slow_reads_do_not_hide_the_deletion_of_a_pvc() {
+        // The seconds and the status of each read. The last pair repeats.
+        for (responses, is_noticed) in [
+            (vec![(600, 404), (0, 404)], true),
+            (vec![(12, 404)], true),
+            (vec![(25, 404), (0, 502)], true),
+            (vec![(0, 502), (600, 404), (0, 502), (12, 404)], true),
+            (vec![(31, 404)], false),
+            (vec![(0, 502)], false),
+        ] {
+            let mut script = responses.clone();
+            let server = tower::service_fn(move |_| {
+                let (seconds, code) = if script.len() > 1 { script.remove(0) } else { script[0] };
+                async move {
+                    sleep(Duration::from_secs(seconds)).await;
+                    let reason = if code == 404 { "NotFound" } else { "" };
+                    let status = json!({"code": code, "reason": reason}).to_string().into_bytes();
+                    http::Response::builder().status(code).body(kube::client::Body::from(status))
                 }
-                let status = json!({"code": 404, "reason": "NotFound"}).to_string().into_bytes();
-                http::Response::builder().status(404).body(kube::client::Body::from(status))
-            }
-        });
-        let (client, orphans) = (Client::new(server, "default"), Orphans::default());
-        orphans.begin(vec![Id::named("data")], |_| false, Instant::now());
-        timeout(MAX_SILENCE * 2, orphans.follow(&client)).await.unwrap_err();
-        assert_eq!(orphans.get(&Id::named("data")), Some(Claim::Gone));
+            });
+            let (client, orphans) = (Client::new(server, "default"), pending_now());
+            let deleted = Mutex::new(Vec::new());
+            let follow = orphans.follow(&client, |id| deleted.lock().push(id.key.name.clone()));
+            timeout(MAX_SILENCE * 3, follow).await.unwrap_err();
+            assert_eq!(*deleted.lock() == ["data"], is_noticed, "{responses:?}");
+            assert!(!orphans.has(&Id::named("data")));
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_leads_again_keeps_the_claims_that_were_just_pending() {
         for (seconds, expected) in [(1, 1), (31, 0)] {
-            let orphans = Orphans::default();
-            orphans.begin(vec![Id::named("data")], |_| false, Instant::now());
+            let orphans = pending_now();
             sleep(Duration::from_secs(seconds)).await;
             assert_eq!(orphans.end().len(), expected);
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_pvc_that_was_deleted_before_the_handover_needs_no_read() {
-        let orphans = Orphans::default();
-        orphans.begin(vec![Id::named("data")], |_| true, Instant::now());
-        sleep(MAX_SILENCE * 10).await;
-        assert_eq!(orphans.end(), [Id::named("data")]);
     }
 
     #[test]
@@ -149,12 +174,12 @@ mod tests {
         let claim = |claim| Ok(from_value(claim).unwrap());
         let deleted = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
         for (read, now, expected) in [
-            (claim(json!({})), late, Some(Claim::Pending(late))),
-            (claim(json!({"spec": {"volumeName": "a"}})), soon, None),
-            (claim(deleted), soon, Some(Claim::Gone)),
-            (Err(Error::Gone), soon, Some(Claim::Gone)),
-            (Err(Error::Gone), late, None),
-            (Err("refused".into()), soon, Some(Claim::Pending(seen))),
+            (claim(json!({})), late, Claim::Pending(late)),
+            (claim(json!({"spec": {"volumeName": "a"}})), soon, Claim::Bound),
+            (claim(deleted), soon, Claim::Deleted),
+            (Err(Error::Gone), soon, Claim::Deleted),
+            (Err(Error::Gone), late, Claim::Unknown),
+            (Err("refused".into()), soon, Claim::Pending(seen)),
         ] {
             assert_eq!(next(seen, &read, now), expected);
         }

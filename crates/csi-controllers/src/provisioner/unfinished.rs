@@ -82,6 +82,10 @@ impl Unfinished {
         self.deleted.lock().contains(claim)
     }
 
+    pub(super) fn deleted_claims(&self) -> Vec<Id> {
+        self.deleted.lock().iter().cloned().collect()
+    }
+
     /// Whether the volume of some claim is being copied from some source.
     pub(super) fn is_copied(&self, matches: impl Fn(&Id, &Source) -> bool) -> bool {
         self.orders.lock().iter().any(|(claim, order)| {
