@@ -228,7 +228,8 @@ def live(driver: GoDriver) -> Objects:
     """A volume from the claim to its deletion, with a snapshot and a copy."""
     create("mock", "scripted", "1Gi")
     wait_until_ready("mock")
-    objects: dict[str, object] = {"new": look("mock"), "attachment": attachments()}
+    (attachment,) = attachments()
+    objects: dict[str, object] = {"new": look("mock"), "attachment": attachment}
     kubectl("""patch pvc mock --patch '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'""")
     until("the volume grows", lambda: get("mock")["status"]["capacity"]["storage"] == "2Gi", 30)
     until("the expansion is over", lambda: "Resiz" not in json.dumps(get("mock")["status"]), 30)
