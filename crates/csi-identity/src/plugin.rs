@@ -20,8 +20,9 @@ use tonic::service::Routes;
 
 pub use self::storage_service::{Declared, StorageService};
 use crate::capabilities::Capabilities;
+use crate::locks::Locks;
 use crate::prober::Prober;
-use crate::storage::{Locks, Managed};
+use crate::storage::Managed;
 use crate::{
     AgentOptions, Check, Checks, ControllerCapability, InvalidValue, Metrics, Monitor,
     NodeCapability, PluginInfo, ReadinessHandle, Service, VolumeExpansion, check_label_syntax,
@@ -186,8 +187,19 @@ impl Plugin {
         capabilities: impl IntoIterator<Item = ControllerCapability>,
         service: impl Controller,
     ) -> Self {
-        let service = Managed::new(service, capabilities, &self.locks);
+        let service = Managed::new(service, capabilities, Some(&self.locks));
         self.controller(service)
+    }
+
+    /// Like [`controller_with`](Self::controller_with), for a [`StorageService`] that takes the
+    /// [`Declared::locks`] itself.
+    #[doc(hidden)]
+    pub fn controller_with_own_locks(
+        self,
+        capabilities: impl IntoIterator<Item = ControllerCapability>,
+        service: impl Controller,
+    ) -> Self {
+        self.controller(Managed::new(service, capabilities, None))
     }
 
     /// Serves a Node service with these capabilities, and takes care of its calls as
@@ -199,7 +211,7 @@ impl Plugin {
         service: impl Node,
     ) -> Self {
         let capabilities = self.node_capabilities.insert(capabilities.into_iter().collect());
-        let service = Managed::new(service, capabilities.clone(), &self.locks);
+        let service = Managed::new(service, capabilities.clone(), Some(&self.locks));
         self.node(service)
     }
 

@@ -1,8 +1,7 @@
 //! What every Controller and Node service needs: declared capabilities, checked requests, one
 //! operation at a time per volume, and a log without secrets.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,11 +12,12 @@ pub use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeCapability
 use csi_proto::csi::v1::volume_content_source::Type as Source;
 use csi_proto::csi::v1::*;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
 use crate::code_name;
+use crate::locks::{Lock, Locks};
 
 /// Metadata of an answer to GetCapacity: why the class can have no volumes in this place, as UTF-8.
 /// The provisioner of `csi-controllers` shows it on a claim that no node has room for.
@@ -34,7 +34,8 @@ const POD_WAIT: Duration = Duration::from_secs(20);
 pub(crate) struct Managed<S, C> {
     service: Arc<S>,
     capabilities: Vec<C>,
-    locks: Locks,
+    /// None if the service takes the locks itself.
+    locks: Option<Locks>,
 }
 
 impl<S, C> Managed<S, C> {
@@ -42,10 +43,26 @@ impl<S, C> Managed<S, C> {
     pub(crate) fn new(
         service: S,
         capabilities: impl IntoIterator<Item = C>,
-        locks: &Locks,
+        locks: Option<&Locks>,
     ) -> Self {
         let capabilities = capabilities.into_iter().collect();
-        Self { service: Arc::new(service), capabilities, locks: locks.clone() }
+        Self { service: Arc::new(service), capabilities, locks: locks.cloned() }
+    }
+
+    /// Keeps other calls from changing both volumes, and from copying the changed one.
+    async fn lock(
+        &self,
+        changed: Option<&str>,
+        copied: Option<&str>,
+        wait: Duration,
+    ) -> Result<Vec<Lock>, Status> {
+        let (Some(locks), Some(changed)) = (&self.locks, changed) else { return Ok(Vec::new()) };
+        let mut held = vec![locks.lock(changed, wait).await?];
+        // A snapshot may have the name of its volume.
+        if let Some(copied) = copied.filter(|copied| *copied != changed) {
+            held.push(locks.share(copied, Duration::ZERO).await?);
+        }
+        Ok(held)
     }
 }
 
@@ -90,16 +107,17 @@ macro_rules! manage {
                 tracing::debug!(call = name, request = ?request.get_ref(), "call started");
                 let fields: &[(&str, &dyn Field)] =
                     &[$($((stringify!($required), &request.get_ref().$required)),+)?];
-                let changed: &[&dyn Field] = &[$(&request.get_ref().$changed)?];
-                let copied: &[&dyn Field] = &[$(&request.get_ref().$copied)?];
+                let changed = None::<&str> $(.or(request.get_ref().$changed.volume()))?;
+                let copied = None::<&str> $(.or(request.get_ref().$copied.volume()))?;
+                let volumes = Vec::from_iter(changed.into_iter().chain(copied)).join(" ");
                 let (start, wait) = (Instant::now(), Duration::ZERO $(.max($wait))?);
                 let lock = match check(fields) {
-                    Ok(()) => self.locks.lock(changed, copied, wait).await,
+                    Ok(()) => self.lock(changed, copied, wait).await,
                     Err(error) => Err(error),
                 };
                 let lock = lock.inspect_err(|status| log(name, "", start.elapsed(), Some(status)))?;
                 let service = Arc::clone(&self.service);
-                let result = run(name, lock, async move || service.$method(request).await).await;
+                let result = run(name, volumes, lock, async move || service.$method(request).await).await;
                 $(if result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented) {
                     return Ok(Response::new($default));
                 })?
@@ -307,78 +325,14 @@ fn check(fields: &[(&str, &dyn Field)]) -> Result<(), Status> {
     }
 }
 
-/// The volumes and snapshots that calls change or copy.
-#[derive(Clone, Debug, Default)]
-pub struct Locks(Arc<Mutex<HashMap<String, Arc<RwLock<()>>>>>);
-
-/// Unlocks its volumes when it is dropped.
-#[derive(Debug, Default)]
-#[must_use = "the volume is unlocked when this is dropped"]
-pub struct Lock {
-    volumes: Vec<String>,
-    changed: Vec<OwnedRwLockWriteGuard<()>>,
-    copied: Vec<OwnedRwLockReadGuard<()>>,
-}
-
-impl Locks {
-    /// Locks one more volume or snapshot for a call that has found out its ID. Fails with ABORTED
-    /// while a call changes or copies it, also if that is the same call.
-    pub fn try_lock(&self, id: &str) -> Result<Lock, Status> {
-        let guard = self.of(id).try_write_owned().map_err(|_| in_use(id))?;
-        Ok(Lock { volumes: vec![id.to_owned()], changed: vec![guard], copied: Vec::new() })
-    }
-
-    /// Keeps other calls from changing these volumes, and from copying those that are changed here.
-    ///
-    /// Calls that wait get a volume in the order in which they came.
-    async fn lock(
-        &self,
-        changed: &[&dyn Field],
-        copied: &[&dyn Field],
-        wait: Duration,
-    ) -> Result<Lock, Status> {
-        let mut lock = Lock::default();
-        for (fields, is_changed) in [(changed, true), (copied, false)] {
-            for field in fields {
-                let Some(volume) = field.volume() else { continue };
-                // A snapshot may have the name of its volume.
-                if lock.volumes.iter().any(|locked| locked == volume) {
-                    continue;
-                }
-                let guard = self.of(volume);
-                if !is_changed {
-                    lock.copied.push(guard.try_read_owned().map_err(|_| in_use(volume))?);
-                } else if wait.is_zero() {
-                    lock.changed.push(guard.try_write_owned().map_err(|_| in_use(volume))?);
-                } else {
-                    let guard = timeout(wait, guard.write_owned()).await;
-                    lock.changed.push(guard.map_err(|_| in_use(volume))?);
-                }
-                lock.volumes.push(volume.to_owned());
-            }
-        }
-        Ok(lock)
-    }
-
-    fn of(&self, volume: &str) -> Arc<RwLock<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // What calls locked that have ended.
-        locks.retain(|_, volume| Arc::strong_count(volume) > 1);
-        Arc::clone(locks.entry(volume.to_owned()).or_default())
-    }
-}
-
-fn in_use(volume: &str) -> Status {
-    Status::aborted(format!("another operation on {volume} is running; repeat the call later"))
-}
-
 /// Runs a method on its own thread, where it may block. If it takes too long, the caller gets an
 /// error, and the method keeps its lock until it ends.
 ///
 /// Tokio would wait for its own threads at the end, and a hanging mount never returns.
 async fn run<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>(
     name: &'static str,
-    lock: Lock,
+    volumes: String,
+    lock: Vec<Lock>,
     method: impl FnOnce() -> F + Send + 'static,
 ) -> Result<Response<T>, Status> {
     let runtime = Handle::current();
@@ -388,7 +342,7 @@ async fn run<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>
     // errors have one for which it repeats the call.
     let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
         let result = runtime.block_on(method());
-        log(name, &lock.volumes.join(" "), start.elapsed(), result.as_ref().err());
+        log(name, &volumes, start.elapsed(), result.as_ref().err());
         // First, so that the caller's next call finds the volume free.
         drop(lock);
         // The caller may have given up.
@@ -429,16 +383,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_method_that_hangs_keeps_its_lock_but_not_its_caller() {
         let locks = Locks::default();
-        let volume = "volume-1".to_owned();
-        let lock = async || locks.lock(&[&volume], &[], Duration::ZERO).await;
+        let lock = async || locks.lock("volume-1", Duration::ZERO).await;
         let (release, hangs) = mpsc::channel::<()>();
         let (ended, end) = oneshot::channel::<()>();
         // Time is made up, so the limit is reached at once.
-        let result = run("NodeStageVolume", lock().await.unwrap(), async move || {
-            let _ended = ended;
-            let _ = hangs.recv();
-            Ok(Response::new(()))
-        });
+        let result =
+            run("NodeStageVolume", String::new(), vec![lock().await.unwrap()], async move || {
+                let _ended = ended;
+                let _ = hangs.recv();
+                Ok(Response::new(()))
+            });
         let error = result.await.unwrap_err();
         assert_eq!(
             (error.code(), error.message()),
@@ -455,9 +409,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_call_for_a_pod_waits_for_a_short_one() {
-        let (locks, volume) = (Locks::default(), "volume-1".to_owned());
+        let locks = Locks::default();
         let hold = async |seconds| {
-            let _lock = locks.lock(&[&volume], &[], POD_WAIT).await.map_err(|it| it.code())?;
+            let _lock = locks.lock("volume-1", POD_WAIT).await.map_err(|it| it.code())?;
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             Ok(())
         };
