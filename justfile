@@ -24,6 +24,8 @@ scripts:
     ruff check interop {{commands}}
     pyright --project interop
     pyright --project interop scripts/imports {{commands}}
+    ruff check --config interop/pyproject.toml crates/csi-volumes/examples/cloud/backend.py
+    pyright crates/csi-volumes/examples/cloud/backend.py
     ruff check deploy
     pyright deploy/release deploy/*.py
     python3 deploy/test_release.py

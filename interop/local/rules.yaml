@@ -134,6 +134,20 @@ tests:
               description: >-
                 The attacher of disk on a cannot use the API server. Its log and /healthz/leader-election say why.
 
+  - name: stuck call
+    interval: 1m
+    input_series:
+      - {series: 'csi_driver_stuck_calls{job="disk", instance="a"}', values: 1 2x6}
+      - {series: 'csi_driver_stuck_calls{job="disk", instance="b"}', values: 1 1 0x5}
+    alert_rule_test:
+      - alertname: CSIDriverCallStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: disk, instance: a}
+            exp_annotations:
+              summary: A call to a CSI driver does not end.
+              description: The driver of disk on a keeps a volume locked. Its log names the volume.
+
   - name: pool down
     interval: 1m
     input_series:

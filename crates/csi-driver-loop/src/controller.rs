@@ -48,8 +48,8 @@ impl Volumes for Driver {
         Ok(self.pools.find(ImageKind::Volume, id)?.map(|found| found.image.into()))
     }
 
-    async fn create_volume(&self, new: &New, _: &Call) -> Result<Volume, Status> {
-        self.create(new, None)
+    async fn create_volume(&self, new: &New, call: &Call) -> Result<Volume, Status> {
+        self.create(new, None, call).await
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
@@ -85,9 +85,10 @@ impl Volumes for Driver {
 
 #[tonic::async_trait]
 impl Clones for Driver {
-    async fn clone_volume(&self, new: &New, from: &Volume, _: &Call) -> Result<Volume, Status> {
+    async fn clone_volume(&self, new: &New, from: &Volume, call: &Call) -> Result<Volume, Status> {
         let source = Source::Volume(from.id.clone());
-        self.create(new, Some((self.pools.existing(ImageKind::Volume, &from.id)?, source)))
+        self.create(new, Some((self.pools.existing(ImageKind::Volume, &from.id)?, source)), call)
+            .await
     }
 }
 
@@ -108,7 +109,7 @@ impl Snapshots for Driver {
         &self,
         new: &NewSnapshot<Self::SnapshotParameters>,
         of: &Volume,
-        _: &Call,
+        call: &Call,
     ) -> Result<Snapshot, Status> {
         for key in new.parameters.keys().filter(|key| !key.starts_with("csi.storage.k8s.io/")) {
             tracing::warn!(key, "the parameter of the VolumeSnapshotClass has no effect");
@@ -122,7 +123,7 @@ impl Snapshots for Driver {
         facts.claim = full_name(metadata("namespace"), metadata("name"));
         let (name, size) = (&*new.name, from.image.size);
         let image = NewImage { kind: ImageKind::Snapshot, name, size, facts, from: Some(&from) };
-        Ok(from.store.create(image, |_| Ok(()))?.into())
+        Ok(call.uninterrupted(async { from.store.create(image, |_| Ok(())) }).await?.into())
     }
 
     async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<(), Status> {
@@ -134,10 +135,11 @@ impl Snapshots for Driver {
         &self,
         new: &New,
         from: &Snapshot,
-        _: &Call,
+        call: &Call,
     ) -> Result<Volume, Status> {
         let source = Source::Snapshot(from.id.clone());
-        self.create(new, Some((self.pools.existing(ImageKind::Snapshot, &from.id)?, source)))
+        self.create(new, Some((self.pools.existing(ImageKind::Snapshot, &from.id)?, source)), call)
+            .await
     }
 }
 
@@ -183,7 +185,17 @@ impl SnapshotList for Driver {
 }
 
 impl Driver {
-    fn create(&self, new: &New, from: Option<(Found, Source)>) -> Result<Volume, Status> {
+    /// Copying or preallocating a large image can take longer than a call that counts as stuck.
+    async fn create(
+        &self,
+        new: &New,
+        from: Option<(Found, Source)>,
+        call: &Call,
+    ) -> Result<Volume, Status> {
+        call.uninterrupted(async { self.create_image(new, from) }).await
+    }
+
+    fn create_image(&self, new: &New, from: Option<(Found, Source)>) -> Result<Volume, Status> {
         let (Class { thin, namespace, claim, .. }, (from, source)) =
             (&new.parameters, from.unzip());
         let pool = new.parameters.pool();

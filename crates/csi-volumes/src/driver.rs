@@ -10,19 +10,23 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 
 /// The volumes of a driver. Methods may block, and only one at a time changes a volume.
 ///
+/// The service cancels a lookup that is still waiting at the [deadline](Call::deadline) of its call.
+/// It cancels a method that changes something only for [`Remote`](crate::Remote) storage.
+///
 /// # Interrupted calls
 ///
-/// A driver can be killed at any line, and the call is then repeated. If
+/// A driver can be killed at any line, and the call is then retried. If
 /// [`find_volume`](Self::find_volume) shows a [finished](Volume::finished) volume, a pod gets it as
-/// it is. So whatever takes more than one step, above all a copy, needs one of these:
+/// it is. So if the driver creates a volume in several steps, it has to do one of these:
 ///
 /// - Work under a name that `find_volume` does not look at, and rename the volume when it is complete
 ///   and synced. The next attempt starts by removing the rest of the last.
-/// - Let `find_volume` answer [`Volume::unfinished`] until a last step marks it as complete. The
-///   service then calls the creating method again, and hides the volume from all other calls except
-///   DeleteVolume.
+/// - Let `find_volume` return [`Volume::unfinished`] until a last step marks it as complete. The
+///   service then calls the creating method again with [`NewVolume::unfinished`], and hides the volume
+///   from all other calls except DeleteVolume.
 ///
-/// The same holds for snapshots.
+/// If the backend does the work by itself, return [`Volume::pending`] until it is done. The same rules
+/// hold for snapshots.
 #[tonic::async_trait]
 pub trait Volumes: Send + Sync + 'static {
     /// The parameters of a StorageClass: a struct, or `()` if there are none.
@@ -34,32 +38,69 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Returns the volume with this ID, or `None` if it does not exist. Changes nothing.
     ///
-    /// Answer `None` only if you are sure: DeleteVolume then succeeds. An ID can be any text.
+    /// Return `None` only if you are sure: DeleteVolume then succeeds. An ID can be any text.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the backend cannot tell now. For a damaged volume that users should be able to
+    /// delete, return [`Volume::failed`].
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status>;
 
-    /// Creates an empty volume that [`find_volume`](Self::find_volume) does not show as finished.
+    /// Creates an empty volume, or continues with [`NewVolume::unfinished`].
     ///
-    /// If the storage is still at work, return an unfinished volume, and the call is repeated. After
-    /// an error for which Kubernetes gives up, the service deletes an unfinished volume.
+    /// Do not wait for a backend that creates in the background; return [`Volume::pending`].
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the outcome is unknown, RESOURCE_EXHAUSTED without free space or quota, and
+    /// ALREADY_EXISTS if the backend refuses a used [token](NewVolume::idempotency_token). After a final
+    /// error, the service deletes an unfinished volume.
     async fn create_volume(
         &self,
         new: &NewVolume<Self::Parameters>,
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// Deletes a volume, finished or not. The service does not know whether it is in use; answer
-    /// FAILED_PRECONDITION then.
+    /// Deletes a volume, finished or not.
     ///
-    /// Called unless [`find_volume`](Self::find_volume) answers `None`, so remove last what that looks
-    /// at.
+    /// Called unless [`find_volume`](Self::find_volume) returns `None`, so remove last what that method
+    /// looks at.
+    ///
+    /// # Errors
+    ///
+    /// FAILED_PRECONDITION if the volume is in use. The service checks that only with [`Attachment`].
     async fn delete_volume(&self, id: &str, call: &Call) -> Result<(), Status>;
 
     /// The ID that the volume with this name has, or will have. By default it is the name.
     ///
-    /// If the storage chooses IDs, store the name with the volume and look it up here. `None` means
+    /// If the backend chooses IDs, store the name with the volume and search for it here. `None` means
     /// that the volume does not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the search fails. The service then creates nothing.
     async fn volume_id(&self, name: &str, _call: &Call) -> Result<Option<String>, Status> {
         Ok(Some(name.to_owned()))
+    }
+
+    /// Replaces [`volume_id`](Self::volume_id) if the ID or the search depends on the parameters or the
+    /// topology. The size of a clone or restore is not final yet.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the search fails. The service then creates nothing.
+    async fn volume_id_for(
+        &self,
+        new: &NewVolume<Self::Parameters>,
+        call: &Call,
+    ) -> Result<Option<String>, Status> {
+        self.volume_id(&new.name, call).await
+    }
+
+    /// Adds to the [context](Volume::context) of a new volume what the backend does not store, such as
+    /// a parameter for the attach. Kubernetes keeps the context in the PV.
+    fn volume_context(&self, _new: &NewVolume<Self::Parameters>) -> HashMap<String, String> {
+        HashMap::new()
     }
 
     /// Refuses, with INVALID_ARGUMENT, a use that the [`Kind`](crate::Kind) allows but that does not
@@ -80,8 +121,12 @@ pub trait Expansion: Volumes {
     /// Grows a volume, also one in use, and returns its size in bytes. For a disk, the Node service
     /// then grows its file system.
     ///
-    /// `size` is never less than `volume.size`. It is the same if the call is repeated, so that you can
-    /// finish what was interrupted.
+    /// `size` is never less than `volume.size`. If the call is repeated, the two are equal, so that you
+    /// can finish what was interrupted. [`Remote`](crate::Remote) storage does not get that call.
+    ///
+    /// # Errors
+    ///
+    /// OUT_OF_RANGE for a size that the backend cannot give, and RESOURCE_EXHAUSTED without free space.
     async fn expand_volume(&self, volume: &Volume, size: u64, call: &Call) -> Result<u64, Status>;
 }
 
@@ -95,8 +140,10 @@ pub trait Snapshots: Volumes {
     /// Returns the snapshot with this ID, or `None` if it does not exist. Changes nothing.
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
 
-    /// Takes a snapshot of a volume. If it cannot outlive the volume, refuse to delete that with
-    /// FAILED_PRECONDITION.
+    /// Takes a snapshot of a volume. Do not wait for the backend; return [`Snapshot::pending`] or
+    /// [`Snapshot::uploading`].
+    ///
+    /// If a snapshot cannot outlive its volume, refuse to delete the volume with FAILED_PRECONDITION.
     async fn create_snapshot(
         &self,
         new: &NewSnapshot<Self::SnapshotParameters>,
@@ -108,7 +155,8 @@ pub trait Snapshots: Volumes {
     async fn delete_snapshot(&self, id: &str, call: &Call) -> Result<(), Status>;
 
     /// Creates a volume with the content of a snapshot, and `new.size` bytes. The volume must not
-    /// count as finished before all is copied.
+    /// count as finished before all is copied. With [`Expansion`], the service grows a volume that the
+    /// backend has made too small.
     async fn restore_snapshot(
         &self,
         new: &NewVolume<Self::Parameters>,
@@ -125,6 +173,20 @@ pub trait Snapshots: Volumes {
         _call: &Call,
     ) -> Result<Option<String>, Status> {
         Ok(Some(name.to_owned()))
+    }
+
+    /// Replaces [`snapshot_id`](Self::snapshot_id) if the ID or the search depends on the parameters.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the search fails. The service then creates nothing.
+    async fn snapshot_id_for(
+        &self,
+        new: &NewSnapshot<Self::SnapshotParameters>,
+        volume_id: &str,
+        call: &Call,
+    ) -> Result<Option<String>, Status> {
+        self.snapshot_id(&new.name, volume_id, call).await
     }
 }
 
@@ -144,10 +206,15 @@ pub trait Clones: Volumes {
 /// Volumes that have to be attached to a node before it can use them.
 #[tonic::async_trait]
 pub trait Attachment: Volumes {
-    /// Attaches a volume to the node with this ID, unless it is attached there. Returns the publish
-    /// context, which the node gets.
+    /// Attaches a volume to the node with this ID. Returns the publish context, which the node gets.
     ///
-    /// Answer NOT_FOUND for an unknown node, and RESOURCE_EXHAUSTED for one that takes no more volumes.
+    /// The context of `volume` includes the `volumeAttributes` of the PV. A repeated call reaches this
+    /// method too, unless the storage is [`Remote`](crate::Remote). For such storage, return an empty
+    /// map here, and implement [`publish_context`](Self::publish_context) if the node needs one.
+    ///
+    /// # Errors
+    ///
+    /// NOT_FOUND for an unknown node, and RESOURCE_EXHAUSTED for a node that takes no more volumes.
     async fn attach_volume(
         &self,
         volume: &Volume,
@@ -156,12 +223,47 @@ pub trait Attachment: Volumes {
         call: &Call,
     ) -> Result<HashMap<String, String>, Status>;
 
-    /// Detaches a volume from a node. Succeed if it is not attached there, or if the node is gone.
+    /// Detaches a volume from a node. Never called if only other nodes have the volume.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the outcome is unknown. Succeed if the node is gone, or if the volume is not
+    /// attached at all; [`Remote`](crate::Remote) storage does not get the latter call.
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status>;
 
-    /// The IDs of the nodes that a volume is attached to. With them, the service keeps a volume for a
-    /// single node from being attached to a second.
-    async fn attached_nodes(&self, volume: &Volume, call: &Call) -> Result<Vec<String>, Status>;
+    /// The IDs of the nodes that a volume is attached to. Only called for a volume without
+    /// [`nodes`](Volume::nodes), which save a request for each volume of a list.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the backend cannot tell now. The service then changes nothing.
+    async fn attached_nodes(&self, volume: &Volume, _call: &Call) -> Result<Vec<String>, Status> {
+        match &volume.nodes {
+            Some(nodes) => Ok(nodes.clone()),
+            None if !volume.is_finished => Ok(Vec::new()),
+            None => Err(Status::internal(format!(
+                "the driver does not say where {} is attached; call Volume::nodes in find_volume \
+                 and list_volumes",
+                volume.id
+            ))),
+        }
+    }
+
+    /// The publish context of a [`Remote`](crate::Remote) volume that is attached to the node, such as
+    /// its device path. Called at the end of every attach, also of a repeated one.
+    ///
+    /// # Errors
+    ///
+    /// ALREADY_EXISTS if the volume is attached in a way that does not fit `access`.
+    async fn publish_context(
+        &self,
+        _volume: &Volume,
+        _node: &str,
+        _access: &Access,
+        _call: &Call,
+    ) -> Result<HashMap<String, String>, Status> {
+        Ok(HashMap::new())
+    }
 }
 
 /// Volumes with attributes that can change, such as their speed.

@@ -104,6 +104,10 @@ impl Kind {
         self.file_systems.as_ref()?.first().map(|name| &**name)
     }
 
+    pub(crate) fn is_multi_node(&self) -> bool {
+        self.is_multi_node
+    }
+
     pub(crate) fn is_disk(&self) -> bool {
         self.file_systems.is_some()
     }
@@ -173,6 +177,10 @@ impl Range {
             ));
         };
         Ok(Self { required, limit: if limit == 0 { u64::MAX } else { limit } })
+    }
+
+    pub(crate) fn needs_more_than(self, size: u64) -> bool {
+        size != 0 && size < self.required
     }
 
     /// A size of 0 is not known, and so may fit.

@@ -59,28 +59,35 @@
 //! | [`VolumeList`] | [`volume_list`](ControllerService::volume_list) | lost attachments are made again |
 //! | [`SnapshotList`] | [`snapshot_list`](ControllerService::snapshot_list) | imported snapshots are checked |
 //!
-//! The crate needs no Kubernetes client. It answers the Go sidecars, and `csi-controllers`, which
+//! For storage behind an API, such as a cloud, also call [`remote`](ControllerService::remote). The
+//! service then waits for the backend, skips what is done already, and cancels what hangs.
+//!
+//! The crate needs no Kubernetes client. It serves the upstream sidecars, and `csi-controllers`, which
 //! replaces them. The [manual] has all rules.
 //!
 //! [manual]: https://github.com/csi-identity/csi-identity/blob/main/docs/volumes.md
 
 mod access;
+mod call;
 mod driver;
 mod kind;
 mod pages;
 mod parameters;
 mod paths;
+mod remote;
 mod request;
 mod service;
 mod volume;
 
 pub use access::Access;
+pub use call::Call;
 pub use driver::{
     Attachment, Capacity, Clones, Expansion, Modification, SnapshotList, Snapshots, VolumeList,
     Volumes,
 };
 pub use kind::Kind;
 pub use paths::path_in;
-pub use request::{Call, NewSnapshot, NewVolume};
+pub use remote::{Remote, http_error};
+pub use request::{NewSnapshot, NewVolume};
 pub use service::ControllerService;
 pub use volume::{Origin, Snapshot, Space, Volume};

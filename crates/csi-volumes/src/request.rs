@@ -1,25 +1,8 @@
 //! What a driver is asked for.
 
-use std::collections::HashMap;
-use std::fmt;
-
 use csi_identity::proto::csi::v1::Topology;
 
-use crate::{Access, Origin};
-
-/// What comes with each call. `Call::default()` is one for a unit test.
-#[derive(Clone, Default)]
-#[non_exhaustive]
-pub struct Call {
-    /// The secret that the class names for this kind of call. Do not log it.
-    pub secrets: HashMap<String, String>,
-}
-
-impl fmt::Debug for Call {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Call").finish_non_exhaustive()
-    }
-}
+use crate::{Access, Origin, Snapshot, Volume};
 
 /// A volume that is to be created. All of it has been checked.
 #[derive(Clone, Debug)]
@@ -40,14 +23,28 @@ pub struct NewVolume<P = ()> {
     pub origin: Origin,
     /// Where it may be created, the best place first. Empty if the caller does not mind.
     pub topologies: Vec<Topology>,
+    /// The [unfinished](Volume::unfinished) volume that an earlier attempt has left. Continue with
+    /// this volume instead of creating another.
+    pub unfinished: Option<Volume>,
+    /// A UUID for a backend that recognizes a repeated request by a token. It is the same in every
+    /// process, and changes only after a volume with this name has been deleted.
+    pub idempotency_token: String,
 }
 
 impl<P> NewVolume<P> {
     /// An empty volume without a file system, for a unit test. Set the other fields as needed.
     pub fn new(name: impl Into<String>, size: u64, parameters: P) -> Self {
-        let (fs_type, access, topologies) = Default::default();
-        let origin = Origin::Empty;
-        Self { name: name.into(), size, parameters, fs_type, access, origin, topologies }
+        Self {
+            name: name.into(),
+            size,
+            parameters,
+            fs_type: None,
+            access: Vec::new(),
+            origin: Origin::Empty,
+            topologies: Vec::new(),
+            unfinished: None,
+            idempotency_token: String::new(),
+        }
     }
 }
 
@@ -59,11 +56,15 @@ pub struct NewSnapshot<P = ()> {
     pub name: String,
     /// The parameters of its VolumeSnapshotClass.
     pub parameters: P,
+    /// The [unfinished](Snapshot::unfinished) snapshot that an earlier attempt has left.
+    pub unfinished: Option<Snapshot>,
+    /// See [`NewVolume::idempotency_token`].
+    pub idempotency_token: String,
 }
 
 impl<P> NewSnapshot<P> {
     /// A snapshot with this name.
     pub fn new(name: impl Into<String>, parameters: P) -> Self {
-        Self { name: name.into(), parameters }
+        Self { name: name.into(), parameters, unfinished: None, idempotency_token: String::new() }
     }
 }

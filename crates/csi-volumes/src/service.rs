@@ -1,32 +1,45 @@
 //! The Controller service: what it can do, and the calls that need few steps.
 
 mod attachment;
+mod attempt;
 mod calls;
 mod creation;
+mod doubts;
+mod expansion;
+mod listing;
 mod modification;
+mod names;
+mod objects;
 mod outcome;
 mod snapshots;
+mod supervisor;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use csi_identity::proto::csi::v1::validate_volume_capabilities_response::Confirmed;
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{
-    ControllerCapability, Declared, Lock, NO_CAPACITY, NodeCapability, Plugin, StorageService,
+    ControllerCapability, Declared, NO_CAPACITY, NodeCapability, Plugin, StorageService,
     VolumeExpansion,
 };
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Response, Status};
 
+use self::attachment::Attachments;
+use self::doubts::Doubts;
+use self::listing::Listing;
 use self::modification::Attributes;
+use self::names::Names;
+use self::objects::{Object, usable};
 use self::snapshots::AnySnapshots;
-use crate::pages::page;
+use self::supervisor::Supervisor;
 use crate::parameters::{self, FS_TYPE};
 use crate::volume::bytes;
 use crate::{
-    Access, Attachment, Call, Capacity, Clones, Expansion, Kind, Modification, SnapshotList,
-    Snapshots, Space, Volume, VolumeList, Volumes,
+    Access, Attachment, Call, Capacity, Clones, Expansion, Kind, Modification, Remote,
+    SnapshotList, Snapshots, Space, Volume, VolumeList, Volumes,
 };
 
 /// Serves the Controller service for a driver's [`Volumes`].
@@ -38,8 +51,14 @@ pub struct ControllerService<V: Volumes> {
     driver: Arc<V>,
     kind: Kind,
     declared: Declared,
+    remote: Option<Remote>,
+    supervisor: Supervisor,
+    doubts: Doubts,
+    names: Names,
+    attachments: Attachments,
+    listing: Listing,
     expansion: Option<Arc<dyn Expansion<Parameters = V::Parameters>>>,
-    snapshots: Option<Arc<dyn AnySnapshots<V::Parameters>>>,
+    snapshots: Option<Arc<dyn AnySnapshots<V>>>,
     clones: Option<Arc<dyn Clones<Parameters = V::Parameters>>>,
     attachment: Option<Arc<dyn Attachment<Parameters = V::Parameters>>>,
     modification: Option<Arc<dyn Attributes>>,
@@ -55,6 +74,12 @@ impl<V: Volumes> ControllerService<V> {
             driver: Arc::new(driver),
             kind,
             declared: Declared::default(),
+            remote: None,
+            supervisor: Supervisor::default(),
+            doubts: Doubts::new(Duration::ZERO),
+            names: Names::default(),
+            attachments: Attachments::default(),
+            listing: Listing::default(),
             expansion: None,
             snapshots: None,
             clones: None,
@@ -64,6 +89,12 @@ impl<V: Volumes> ControllerService<V> {
             volume_list: None,
             snapshot_list: None,
         }
+    }
+
+    /// Declares that the storage is behind an API that can be slow, lag and hang; see [`Remote`].
+    pub fn remote(mut self, remote: Remote) -> Self {
+        self.supervisor.time_limit = Some(remote.time_limit);
+        Self { doubts: Doubts::new(remote.lag), remote: Some(remote), ..self }
     }
 
     /// Expands volumes, also while they are in use unless [`Plugin::volume_expansion`] says otherwise.
@@ -113,7 +144,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { modification: Some(self.driver.clone()), ..self }
     }
 
-    /// Reports the room for new volumes.
+    /// Reports the free space for new volumes.
     pub fn capacity(self) -> Self
     where
         V: Capacity,
@@ -161,29 +192,23 @@ impl<V: Volumes> ControllerService<V> {
         self.declared.node_capabilities.as_ref().is_none_or(|all| all.contains(&capability))
     }
 
-    async fn delete(&self, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse, Status> {
-        let (id, call) = (&request.volume_id, &Call { secrets: request.secrets });
-        match (self.driver.find_volume(id, call).await, &self.attachment) {
-            (Ok(None), _) => return Ok(DeleteVolumeResponse {}),
-            (Ok(Some(volume)), Some(driver)) if volume.is_finished => {
-                if let Some(node) = driver.attached_nodes(&volume, call).await?.first() {
-                    let reason = format!("{id} is still attached to node {node}");
-                    return Err(Status::failed_precondition(reason));
-                }
-            }
-            // One that is too damaged to be found has to go too.
-            _ => {}
-        }
-        self.driver.delete_volume(id, call).await?;
+    async fn delete(
+        &self,
+        request: DeleteVolumeRequest,
+        call: &Call,
+    ) -> Result<DeleteVolumeResponse, Status> {
+        let _lock = self.declared.locks.try_lock(&request.volume_id)?;
+        self.remove::<Volume>(&request.volume_id, call).await?;
         Ok(DeleteVolumeResponse {})
     }
 
     async fn validate(
         &self,
         request: ValidateVolumeCapabilitiesRequest,
+        call: &Call,
     ) -> Result<ValidateVolumeCapabilitiesResponse, Status> {
-        let call = &Call { secrets: request.secrets };
-        let volume = self.volume(&request.volume_id, call).await?;
+        let id = &request.volume_id;
+        let volume = usable(id, Volume::find(self, id, call).await?)?;
         let check = async {
             if !request.parameters.is_empty() {
                 self.parameters(&request.parameters)?;
@@ -206,34 +231,17 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
     }
 
-    async fn expand(
-        &self,
-        request: ControllerExpandVolumeRequest,
-    ) -> Result<ControllerExpandVolumeResponse, Status> {
-        let (driver, call) = (implemented(&self.expansion)?, &Call { secrets: request.secrets });
-        let volume = self.volume(&request.volume_id, call).await?;
-        let size = self.kind.grown_size(volume.size, request.capacity_range.unwrap_or_default())?;
-        let grown = driver.expand_volume(&volume, size, call).await?;
-        if grown < size {
-            let reason = format!("{} has not grown: expected {size} bytes, got {grown}", volume.id);
-            return Err(Status::internal(reason));
-        }
-        let has_node_part = self.kind.is_disk() && self.node_may_have(NodeCapability::ExpandVolume);
-        Ok(ControllerExpandVolumeResponse {
-            capacity_bytes: bytes(grown),
-            node_expansion_required: has_node_part,
-        })
-    }
-
     async fn space(
         &self,
         request: GetCapacityRequest,
+        call: &Call,
     ) -> Result<Response<GetCapacityResponse>, Status> {
         let (driver, place) = (implemented(&self.capacity)?, request.accessible_topology.as_ref());
         let (mut space, mut metadata) = (Space::new(0).largest_volume(0), MetadataMap::new());
         if place.is_none_or(|place| self.can_create_in(place)) {
             let parameters = self.parameters(&request.parameters).ok();
-            match driver.capacity(parameters.as_ref(), place, &Call::default()).await {
+            let space_there = driver.capacity(parameters.as_ref(), place, call);
+            match self.supervisor.lookup("capacity", "", call, space_there).await {
                 Err(refusal) if refusal.code() == Code::NotFound => {
                     // Some clients refuse long metadata.
                     let reason = &refusal.message()[..refusal.message().floor_char_boundary(512)];
@@ -250,33 +258,9 @@ impl<V: Volumes> ControllerService<V> {
         Ok(Response::from_parts(metadata, answer, Default::default()))
     }
 
-    async fn list(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
-        let call = &Call::default();
-        let mut volumes = implemented(&self.volume_list)?.list_volumes(call).await?;
-        volumes.retain(|volume| volume.is_finished);
-        let (volumes, next_token) =
-            page(volumes, |it| &it.id, &request.starting_token, request.max_entries)?;
-        let mut entries = Vec::new();
-        for volume in volumes {
-            let mut status = None;
-            if let Some(driver) = &self.attachment {
-                let published_node_ids = match driver.attached_nodes(&volume, call).await {
-                    // It has just been deleted.
-                    Err(error) if error.code() == Code::NotFound => continue,
-                    nodes => nodes?,
-                };
-                status = Some(list_volumes_response::VolumeStatus { published_node_ids });
-            }
-            let volume = Some(volume.into_message(self.declared.local_topology.as_ref()));
-            entries.push(list_volumes_response::Entry { volume, status });
-        }
-        Ok(ListVolumesResponse { entries, next_token })
-    }
-
-    /// A volume that callers may know of.
+    /// A volume that callers may know of, and that the backend is not changing.
     async fn volume(&self, id: &str, call: &Call) -> Result<Volume, Status> {
-        let volume = self.driver.find_volume(id, call).await?.filter(|it| it.is_finished);
-        volume.ok_or_else(|| Status::not_found(format!("volume {id} not found")))
+        usable(id, self.current(id, call).await?)
     }
 
     fn parameters(&self, class: &HashMap<String, String>) -> Result<V::Parameters, Status> {
@@ -298,7 +282,9 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<(), Status> {
         for access in all {
-            self.driver.check_access(access, volume, call).await?;
+            let id = volume.map_or("", |volume| &volume.id);
+            let check = self.driver.check_access(access, volume, call);
+            self.supervisor.lookup("check_access", id, call, check).await?;
         }
         Ok(())
     }
@@ -308,11 +294,6 @@ impl<V: Volumes> ControllerService<V> {
         self.declared.local_topology.as_ref().is_none_or(|here| {
             place.segments.iter().all(|(key, value)| here.segments.get(key) == Some(value))
         })
-    }
-
-    /// A call that creates has locked the name and the source. All other calls lock the ID.
-    fn lock_id(&self, id: Option<&str>, locked: [Option<&str>; 2]) -> Result<Option<Lock>, Status> {
-        id.filter(|_| !locked.contains(&id)).map(|id| self.declared.locks.try_lock(id)).transpose()
     }
 }
 
@@ -327,7 +308,8 @@ impl<V: Volumes> StorageService for ControllerService<V> {
 
     fn add_to(mut self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin {
         self.declared = declared.clone();
-        plugin.controller_with(self.capabilities(), *self)
+        self.supervisor.report_to(&plugin);
+        plugin.controller_with_own_locks(self.capabilities(), *self)
     }
 }
 

@@ -1,6 +1,10 @@
-//! What a driver answers: volumes, snapshots and room.
+//! What a driver returns: volumes, snapshots and free space.
 
+use std::any::Any;
 use std::collections::HashMap;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use csi_identity::proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
@@ -22,6 +26,11 @@ pub struct Volume {
     pub context: HashMap<String, String>,
     /// Where it can be used. Empty for everywhere, or for the node of a local volume.
     pub topologies: Vec<Topology>,
+    /// The IDs of the nodes that it is attached to, if the driver has set them.
+    pub nodes: Option<Vec<String>>,
+    pub(crate) is_busy: bool,
+    pub(crate) failure: Option<String>,
+    details: Details,
 }
 
 impl Volume {
@@ -30,11 +39,68 @@ impl Volume {
         Self { is_finished: true, size, ..Self::unfinished(id) }
     }
 
-    /// A volume that is still being made, or the rest of an
-    /// [interrupted call](crate::Volumes#interrupted-calls).
+    /// A volume that the driver still has to work on, such as the rest of an
+    /// [interrupted call](crate::Volumes#interrupted-calls). The service calls the creating method
+    /// again, with this volume in [`NewVolume::unfinished`](crate::NewVolume::unfinished).
     pub fn unfinished(id: impl Into<String>) -> Self {
-        let (context, topologies) = Default::default();
-        Self { id: id.into(), size: 0, is_finished: false, origin: None, context, topologies }
+        Self {
+            id: id.into(),
+            size: 0,
+            is_finished: false,
+            origin: None,
+            context: HashMap::new(),
+            topologies: Vec::new(),
+            nodes: None,
+            is_busy: false,
+            failure: None,
+            details: Details::default(),
+        }
+    }
+
+    /// A volume that the backend is creating or deleting. The service waits for the result.
+    pub fn pending(id: impl Into<String>) -> Self {
+        Self::unfinished(id).busy(true)
+    }
+
+    /// A volume that is in an error state. CreateVolume deletes it and returns the reason, and
+    /// the next attempt creates another volume.
+    pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self { failure: Some(reason.into()), ..Self::unfinished(id) }
+    }
+
+    /// Says whether the backend is attaching, detaching or resizing the volume. The service waits
+    /// until it is no longer busy.
+    #[must_use]
+    pub fn busy(mut self, is_busy: bool) -> Self {
+        self.is_busy = is_busy;
+        self
+    }
+
+    /// Says which nodes the volume is attached to. Set them in every state, and also if there are
+    /// none. They replace [`Attachment::attached_nodes`](crate::Attachment::attached_nodes).
+    #[must_use]
+    pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.nodes = Some(nodes.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Keeps a value with the volume, such as the backend's own object. This saves a second lookup
+    /// in the methods that get the volume.
+    ///
+    /// ```
+    /// struct Disk { lun: u8 }
+    /// let volume = csi_volumes::Volume::finished("vol-1", 1 << 30).with_details(Disk { lun: 3 });
+    /// assert_eq!(volume.details::<Disk>().map(|disk| disk.lun), Some(3));
+    /// ```
+    #[must_use]
+    pub fn with_details(mut self, details: impl Any + Send + Sync) -> Self {
+        self.details = Details(Some(Arc::new(AssertUnwindSafe(Box::new(details)))));
+        self
+    }
+
+    /// The value of [`with_details`](Self::with_details), if it has this type.
+    pub fn details<T: Any>(&self) -> Option<&T> {
+        self.details.0.as_ref()?.0.downcast_ref()
     }
 
     /// Says what it was made from, so that the same name with another source is refused.
@@ -71,6 +137,22 @@ impl Volume {
     }
 }
 
+/// Only the driver reads them, so they are neither shown nor compared.
+#[derive(Clone, Default)]
+struct Details(Option<Arc<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>>);
+
+impl PartialEq for Details {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for Details {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("..")
+    }
+}
+
 /// What a volume was made from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -92,7 +174,8 @@ impl Origin {
         })
     }
 
-    pub(crate) fn id(&self) -> Option<&str> {
+    /// The ID of the volume or snapshot.
+    pub fn id(&self) -> Option<&str> {
         match self {
             Self::Empty => None,
             Self::Volume(id) | Self::Snapshot(id) => Some(id),
@@ -123,6 +206,9 @@ pub struct Snapshot {
     pub created: SystemTime,
     /// Whether it has all its content, so that it may be restored.
     pub is_finished: bool,
+    pub(crate) is_uploading: bool,
+    pub(crate) is_pending: bool,
+    pub(crate) failure: Option<String>,
 }
 
 impl Snapshot {
@@ -133,13 +219,58 @@ impl Snapshot {
         size: u64,
         created: SystemTime,
     ) -> Self {
-        Self { id: id.into(), volume_id: volume_id.into(), size, created, is_finished: true }
+        Self {
+            volume_id: volume_id.into(),
+            size,
+            created,
+            is_finished: true,
+            ..Self::unfinished(id)
+        }
     }
 
-    /// A snapshot that is still being made, or the rest of an
-    /// [interrupted call](crate::Volumes#interrupted-calls).
+    /// A snapshot whose point in time is fixed, but that cannot be restored yet. Callers get it with
+    /// `ready_to_use` false, and may let the application write again.
+    pub fn uploading(
+        id: impl Into<String>,
+        volume_id: impl Into<String>,
+        size: u64,
+        created: SystemTime,
+    ) -> Self {
+        Self {
+            is_finished: false,
+            is_uploading: true,
+            ..Self::finished(id, volume_id, size, created)
+        }
+    }
+
+    /// A snapshot that the driver still has to work on; see [`Volume::unfinished`].
     pub fn unfinished(id: impl Into<String>) -> Self {
-        Self { is_finished: false, ..Self::finished(id, "", 0, SystemTime::UNIX_EPOCH) }
+        Self {
+            id: id.into(),
+            volume_id: String::new(),
+            size: 0,
+            created: SystemTime::UNIX_EPOCH,
+            is_finished: false,
+            is_uploading: false,
+            is_pending: false,
+            failure: None,
+        }
+    }
+
+    /// A snapshot that the backend has not cut yet, or is deleting. The service waits for the result.
+    pub fn pending(id: impl Into<String>) -> Self {
+        Self { is_pending: true, ..Self::unfinished(id) }
+    }
+
+    /// A snapshot that is in an error state. CreateSnapshot returns the reason. It deletes the
+    /// snapshot only if no caller has its ID, because another attempt has another point in time.
+    pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self { failure: Some(reason.into()), ..Self::unfinished(id) }
+    }
+
+    /// Whether callers may see it.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.is_finished || self.is_uploading
     }
 
     pub(crate) fn into_message(self) -> csi::Snapshot {
@@ -148,13 +279,13 @@ impl Snapshot {
             source_volume_id: self.volume_id,
             size_bytes: bytes(self.size),
             creation_time: Some(self.created.into()),
-            ready_to_use: true,
+            ready_to_use: self.is_finished,
             ..csi::Snapshot::default()
         }
     }
 }
 
-/// Room for new volumes.
+/// Free space for new volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Space {

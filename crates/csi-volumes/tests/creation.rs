@@ -202,7 +202,8 @@ async fn a_call_with_the_name_excludes_one_with_the_id() {
 
 #[tokio::test]
 async fn a_missing_volume_is_deleted_already_and_a_damaged_one_is_not() {
-    let served = Served::start().await;
+    let unattached = |cloud| ControllerService::new(cloud, Kind::disk(["ext4"]));
+    let served = Served::start_with(|plugin, cloud| plugin.with(unattached(cloud))).await;
     served.delete("id-a").await.unwrap();
     served.create(request("a")).await.unwrap();
     served.cloud.state().cannot_find = true;
@@ -210,6 +211,15 @@ async fn a_missing_volume_is_deleted_already_and_a_damaged_one_is_not() {
     assert_fails(served.create(request("a")).await, Code::Unavailable, "damaged");
     served.delete("id-a").await.unwrap();
     assert!(served.cloud.state().volumes.is_empty());
+}
+
+#[tokio::test]
+async fn a_volume_that_may_be_attached_is_not_deleted_after_a_failed_lookup() {
+    let served = Served::start().await;
+    served.create(request("a")).await.unwrap();
+    served.cloud.state().cannot_find = true;
+    assert_fails(served.delete("id-a").await, Code::Internal, "damaged");
+    assert_eq!(served.cloud.state().volumes.len(), 1);
 }
 
 #[tokio::test]

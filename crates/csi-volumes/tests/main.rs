@@ -5,6 +5,8 @@
 mod cloud;
 mod creation;
 mod optional;
+mod random;
+mod remote;
 
 use std::collections::HashMap;
 use std::future::pending;

@@ -1,55 +1,240 @@
 //! ControllerPublishVolume and ControllerUnpublishVolume.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use csi_identity::proto::csi::v1::{
     ControllerPublishVolumeRequest, ControllerPublishVolumeResponse,
     ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse,
 };
-use tonic::Status;
+use csi_identity::{Lock, Locks};
+use tonic::{Code, Status};
 
+use super::objects::usable;
 use super::{ControllerService, implemented};
-use crate::{Call, Volumes};
+use crate::{Access, Call, Volume, Volumes};
+
+type Context = HashMap<String, String>;
+
+#[derive(Default)]
+pub(super) struct Attachments {
+    volumes: Locks,
+    /// On a node, or on a volume and a node.
+    nodes: Locks,
+    /// Whether `attach_volume` has ever returned a publish context.
+    has_context: AtomicBool,
+}
 
 impl<V: Volumes> ControllerService<V> {
     pub(super) async fn attach(
         &self,
         request: ControllerPublishVolumeRequest,
+        call: &Call,
     ) -> Result<ControllerPublishVolumeResponse, Status> {
-        let (driver, call) = (implemented(&self.attachment)?, &Call { secrets: request.secrets });
+        implemented(&self.attachment)?;
         if request.readonly {
             return Err(Status::invalid_argument("readonly needs the capability PUBLISH_READONLY"));
         }
-        let access =
-            self.access(&[request.volume_capability.unwrap_or_default()], &HashMap::new())?;
-        let (volume, node) = (self.volume(&request.volume_id, call).await?, &request.node_id);
-        self.check_access(&access, Some(&volume), call).await?;
-        if !access[0].is_multi_node() {
-            let nodes = driver.attached_nodes(&volume, call).await?;
-            if let Some(other) = nodes.first().filter(|_| !nodes.contains(node)) {
-                let reason = format!("{} is still attached to node {other}", volume.id);
-                return Err(Status::failed_precondition(reason));
-            }
+        let (id, node, call) = (&request.volume_id, &request.node_id, &mut call.clone());
+        call.volume_context = request.volume_context;
+        let access = self.kind.access(&request.volume_capability.unwrap_or_default(), "")?;
+        let _locks = self.lock_attachment(id, node, access.is_multi_node(), call).await?;
+        let volume = with_context(self.volume(id, call).await?, call);
+        self.check_access(std::slice::from_ref(&access), Some(&volume), call).await?;
+        let nodes = self.nodes(&volume, call).await?;
+        let is_repeated = nodes.contains(node);
+        if let Some(other) = nodes.first().filter(|_| !is_repeated && !access.is_multi_node()) {
+            return Err(still_attached(id, other));
         }
-        let publish_context = driver.attach_volume(&volume, node, &access[0], call).await?;
+        let publish_context = match self.remote {
+            Some(_) => self.attach_remote(volume, node, &access, is_repeated, call).await?,
+            None => self.attach_directly(&volume, node, &access, is_repeated, call).await?,
+        };
         Ok(ControllerPublishVolumeResponse { publish_context })
     }
 
     pub(super) async fn detach(
         &self,
         request: ControllerUnpublishVolumeRequest,
+        call: &Call,
     ) -> Result<ControllerUnpublishVolumeResponse, Status> {
-        let (driver, call) = (implemented(&self.attachment)?, &Call { secrets: request.secrets });
+        let driver = implemented(&self.attachment)?;
+        let (id, node) = (&request.volume_id, &request.node_id);
+        let is_parallel = self.kind.is_multi_node() && !node.is_empty();
+        let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
         // After NOT_FOUND, the VolumeAttachment of a deleted volume would stay.
-        if let Some(volume) = self.driver.find_volume(&request.volume_id, call).await? {
-            let nodes = match request.node_id {
-                all if all.is_empty() => driver.attached_nodes(&volume, call).await?,
-                node => vec![node],
+        let Some(volume) = self.current::<Volume>(id, call).await? else {
+            return Ok(ControllerUnpublishVolumeResponse {});
+        };
+        let mut nodes = self.nodes_if_present(&volume, call).await?;
+        let is_detached = nodes.is_empty();
+        nodes.retain(|it| it == node || node.is_empty());
+        // The driver may have the rest of an interrupted attach to remove.
+        if is_detached && !node.is_empty() && self.remote.is_none() {
+            nodes.push(node.clone());
+        }
+        for node in &nodes {
+            let work = async {
+                match driver.detach_volume(&volume, node, call).await {
+                    Err(error)
+                        if error.code() == Code::NotFound
+                            && (is_detached || self.remote.is_some()) =>
+                    {
+                        Ok(())
+                    }
+                    result => result,
+                }
             };
-            for node in nodes {
-                driver.detach_volume(&volume, &node, call).await?;
-            }
+            let confirm = async { self.wait_for_node(id, node, false, call).await.map(drop) };
+            self.change("detach_volume", id, call, work, confirm).await?;
         }
         Ok(ControllerUnpublishVolumeResponse {})
     }
+
+    /// Fails with FAILED_PRECONDITION if the volume is attached.
+    pub(super) async fn check_detached(&self, volume: &Volume, call: &Call) -> Result<(), Status> {
+        if self.attachment.is_none() {
+            return Ok(());
+        }
+        let nodes = self.nodes_if_present(volume, call).await?;
+        nodes.first().map_or(Ok(()), |node| Err(still_attached(&volume.id, node)))
+    }
+
+    pub(super) async fn nodes(&self, volume: &Volume, call: &Call) -> Result<Vec<String>, Status> {
+        if let Some(nodes) = &volume.nodes {
+            return Ok(nodes.clone());
+        }
+        let lookup = implemented(&self.attachment)?.attached_nodes(volume, call);
+        self.supervisor.lookup("attached_nodes", &volume.id, call, lookup).await
+    }
+
+    /// A volume that has just been deleted has no nodes.
+    async fn nodes_if_present(&self, volume: &Volume, call: &Call) -> Result<Vec<String>, Status> {
+        match self.nodes(volume, call).await {
+            Err(error) if error.code() == Code::NotFound => Ok(Vec::new()),
+            nodes => nodes,
+        }
+    }
+
+    /// The driver gets a repeated call too, because only it knows the publish context.
+    async fn attach_directly(
+        &self,
+        volume: &Volume,
+        node: &str,
+        access: &Access,
+        is_repeated: bool,
+        call: &Call,
+    ) -> Result<Context, Status> {
+        let work = implemented(&self.attachment)?.attach_volume(volume, node, access, call);
+        let has_context = &self.attachments.has_context;
+        match self.supervisor.change("attach_volume", &volume.id, call, work).await {
+            Ok(context) => {
+                has_context.fetch_or(!context.is_empty(), Ordering::Relaxed);
+                Ok(context)
+            }
+            // The code means that another node has the volume, but it is this node.
+            Err(error)
+                if is_repeated
+                    && error.code() == Code::FailedPrecondition
+                    && !has_context.load(Ordering::Relaxed) =>
+            {
+                Ok(Context::new())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn attach_remote(
+        &self,
+        mut volume: Volume,
+        node: &str,
+        access: &Access,
+        is_repeated: bool,
+        call: &Call,
+    ) -> Result<Context, Status> {
+        let (driver, id) = (implemented(&self.attachment)?, &volume.id.clone());
+        let mut returned = Context::new();
+        if !is_repeated {
+            let mut attached = None;
+            let work = driver.attach_volume(&volume, node, access, call);
+            let confirm = async {
+                attached = self.wait_for_node(id, node, true, call).await?;
+                Ok(())
+            };
+            returned = self.change("attach_volume", id, call, work, confirm).await?;
+            volume = with_context(usable(id, attached)?, call);
+        }
+        let lookup = driver.publish_context(&volume, node, access, call);
+        let context = self.supervisor.lookup("publish_context", id, call, lookup).await?;
+        match returned.keys().find(|key| !context.contains_key(*key)) {
+            None => Ok(context),
+            Some(key) => Err(Status::internal(format!(
+                "attach_volume returns {key:?}, which a repeated call would lack; return it from \
+                 Attachment::publish_context"
+            ))),
+        }
+    }
+
+    /// Waits until the node has the volume, or does not have it. None if the volume is gone.
+    async fn wait_for_node(
+        &self,
+        id: &str,
+        node: &str,
+        is_attached: bool,
+        call: &Call,
+    ) -> Result<Option<Volume>, Status> {
+        let goal =
+            format!("{} node {node}", if is_attached { "attached to" } else { "detached from" });
+        let mut pauses = call.pauses();
+        loop {
+            let Some(volume) = self.wait_until::<Volume>(id, call, &goal, |_| true).await? else {
+                return Ok(None);
+            };
+            if self.nodes_if_present(&volume, call).await?.iter().any(|it| it == node)
+                == is_attached
+            {
+                return Ok(Some(volume));
+            }
+            pauses.wait(format!("volume {id} is not yet {goal}")).await?;
+        }
+    }
+
+    /// Copies of the volume may go on. Other attaches and detaches wait for their turn, because
+    /// Kubernetes makes them for many nodes at once, and doubles its backoff after each ABORTED.
+    async fn lock_attachment(
+        &self,
+        id: &str,
+        node: &str,
+        is_parallel: bool,
+        call: &Call,
+    ) -> Result<[Lock; 3], Status> {
+        let Attachments { volumes, nodes, .. } = &self.attachments;
+        let unchanged = self.declared.locks.share(id, Duration::ZERO).await?;
+        let volume = match &self.remote {
+            Some(_) if is_parallel => volumes.share(id, call.patience()).await?,
+            _ => volumes.lock(id, call.patience()).await?,
+        };
+        let subject = match &self.remote {
+            Some(remote) if remote.has_one_call_per_node && !node.is_empty() => {
+                // The node stays free for other volumes meanwhile.
+                self.doubts.wait(id, call).await?;
+                format!("node {node}")
+            }
+            _ => format!("{id} and node {node}"),
+        };
+        Ok([unchanged, volume, nodes.lock(&subject, call.patience()).await?])
+    }
+}
+
+/// Adds the attributes of the PV. What the driver has just found is newer.
+fn with_context(mut volume: Volume, call: &Call) -> Volume {
+    for (key, value) in &call.volume_context {
+        volume.context.entry(key.clone()).or_insert_with(|| value.clone());
+    }
+    volume
+}
+
+fn still_attached(id: &str, node: &str) -> Status {
+    Status::failed_precondition(format!("{id} is still attached to node {node}"))
 }

@@ -6,138 +6,182 @@ use csi_identity::proto::csi::v1::{
 use tonic::{Code, Status};
 
 use super::ControllerService;
-use super::outcome::{check_created, is_final, undone, unknown};
+use super::attempt::{Attempt, Order};
+use super::names::History;
+use super::objects::{Object, State, failure, unconfirmed};
+use super::outcome::{is_final, undone};
 use crate::kind::{Range, smallest};
 use crate::{Access, Call, NewVolume, Origin, Volume, Volumes};
+
+struct VolumeOrder<'a, V: Volumes> {
+    service: &'a ControllerService<V>,
+    call: &'a Call,
+    new: NewVolume<V::Parameters>,
+    range: Range,
+    /// Where the volume has to be accessible. Empty for anywhere.
+    requisite: Vec<Topology>,
+}
 
 impl<V: Volumes> ControllerService<V> {
     pub(super) async fn create(
         &self,
         request: CreateVolumeRequest,
+        call: &Call,
     ) -> Result<CreateVolumeResponse, Status> {
-        let (name, call) = (request.name, &Call { secrets: request.secrets });
-        let mut new = NewVolume::new(&name, 0, self.parameters(&request.parameters)?);
-        new.access = self.access(&request.volume_capabilities, &request.parameters)?;
-        new.fs_type = file_system(&new.access)?;
-        let origin = Origin::from_message(request.volume_content_source)
-            .filter(|origin| origin.id() != Some(""))
-            .ok_or_else(|| Status::invalid_argument("volume_content_source names nothing"))?;
-        new.origin = origin.clone();
-        let range = Range::read(request.capacity_range)?;
-        self.check_attributes(&request.mutable_parameters)?;
-
-        let id = self.driver.volume_id(&name, call).await.map_err(unknown)?;
-        let _lock = self.lock_id(id.as_deref(), [Some(&name), origin.id()])?;
-        let found = self.find_if_named(id.as_deref(), call).await.map_err(unknown)?;
-        let is_new = !found.as_ref().is_some_and(|volume| volume.is_finished);
-        let volume = match found {
-            Some(volume) if volume.is_finished => {
-                self.check_same(&volume, &new, range, call).await?;
-                volume
-            }
-            _ => match self.make(new, range, request.accessibility_requirements, call).await {
-                Err(error) if is_final(&error) => {
-                    return Err(undone(error, self.remove_unfinished(&name, call).await));
-                }
-                made => made?,
-            },
-        };
-        check_created("volume", &volume.id, id.as_deref(), volume.is_finished)?;
-        if let Some(driver) = &self.modification
-            && !request.mutable_parameters.is_empty()
-            && let Err(error) = driver.set(&volume, &request.mutable_parameters, call).await
-        {
-            // No caller knows of a new one, so DeleteVolume would never come.
-            if is_new && is_final(&error) {
-                let deleted = self.driver.delete_volume(&volume.id, call).await;
-                return Err(undone(error, deleted.map(|()| true)));
-            }
-            return Err(undone(error, Ok(false)));
+        let attributes = request.mutable_parameters.clone();
+        let mut order = VolumeOrder::read(self, request, call)?;
+        self.check_attributes(&attributes)?;
+        let NewVolume { name, origin, .. } = &order.new;
+        let mut attempt = Attempt::begin(self, name, origin.id(), call).await?;
+        let mut volume: Volume = attempt.obtain(&mut order).await?;
+        let history = attempt.history();
+        if let State::Failed(reason) = volume.state() {
+            let error = failure::<Volume>(&volume.id, reason);
+            let is_known = history == History::Returned;
+            return Err(if is_known { error } else { attempt.discard(&volume.id, error).await });
         }
-        // The provisioner deletes a copy whose answer does not name its source.
-        let volume = volume.origin(origin).into_message(self.declared.local_topology.as_ref());
+        let completed = async {
+            order.grow_copy(&mut volume, history).await?;
+            if !attempt.has_created {
+                order.check_same(&volume).await?;
+            }
+            if attributes.is_empty() {
+                return Ok(());
+            }
+            self.set_attributes(&volume, &attributes, call).await
+        };
+        match completed.await {
+            Ok(()) => attempt.deliver(),
+            Err(error) if !is_final(&error) => return Err(error),
+            Err(error) if history == History::New => {
+                return Err(attempt.discard(&volume.id, error).await);
+            }
+            Err(error) if error.code() == Code::AlreadyExists => return Err(error),
+            Err(error) => return Err(undone(error, None)),
+        }
+        volume.context.extend(self.driver.volume_context(&order.new));
+        // The provisioner deletes a clone or restore whose response does not name its source.
+        let volume = volume.origin(order.new.origin);
+        let volume = volume.into_message(self.declared.local_topology.as_ref());
         Ok(CreateVolumeResponse { volume: Some(volume) })
     }
+}
 
-    async fn find_if_named(&self, id: Option<&str>, call: &Call) -> Result<Option<Volume>, Status> {
-        let Some(id) = id else { return Ok(None) };
-        self.driver.find_volume(id, call).await
+impl<'a, V: Volumes> VolumeOrder<'a, V> {
+    fn read(
+        service: &'a ControllerService<V>,
+        request: CreateVolumeRequest,
+        call: &'a Call,
+    ) -> Result<Self, Status> {
+        let mut new = NewVolume::new(request.name, 0, service.parameters(&request.parameters)?);
+        new.access = service.access(&request.volume_capabilities, &request.parameters)?;
+        new.fs_type = file_system(&new.access)?;
+        new.origin = Origin::from_message(request.volume_content_source)
+            .filter(|origin| origin.id() != Some(""))
+            .ok_or_else(|| Status::invalid_argument("volume_content_source names nothing"))?;
+        let range = Range::read(request.capacity_range)?;
+        // A size that does not fit is an error only if the volume does not exist.
+        new.size = service.kind.size(range, smallest(new.fs_type.as_deref())).unwrap_or_default();
+        let TopologyRequirement { requisite, preferred } =
+            request.accessibility_requirements.unwrap_or_default();
+        new.topologies = match &service.declared.local_topology {
+            Some(here) => vec![here.clone()],
+            None => {
+                let others = requisite.iter().filter(|place| !preferred.contains(place));
+                preferred.iter().chain(others).cloned().collect()
+            }
+        };
+        Ok(Self { service, call, new, range, requisite })
+    }
+
+    /// Some backends give a clone or restore the size of its source.
+    async fn grow_copy(&self, volume: &mut Volume, history: History) -> Result<(), Status> {
+        let Self { service, call, new, range, .. } = self;
+        let is_our_copy = new.origin != Origin::Empty
+            && volume.origin.as_ref().is_none_or(|origin| *origin == new.origin)
+            && match history {
+                History::New => true,
+                History::Unknown => service.remote.is_some(),
+                History::Returned => false,
+            };
+        if is_our_copy && range.needs_more_than(volume.size) && service.expansion.is_some() {
+            volume.size =
+                service.grow(volume, service.kind.size(*range, volume.size)?, call).await?;
+        }
+        Ok(())
     }
 
     /// Fails with ALREADY_EXISTS unless this is a repeated call.
-    async fn check_same(
-        &self,
-        volume: &Volume,
-        new: &NewVolume<V::Parameters>,
-        range: Range,
-        call: &Call,
-    ) -> Result<(), Status> {
-        let difference = match self.check_access(&new.access, Some(volume), call).await {
+    async fn check_same(&self, volume: &Volume) -> Result<(), Status> {
+        let Self { service, call, new, range, requisite } = self;
+        let is_elsewhere = !requisite.is_empty()
+            && !volume.topologies.is_empty()
+            && !volume
+                .topologies
+                .iter()
+                .any(|has| requisite.iter().any(|needs| overlap(has, needs)));
+        let difference = match service.check_access(&new.access, Some(volume), call).await {
             _ if !range.allows(volume.size) => format!("another size: {} bytes", volume.size),
             _ if volume.origin.as_ref().is_some_and(|it| *it != new.origin) => {
                 "another source".to_owned()
             }
+            _ if is_elsewhere => format!("another topology: {:?}", volume.topologies[0].segments),
             Err(refusal) if refusal.code() == Code::InvalidArgument => {
                 format!("other capabilities: {}", refusal.message())
             }
-            checked => return checked.map_err(|error| undone(error, Ok(false))),
+            checked => return checked.map_err(|error| undone(error, None)),
         };
         Err(Status::already_exists(format!("{} already exists with {difference}", volume.id)))
     }
+}
 
-    async fn make(
-        &self,
-        mut new: NewVolume<V::Parameters>,
-        range: Range,
-        places: Option<TopologyRequirement>,
-        call: &Call,
+#[tonic::async_trait]
+impl<V: Volumes> Order<Volume> for VolumeOrder<'_, V> {
+    async fn id(&self) -> Result<Option<String>, Status> {
+        let Self { service, call, new, .. } = self;
+        let search = service.driver.volume_id_for(new, call);
+        service.supervisor.lookup("volume_id", &new.name, call, search).await
+    }
+
+    async fn create(
+        &mut self,
+        unfinished: Option<Volume>,
+        token: String,
     ) -> Result<Volume, Status> {
-        self.check_access(&new.access, None, call).await?;
-        new.topologies = self.topologies(places.unwrap_or_default())?;
+        let Self { service, call, new, range, requisite } = self;
+        service.check_access(&new.access, None, call).await?;
+        if !requisite.is_empty() && !requisite.iter().any(|place| service.can_create_in(place)) {
+            return Err(Status::resource_exhausted("the volume's topology excludes this node"));
+        }
+        (new.unfinished, new.idempotency_token) = (unfinished, token);
         let cannot = |verb| Status::invalid_argument(format!("the driver cannot {verb}"));
-        match &new.origin {
+        let (volume, snapshot);
+        let (method, work) = match new.origin.clone() {
             Origin::Empty => {
-                new.size = self.kind.size(range, smallest(new.fs_type.as_deref()))?;
-                self.driver.create_volume(&new, call).await
+                new.size = service.kind.size(*range, smallest(new.fs_type.as_deref()))?;
+                ("create_volume", service.driver.create_volume(new, call))
             }
             Origin::Volume(id) => {
-                let driver = self.clones.as_ref().ok_or_else(|| cannot("clone volumes"))?;
-                let from = self.volume(id, call).await?;
-                new.size = self.kind.size(range, from.size)?;
-                driver.clone_volume(&new, &from, call).await
+                let driver = service.clones.as_ref().ok_or_else(|| cannot("clone volumes"))?;
+                volume = service.volume(&id, call).await?;
+                new.size = service.kind.size(*range, volume.size)?;
+                ("clone_volume", driver.clone_volume(new, &volume, call))
             }
             Origin::Snapshot(id) => {
-                let driver = self.snapshots.as_ref().ok_or_else(|| cannot("restore snapshots"))?;
-                let from = self.snapshot(id, call).await?;
-                new.size = self.kind.size(range, from.size)?;
-                driver.restore(&new, &from, call).await
+                let driver =
+                    service.snapshots.as_ref().ok_or_else(|| cannot("restore snapshots"))?;
+                snapshot = service.restorable_snapshot(&id, call).await?;
+                new.size = service.kind.size(*range, snapshot.size)?;
+                ("restore_snapshot", driver.restore(new, &snapshot, call))
             }
-        }
+        };
+        service.change(method, &new.name, call, work, unconfirmed()).await
     }
+}
 
-    /// Where a new volume may be, the best place first.
-    fn topologies(&self, wanted: TopologyRequirement) -> Result<Vec<Topology>, Status> {
-        let TopologyRequirement { mut requisite, mut preferred } = wanted;
-        if let Some(here) = &self.declared.local_topology {
-            if !requisite.is_empty() && !requisite.iter().any(|place| self.can_create_in(place)) {
-                return Err(Status::resource_exhausted("the volume's topology excludes this node"));
-            }
-            return Ok(vec![here.clone()]);
-        }
-        requisite.retain(|place| !preferred.contains(place));
-        preferred.append(&mut requisite);
-        Ok(preferred)
-    }
-
-    /// Returns whether nothing has this name now. A finished volume is left for the next attempt.
-    async fn remove_unfinished(&self, name: &str, call: &Call) -> Result<bool, Status> {
-        let id = self.driver.volume_id(name, call).await?;
-        match self.find_if_named(id.as_deref(), call).await? {
-            Some(volume) if volume.is_finished => Ok(false),
-            Some(volume) => self.driver.delete_volume(&volume.id, call).await.map(|()| true),
-            None => Ok(true),
-        }
-    }
+/// Whether a node can be in both. One of them may have fewer segments, such as only a region.
+fn overlap(first: &Topology, second: &Topology) -> bool {
+    first.segments.iter().all(|(key, value)| second.segments.get(key).is_none_or(|it| it == value))
 }
 
 /// The one file system that all uses need, if any needs one.

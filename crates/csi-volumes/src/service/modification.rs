@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use csi_identity::proto::csi::v1::{ControllerModifyVolumeRequest, ControllerModifyVolumeResponse};
 use tonic::Status;
 
+use super::objects::unconfirmed;
 use super::{ControllerService, implemented};
 use crate::parameters::parse;
 use crate::{Call, Modification, Volume, Volumes};
@@ -15,11 +16,23 @@ impl<V: Volumes> ControllerService<V> {
     pub(super) async fn modify(
         &self,
         request: ControllerModifyVolumeRequest,
+        call: &Call,
     ) -> Result<ControllerModifyVolumeResponse, Status> {
-        let (driver, call) = (implemented(&self.modification)?, &Call { secrets: request.secrets });
+        implemented(&self.modification)?;
+        let _lock = self.declared.locks.try_lock(&request.volume_id)?;
         let volume = self.volume(&request.volume_id, call).await?;
-        driver.set(&volume, &request.mutable_parameters, call).await?;
+        self.set_attributes(&volume, &request.mutable_parameters, call).await?;
         Ok(ControllerModifyVolumeResponse {})
+    }
+
+    pub(super) async fn set_attributes(
+        &self,
+        volume: &Volume,
+        class: &Class,
+        call: &Call,
+    ) -> Result<(), Status> {
+        let work = implemented(&self.modification)?.set(volume, class, call);
+        self.change("modify_volume", &volume.id, call, work, unconfirmed()).await
     }
 
     pub(super) fn check_attributes(&self, class: &Class) -> Result<(), Status> {

@@ -1,6 +1,6 @@
 //! The calls about snapshots.
 
-use std::collections::HashMap;
+use std::time::SystemTime;
 
 use csi_identity::proto::csi::v1::{
     CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, DeleteSnapshotResponse,
@@ -9,84 +9,86 @@ use csi_identity::proto::csi::v1::{
 };
 use tonic::{Code, Status};
 
-use super::outcome::{check_created, is_final, undone, unknown};
+use super::attempt::{Attempt, Order};
+use super::names::History;
+use super::objects::{Object, State, failure, unconfirmed, usable};
 use super::{ControllerService, implemented};
 use crate::pages::page;
 use crate::parameters::parse;
 use crate::{Call, NewSnapshot, NewVolume, Snapshot, SnapshotList, Snapshots, Volume, Volumes};
 
-type Class = HashMap<String, String>;
-
 impl<V: Volumes> ControllerService<V> {
     pub(super) async fn take_snapshot(
         &self,
         request: CreateSnapshotRequest,
+        call: &Call,
     ) -> Result<CreateSnapshotResponse, Status> {
-        let (driver, call) = (implemented(&self.snapshots)?, &Call { secrets: request.secrets });
         let (name, source) = (&request.name, &request.source_volume_id);
-        let id = driver.id(name, source, call).await.map_err(unknown)?;
-        let _lock = self.lock_id(id.as_deref(), [Some(name), Some(source)])?;
-        let take = async {
-            driver.create(name, &request.parameters, &self.volume(source, call).await?, call).await
+        let mut order = implemented(&self.snapshots)?.order(self, &request, call)?;
+        let mut attempt = Attempt::begin(self, name, Some(source), call).await?;
+        let mut snapshot = attempt.obtain(&mut *order).await?;
+        let error = match snapshot.state() {
+            State::Failed(reason) => Some(failure::<Snapshot>(&snapshot.id, reason)),
+            _ if attempt.has_created || snapshot.volume_id == *source => None,
+            _ => Some(Status::already_exists(format!(
+                "{} already exists with another source",
+                snapshot.id
+            ))),
         };
-        let found = self.snapshot_if_named(id.as_deref(), call).await.map_err(unknown)?;
-        let snapshot = match found {
-            Some(snapshot) if snapshot.is_finished && snapshot.volume_id != *source => {
-                let reason = format!("{} already exists with another source", snapshot.id);
-                return Err(Status::already_exists(reason));
+        match (error, attempt.history()) {
+            (None, _) => {}
+            (Some(error), History::New) => return Err(attempt.discard(&snapshot.id, error).await),
+            // It must stay if a caller has its ID, and would leak otherwise. So the caller gets the
+            // ID now, and the error when it asks again.
+            (Some(_), History::Unknown) if !snapshot.is_cut() => {
+                snapshot = Snapshot::uploading(snapshot.id, source, 0, SystemTime::now());
             }
-            Some(snapshot) if snapshot.is_finished => snapshot,
-            _ => match take.await {
-                Err(error) if is_final(&error) => {
-                    return Err(undone(
-                        error,
-                        self.remove_unfinished_snapshot(name, source, call).await,
-                    ));
-                }
-                taken => taken?,
-            },
-        };
-        check_created("snapshot", &snapshot.id, id.as_deref(), snapshot.is_finished)?;
+            (Some(error), _) => return Err(error),
+        }
+        attempt.deliver();
         Ok(CreateSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
     pub(super) async fn remove_snapshot(
         &self,
         request: DeleteSnapshotRequest,
+        call: &Call,
     ) -> Result<DeleteSnapshotResponse, Status> {
-        let (driver, call) = (implemented(&self.snapshots)?, &Call { secrets: request.secrets });
-        if !matches!(driver.find(&request.snapshot_id, call).await, Ok(None)) {
-            driver.delete(&request.snapshot_id, call).await?;
-        }
+        let _lock = self.declared.locks.try_lock(&request.snapshot_id)?;
+        self.remove::<Snapshot>(&request.snapshot_id, call).await?;
         Ok(DeleteSnapshotResponse {})
     }
 
     pub(super) async fn show_snapshot(
         &self,
         request: GetSnapshotRequest,
+        call: &Call,
     ) -> Result<GetSnapshotResponse, Status> {
-        let snapshot =
-            self.snapshot(&request.snapshot_id, &Call { secrets: request.secrets }).await?;
+        let id = &request.snapshot_id;
+        let snapshot = usable(id, Snapshot::find(self, id, call).await?)?;
         Ok(GetSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
     pub(super) async fn show_snapshots(
         &self,
         request: ListSnapshotsRequest,
+        call: &Call,
     ) -> Result<ListSnapshotsResponse, Status> {
-        let (list, call) = (implemented(&self.snapshot_list)?, &Call { secrets: request.secrets });
-        // A local driver answers RESOURCE_EXHAUSTED for what is on another node.
+        let list = implemented(&self.snapshot_list)?;
+        // A local driver returns RESOURCE_EXHAUSTED for what is on another node.
         let is_local = self.declared.local_topology.is_some();
         let is_not_ours = |error: &Status| is_local && error.code() == Code::ResourceExhausted;
         let source = Some(&*request.source_volume_id).filter(|id| !id.is_empty());
         let mut snapshots = match &*request.snapshot_id {
-            "" => list.list(source, call).await?,
-            id => match self.snapshot_if_named(Some(id), call).await {
+            "" => {
+                self.supervisor.lookup("list_snapshots", "", call, list.list(source, call)).await?
+            }
+            id => match Snapshot::find(self, id, call).await {
                 Err(error) if is_not_ours(&error) => Vec::new(),
                 found => Vec::from_iter(found?),
             },
         };
-        snapshots.retain(|it| it.is_finished && source.is_none_or(|id| it.volume_id == id));
+        snapshots.retain(|it| it.is_cut() && source.is_none_or(|id| it.volume_id == id));
         let (snapshots, next_token) =
             page(snapshots, |it| &it.id, &request.starting_token, request.max_entries)?;
         let snapshots = snapshots.into_iter().map(|it| Some(it.into_message()));
@@ -94,62 +96,79 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ListSnapshotsResponse { entries: entries.collect(), next_token })
     }
 
-    /// A snapshot that callers may know of.
-    pub(super) async fn snapshot(&self, id: &str, call: &Call) -> Result<Snapshot, Status> {
-        let snapshot = self.snapshot_if_named(Some(id), call).await?.filter(|it| it.is_finished);
-        snapshot.ok_or_else(|| Status::not_found(format!("snapshot {id} not found")))
-    }
-
-    async fn snapshot_if_named(
+    /// Waits for the end of an upload.
+    pub(super) async fn restorable_snapshot(
         &self,
-        id: Option<&str>,
+        id: &str,
         call: &Call,
-    ) -> Result<Option<Snapshot>, Status> {
-        let Some(id) = id else { return Ok(None) };
-        implemented(&self.snapshots)?.find(id, call).await
-    }
-
-    /// Returns whether nothing has this name now.
-    async fn remove_unfinished_snapshot(
-        &self,
-        name: &str,
-        source: &str,
-        call: &Call,
-    ) -> Result<bool, Status> {
-        let driver = implemented(&self.snapshots)?;
-        match self.snapshot_if_named(driver.id(name, source, call).await?.as_deref(), call).await? {
-            Some(snapshot) if snapshot.is_finished => Ok(false),
-            Some(snapshot) => driver.delete(&snapshot.id, call).await.map(|()| true),
-            None => Ok(true),
+    ) -> Result<Snapshot, Status> {
+        let snapshot: Snapshot = usable(id, self.current(id, call).await?)?;
+        if snapshot.is_finished {
+            return Ok(snapshot);
         }
+        let is_uploaded =
+            |it: Option<&Snapshot>| it.is_none_or(|it| it.is_finished || !it.is_cut());
+        usable(id, self.wait_until(id, call, "ready", is_uploaded).await?)
     }
 }
 
-/// [`Snapshots`] without the driver's type for their parameters. `P` is that for volumes.
+struct SnapshotOrder<'a, V: Snapshots> {
+    service: &'a ControllerService<V>,
+    call: &'a Call,
+    new: NewSnapshot<V::SnapshotParameters>,
+    source: &'a str,
+}
+
 #[tonic::async_trait]
-pub(super) trait AnySnapshots<P: Sync>: Send + Sync {
-    async fn id(&self, name: &str, source: &str, call: &Call) -> Result<Option<String>, Status>;
+impl<V: Snapshots> Order<Snapshot> for SnapshotOrder<'_, V> {
+    async fn id(&self) -> Result<Option<String>, Status> {
+        let Self { service, call, new, source } = self;
+        let search = service.driver.snapshot_id_for(new, source, call);
+        service.supervisor.lookup("snapshot_id", &new.name, call, search).await
+    }
+
+    async fn create(
+        &mut self,
+        unfinished: Option<Snapshot>,
+        token: String,
+    ) -> Result<Snapshot, Status> {
+        let Self { service, call, new, source } = self;
+        (new.unfinished, new.idempotency_token) = (unfinished, token);
+        let volume = service.volume(source, call).await?;
+        let work = service.driver.create_snapshot(new, &volume, call);
+        service.change("create_snapshot", &new.name, call, work, unconfirmed()).await
+    }
+}
+
+/// [`Snapshots`] without the driver's type for their parameters.
+#[tonic::async_trait]
+pub(super) trait AnySnapshots<V: Volumes>: Send + Sync {
+    fn order<'a>(
+        &self,
+        service: &'a ControllerService<V>,
+        request: &'a CreateSnapshotRequest,
+        call: &'a Call,
+    ) -> Result<Box<dyn Order<Snapshot> + 'a>, Status>;
     async fn find(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
     async fn delete(&self, id: &str, call: &Call) -> Result<(), Status>;
-    async fn create(
-        &self,
-        name: &str,
-        class: &Class,
-        of: &Volume,
-        call: &Call,
-    ) -> Result<Snapshot, Status>;
     async fn restore(
         &self,
-        new: &NewVolume<P>,
+        new: &NewVolume<V::Parameters>,
         from: &Snapshot,
         call: &Call,
     ) -> Result<Volume, Status>;
 }
 
 #[tonic::async_trait]
-impl<V: Snapshots> AnySnapshots<V::Parameters> for V {
-    async fn id(&self, name: &str, source: &str, call: &Call) -> Result<Option<String>, Status> {
-        self.snapshot_id(name, source, call).await
+impl<V: Snapshots> AnySnapshots<V> for V {
+    fn order<'a>(
+        &self,
+        service: &'a ControllerService<V>,
+        request: &'a CreateSnapshotRequest,
+        call: &'a Call,
+    ) -> Result<Box<dyn Order<Snapshot> + 'a>, Status> {
+        let new = NewSnapshot::new(&request.name, parse(&request.parameters, &[])?);
+        Ok(Box::new(SnapshotOrder { service, call, new, source: &request.source_volume_id }))
     }
 
     async fn find(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status> {
@@ -158,16 +177,6 @@ impl<V: Snapshots> AnySnapshots<V::Parameters> for V {
 
     async fn delete(&self, id: &str, call: &Call) -> Result<(), Status> {
         self.delete_snapshot(id, call).await
-    }
-
-    async fn create(
-        &self,
-        name: &str,
-        class: &Class,
-        of: &Volume,
-        call: &Call,
-    ) -> Result<Snapshot, Status> {
-        self.create_snapshot(&NewSnapshot::new(name, parse(class, &[])?), of, call).await
     }
 
     async fn restore(

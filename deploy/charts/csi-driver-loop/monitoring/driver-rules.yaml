@@ -70,6 +70,16 @@ groups:
             No pod of the driver is scraped, so no other alert about it can fire. Check that the pods run, and that
             Prometheus selects their PodMonitor.
 
+      - alert: CSIDriverCallStuck
+        expr: csi_driver_stuck_calls{job=~".+"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A call to a CSI driver does not end.
+          description: >-
+            The driver of {{ $labels.job }} on {{ $labels.instance }} keeps a volume locked. Its log names the volume.
+
       # A stuck leader gives up its Lease and tries again later, so the metric can drop to 0 for a moment.
       - alert: CSIControllerStuck
         expr: max_over_time(csi_controller_stuck{job=~".+"}[2m]) == 1

@@ -1,0 +1,55 @@
+//! The HTTP client for the cloud.
+
+pub(crate) use reqwest::Method;
+use serde_json::Value;
+use tonic::Status;
+
+pub(crate) type Result<T> = std::result::Result<T, Status>;
+pub(crate) type Map = std::collections::HashMap<String, String>;
+
+#[derive(Clone, clap::Args)]
+pub(crate) struct Cloud {
+    /// Call the cloud at this URL
+    #[arg(long, value_name = "URL")]
+    api: reqwest::Url,
+    /// Use this token for calls whose secret has no key `token`
+    #[arg(long, env = "CLOUD_TOKEN", hide_env_values = true)]
+    token: String,
+    /// Report this zone for the node, and create volumes without a topology there
+    #[arg(long, env = "ZONE", default_value = "a")]
+    pub(crate) zone: String,
+    /// Look for attached disks in this directory
+    #[arg(long, default_value = "/dev/disk/by-id")]
+    pub(crate) by_id: std::path::PathBuf,
+    #[arg(skip)]
+    http: reqwest::Client,
+}
+
+impl Cloud {
+    /// It needs neither a timeout nor retries: the service cancels what hangs, and Kubernetes retries.
+    pub(crate) async fn send<T: serde::de::DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &[&str],
+        data: &Value,
+        secrets: &Map,
+    ) -> Result<T> {
+        // An ID can be any text. A URL has escapes for all others.
+        if path.contains(&".") || path.contains(&"..") {
+            return Err(Status::not_found("no such ID"));
+        }
+        let mut url = self.api.clone();
+        url.path_segments_mut().map_err(|()| Status::internal("--api has no path"))?.extend(path);
+        let token = secrets.get("token").unwrap_or(&self.token);
+        let request = self.http.request(method.clone(), url).bearer_auth(token);
+        let request = if method == Method::GET { request.query(data) } else { request.json(data) };
+        let lost = |error| Status::unavailable(format!("{:#}", anyhow::Error::new(error)));
+        let response = request.send().await.map_err(lost)?;
+        match response.status().as_u16() {
+            200..300 => response.json().await.map_err(lost),
+            // This cloud uses 403 for quotas and for the attach limit.
+            403 => Err(Status::resource_exhausted(response.text().await.map_err(lost)?)),
+            status => Err(csi_volumes::http_error(status, &response.text().await.map_err(lost)?)),
+        }
+    }
+}

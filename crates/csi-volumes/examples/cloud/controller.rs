@@ -1,0 +1,194 @@
+//! The Controller service. Each method sends one request; none waits or checks for a repeated call.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use csi_identity::proto::csi::v1::Topology;
+use csi_volumes::*;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::api::{Cloud, Map, Method, Result};
+
+pub(crate) const ZONE: &str = "topology.example.com/zone";
+
+type New = NewVolume<Class>;
+type NewShot = NewSnapshot<()>;
+
+/// The parameters of a StorageClass.
+#[derive(Deserialize)]
+pub(crate) struct Class {
+    cache: Option<String>,
+}
+
+/// The parameters of a VolumeAttributesClass.
+#[derive(Deserialize)]
+pub(crate) struct Speed {
+    iops: u32,
+}
+
+/// A volume or a snapshot, as the cloud shows it.
+#[derive(Deserialize)]
+struct Item {
+    id: String,
+    status: String,
+    size: u64,
+    created: f64,
+    servers: Vec<String>,
+    zone: Option<String>,
+    snapshot: Option<String>,
+    volume: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    items: Vec<Item>,
+    next: Option<u32>,
+}
+
+fn volume(item: Item) -> Volume {
+    let volume = match &*item.status {
+        "creating" | "deleting" => Volume::pending(item.id),
+        "error" => Volume::failed(item.id, "the cloud reports an error"),
+        // The others are attaching, detaching and resizing.
+        status => Volume::finished(item.id, item.size).busy(status != "available"),
+    };
+    let zone = item.zone.map(|zone| Topology { segments: [(ZONE.into(), zone)].into() });
+    let origin = item.snapshot.map_or(Origin::Empty, Origin::Snapshot);
+    volume.nodes(item.servers).topologies(zone).origin(origin)
+}
+
+fn snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
+    let (volume, time) = (volume.unwrap_or_default(), Duration::from_secs_f64(created));
+    match &*status {
+        "available" => Snapshot::finished(id, volume, size, UNIX_EPOCH + time),
+        // This cloud cuts a snapshot before it responds.
+        "creating" => Snapshot::uploading(id, volume, size, UNIX_EPOCH + time),
+        "error" => Snapshot::failed(id, "the cloud reports an error"),
+        _ => Snapshot::pending(id),
+    }
+}
+
+impl Cloud {
+    pub(crate) fn service(self, remote: Remote) -> ControllerService<Self> {
+        let kind = Kind::disk(["xfs", "ext4"]).raw_block().multi_node().size_unit(16 << 20);
+        let service = ControllerService::new(self, kind).remote(remote).attachment();
+        service.expansion().modification().volume_list().snapshots()
+    }
+
+    async fn get(&self, kind: &str, id: &str, call: &Call) -> Result<Option<Item>> {
+        match self.send(Method::GET, &[kind, id], &json!({}), &call.secrets).await {
+            Err(error) if error.code() == Code::NotFound => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn list(&self, kind: &str, mut query: Value, call: &Call) -> Result<Vec<Item>> {
+        let mut all = Vec::new();
+        loop {
+            let page: Page = self.send(Method::GET, &[kind], &query, &call.secrets).await?;
+            all.extend(page.items);
+            let Some(next) = page.next else { return Ok(all) };
+            query["page"] = next.into();
+        }
+    }
+
+    async fn change(&self, method: Method, path: &[&str], body: Value, call: &Call) -> Result<()> {
+        self.send::<Value>(method, path, &body, &call.secrets).await.map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl Volumes for Cloud {
+    type Parameters = Class;
+
+    async fn volume_id(&self, name: &str, call: &Call) -> Result<Option<String>> {
+        Ok(self.list("volumes", json!({"name": name}), call).await?.pop().map(|item| item.id))
+    }
+
+    async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>> {
+        Ok(self.get("volumes", id, call).await?.map(volume))
+    }
+
+    async fn create_volume(&self, new: &New, call: &Call) -> Result<Volume> {
+        let zone = new.topologies.first().and_then(|place| place.segments.get(ZONE));
+        let body = json!({
+            "name": new.name, "token": new.idempotency_token, "size": new.size,
+            "zone": zone.unwrap_or(&self.zone), "snapshot": new.origin.id(),
+            "labels": {"record": if new.origin == Origin::Empty { "blank" } else { "used" }},
+        });
+        self.send(Method::POST, &["volumes"], &body, &call.secrets).await.map(volume)
+    }
+
+    async fn delete_volume(&self, id: &str, call: &Call) -> Result<()> {
+        self.change(Method::DELETE, &["volumes", id], json!({}), call).await
+    }
+
+    fn volume_context(&self, new: &New) -> Map {
+        new.parameters.cache.iter().map(|cache| ("cache".into(), cache.clone())).collect()
+    }
+}
+
+#[tonic::async_trait]
+impl Attachment for Cloud {
+    async fn attach_volume(&self, disk: &Volume, to: &str, _: &Access, call: &Call) -> Result<Map> {
+        let body = json!({"server": to, "cache": disk.context.get("cache")});
+        self.change(Method::POST, &["volumes", &disk.id, "attach"], body, call).await?;
+        Ok(Map::new())
+    }
+
+    async fn detach_volume(&self, disk: &Volume, node: &str, call: &Call) -> Result<()> {
+        let path = ["volumes", &disk.id, "detach"];
+        self.change(Method::POST, &path, json!({"server": node}), call).await
+    }
+}
+
+#[tonic::async_trait]
+impl Expansion for Cloud {
+    async fn expand_volume(&self, disk: &Volume, size: u64, call: &Call) -> Result<u64> {
+        let path = ["volumes", &disk.id, "resize"];
+        self.change(Method::POST, &path, json!({"size": size}), call).await.map(|()| size)
+    }
+}
+
+#[tonic::async_trait]
+impl Modification for Cloud {
+    type Attributes = Speed;
+
+    async fn modify_volume(&self, disk: &Volume, speed: &Speed, call: &Call) -> Result<()> {
+        self.change(Method::PATCH, &["volumes", &disk.id], json!({"iops": speed.iops}), call).await
+    }
+}
+
+#[tonic::async_trait]
+impl Snapshots for Cloud {
+    type SnapshotParameters = ();
+
+    async fn snapshot_id(&self, name: &str, _: &str, call: &Call) -> Result<Option<String>> {
+        Ok(self.list("snapshots", json!({"name": name}), call).await?.pop().map(|item| item.id))
+    }
+
+    async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>> {
+        Ok(self.get("snapshots", id, call).await?.map(snapshot))
+    }
+
+    async fn create_snapshot(&self, new: &NewShot, of: &Volume, call: &Call) -> Result<Snapshot> {
+        let body = json!({"name": new.name, "token": new.idempotency_token, "volume": of.id});
+        self.send(Method::POST, &["snapshots"], &body, &call.secrets).await.map(snapshot)
+    }
+
+    async fn delete_snapshot(&self, id: &str, call: &Call) -> Result<()> {
+        self.change(Method::DELETE, &["snapshots", id], json!({}), call).await
+    }
+
+    async fn restore_snapshot(&self, new: &New, _: &Snapshot, call: &Call) -> Result<Volume> {
+        self.create_volume(new, call).await
+    }
+}
+
+#[tonic::async_trait]
+impl VolumeList for Cloud {
+    async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>> {
+        Ok(self.list("volumes", json!({}), call).await?.into_iter().map(volume).collect())
+    }
+}

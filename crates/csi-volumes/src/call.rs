@@ -1,0 +1,181 @@
+//! What comes with each call, and how long the service may wait in it.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+/// The plugin keeps no caller waiting for longer.
+const LONGEST: Duration = Duration::from_secs(120);
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+
+/// What comes with each call. `Call::default()` is one for a unit test.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Call {
+    /// The secret that the class names for this kind of call. Do not log it.
+    pub secrets: HashMap<String, String>,
+    /// In an attach, the `volumeAttributes` of the PV. Otherwise empty.
+    pub volume_context: HashMap<String, String>,
+    start: Instant,
+    timeout: Duration,
+    uninterrupted: Arc<AssertUnwindSafe<Mutex<Sections>>>,
+}
+
+/// The uses of [`Call::uninterrupted`].
+#[derive(Default)]
+struct Sections {
+    running: usize,
+    last_end: Option<Instant>,
+}
+
+impl Call {
+    /// When the caller gives up: after its `grpc-timeout`, or after two minutes. It retries later.
+    pub fn deadline(&self) -> std::time::Instant {
+        (self.start + self.timeout).into_std()
+    }
+
+    /// The time until the [deadline](Self::deadline).
+    pub fn time_left(&self) -> Duration {
+        self.timeout.saturating_sub(self.start.elapsed())
+    }
+
+    /// Runs work that may take long or must not be interrupted, such as a copy. Meanwhile the service
+    /// does not cancel the method, does not report it as stuck, and keeps the volume locked.
+    ///
+    /// The driver can still be killed.
+    pub async fn uninterrupted<T>(&self, work: impl Future<Output = T>) -> T {
+        struct Running<'a>(&'a Mutex<Sections>);
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                let mut sections = self.0.lock();
+                sections.running -= 1;
+                sections.last_end = Some(Instant::now());
+            }
+        }
+
+        self.uninterrupted.lock().running += 1;
+        let _running = Running(&self.uninterrupted);
+        work.await
+    }
+
+    pub(crate) fn new(metadata: &MetadataMap, secrets: HashMap<String, String>) -> Self {
+        let header = metadata.get("grpc-timeout").and_then(|value| value.to_str().ok());
+        let timeout = header.and_then(parse_timeout).map_or(LONGEST, |it| it.min(LONGEST));
+        Self { secrets, timeout, ..Self::default() }
+    }
+
+    /// How long the service may still wait. The rest of the time is for a response that says why.
+    pub(crate) fn patience(&self) -> Duration {
+        self.time_left().saturating_sub(self.timeout / 10)
+    }
+
+    pub(crate) fn pauses(&self) -> Pauses<'_> {
+        Pauses { call: self, next: FIRST_PAUSE }
+    }
+
+    /// Ends `limit` after `start`, or after the end of the last uninterrupted work if that is later.
+    pub(crate) async fn overdue(&self, start: Instant, limit: Duration) {
+        let mut from = start;
+        loop {
+            sleep(limit.saturating_sub(from.elapsed())).await;
+            let Sections { running, last_end } = *self.uninterrupted.lock();
+            match last_end.filter(|end| *end > from) {
+                _ if running > 0 => from = Instant::now(),
+                Some(end) => from = end,
+                None => return,
+            }
+        }
+    }
+}
+
+impl Default for Call {
+    fn default() -> Self {
+        Self {
+            secrets: HashMap::new(),
+            volume_context: HashMap::new(),
+            start: Instant::now(),
+            timeout: LONGEST,
+            uninterrupted: Arc::default(),
+        }
+    }
+}
+
+impl fmt::Debug for Call {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Call").finish_non_exhaustive()
+    }
+}
+
+/// The growing pauses between the lookups of one wait.
+pub(crate) struct Pauses<'a> {
+    call: &'a Call,
+    next: Duration,
+}
+
+impl Pauses<'_> {
+    /// Returns ABORTED with the reason if the caller is about to give up.
+    pub(crate) async fn wait(&mut self, reason: impl Into<String>) -> Result<(), Status> {
+        let patience = self.call.patience();
+        if patience.is_zero() {
+            return Err(Status::aborted(reason));
+        }
+        sleep_until(Instant::now() + self.next.min(patience)).await;
+        self.next = LONGEST_PAUSE.min(self.next * 2);
+        Ok(())
+    }
+}
+
+/// Up to eight digits and a unit, as gRPC over HTTP/2 defines it.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some(unit * digits.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_timeout_of_a_client_is_read_with_eight_digits_of_precision(nanos: u64, shift in 0..64) {
+            let (timeout, mut request) = (Duration::from_nanos(nanos >> shift), tonic::Request::new(()));
+            request.set_timeout(timeout);
+            let read = Call::new(request.metadata(), HashMap::new()).timeout;
+            let expected = timeout.min(LONGEST);
+            prop_assert!(read <= expected && expected - read <= expected / 10_000, "{read:?}");
+        }
+
+        #[test]
+        fn a_timeout_has_digits_and_a_unit(text in "[-+0-9é]{0,10}[HMSmunsé]?") {
+            let digits = text.trim_end_matches(['H', 'M', 'S', 'm', 'u', 'n']);
+            let is_valid = digits != text && (1..=8).contains(&digits.len())
+                && digits.chars().all(|it| it.is_ascii_digit());
+            prop_assert_eq!(parse_timeout(&text).is_some(), is_valid);
+        }
+    }
+}

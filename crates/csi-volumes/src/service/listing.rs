@@ -1,0 +1,71 @@
+//! ListVolumes.
+
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::list_volumes_response::{Entry, VolumeStatus};
+use csi_identity::proto::csi::v1::{ListVolumesRequest, ListVolumesResponse};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::{ControllerService, implemented};
+use crate::pages::page;
+use crate::{Call, Volume, Volumes};
+
+/// How long the pages of one list may come from the same volumes.
+const LIFETIME: Duration = Duration::from_secs(30);
+
+/// The remote volumes for the next pages. Otherwise each page would cost all pages of the backend.
+#[derive(Default)]
+pub(super) struct Listing(Mutex<Option<(Instant, Vec<Volume>)>>);
+
+impl Listing {
+    pub(super) fn clear(&self) {
+        *self.0.lock() = None;
+    }
+}
+
+impl<V: Volumes> ControllerService<V> {
+    pub(super) async fn list(
+        &self,
+        request: ListVolumesRequest,
+        call: &Call,
+    ) -> Result<ListVolumesResponse, Status> {
+        let (driver, token) = (implemented(&self.volume_list)?, &request.starting_token);
+        let kept = self.listing.0.lock().take();
+        let (time, all) = match kept.filter(|it| !token.is_empty() && it.0.elapsed() < LIFETIME) {
+            Some(kept) => kept,
+            None => {
+                let list =
+                    self.supervisor.lookup("list_volumes", "", call, driver.list_volumes(call));
+                (Instant::now(), list.await?)
+            }
+        };
+        let finished = all.iter().filter(|volume| volume.is_finished).collect();
+        let (volumes, next_token) = page(finished, |it| &it.id, token, request.max_entries)?;
+        let volumes: Vec<Volume> = volumes.into_iter().cloned().collect();
+        if self.remote.is_some() && !next_token.is_empty() {
+            *self.listing.0.lock() = Some((time, all));
+        }
+        let mut entries = Vec::new();
+        for volume in volumes {
+            let mut status = None;
+            if self.attachment.is_some() {
+                if volume.nodes.is_none() && call.time_left().is_zero() {
+                    let reason = "asking for the nodes of each volume takes too long; call \
+                                  Volume::nodes in list_volumes";
+                    return Err(Status::deadline_exceeded(reason));
+                }
+                let published_node_ids = match self.nodes(&volume, call).await {
+                    // It has just been deleted.
+                    Err(error) if error.code() == Code::NotFound => continue,
+                    nodes => nodes?,
+                };
+                status = Some(VolumeStatus { published_node_ids });
+            }
+            let volume = Some(volume.into_message(self.declared.local_topology.as_ref()));
+            entries.push(Entry { volume, status });
+        }
+        Ok(ListVolumesResponse { entries, next_token })
+    }
+}

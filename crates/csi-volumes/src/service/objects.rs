@@ -1,0 +1,240 @@
+//! What volumes and snapshots have in common: finding one, waiting for it, and changing it.
+
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::outcome::{is_final, is_refusal};
+use super::{ControllerService, implemented};
+use crate::{Call, Snapshot, Volume, Volumes};
+
+/// A volume or a snapshot.
+#[tonic::async_trait]
+pub(super) trait Object: Clone + Send + Sync + 'static {
+    const KIND: &str;
+
+    fn id(&self) -> &str;
+    fn state(&self) -> State<'_>;
+    /// Whether the backend is at work on it.
+    fn is_busy(&self) -> bool;
+
+    async fn find<V: Volumes>(
+        service: &ControllerService<V>,
+        id: &str,
+        call: &Call,
+    ) -> Result<Option<Self>, Status>;
+
+    /// Fails if it must not be deleted.
+    async fn check_unused<V: Volumes>(
+        &self,
+        service: &ControllerService<V>,
+        call: &Call,
+    ) -> Result<(), Status>;
+
+    async fn delete<V: Volumes>(
+        service: &ControllerService<V>,
+        id: &str,
+        call: &Call,
+    ) -> Result<(), Status>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State<'a> {
+    /// Callers may get its ID.
+    Created,
+    Unfinished,
+    Failed(&'a str),
+}
+
+impl<V: Volumes> ControllerService<V> {
+    /// Finds an object after its earlier changes have ended and are visible.
+    pub(super) async fn current<T: Object>(
+        &self,
+        id: &str,
+        call: &Call,
+    ) -> Result<Option<T>, Status> {
+        self.doubts.wait(id, call).await?;
+        match T::find(self, id, call).await? {
+            Some(found) if found.is_busy() => self.wait_until(id, call, "idle", |_| true).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Repeats a lookup until the object is as expected and not busy. `goal` describes that state.
+    pub(super) async fn wait_until<T: Object>(
+        &self,
+        id: &str,
+        call: &Call,
+        goal: &str,
+        mut is_reached: impl FnMut(Option<&T>) -> bool,
+    ) -> Result<Option<T>, Status> {
+        let mut pauses = call.pauses();
+        loop {
+            let reason = match T::find(self, id, call).await {
+                Ok(found)
+                    if is_reached(found.as_ref()) && !found.as_ref().is_some_and(T::is_busy) =>
+                {
+                    return Ok(found);
+                }
+                Ok(_) => format!("{} {id} is not yet {goal}", T::KIND),
+                Err(error) if is_final(&error) => return Err(error),
+                Err(error) => format!("cannot see whether {id} is {goal}: {}", error.message()),
+            };
+            pauses.wait(reason).await?;
+        }
+    }
+
+    /// Runs a method of the driver that changes something. For remote storage, `confirm` then waits
+    /// until lookups show the change.
+    pub(super) async fn change<R>(
+        &self,
+        method: &str,
+        subject: &str,
+        call: &Call,
+        work: impl Future<Output = Result<R, Status>>,
+        confirm: impl Future<Output = Result<(), Status>>,
+    ) -> Result<R, Status> {
+        let mut doubt = self.doubts.begin(subject);
+        let result = self.supervisor.change(method, subject, call, work).await;
+        self.listing.clear();
+        match &result {
+            Err(error) if !is_refusal(error) => return result,
+            Ok(_) if self.remote.is_some() => {
+                doubt.accepted = Some(Instant::now());
+                confirm.await?;
+                self.listing.clear();
+            }
+            _ => {}
+        }
+        doubt.dismiss();
+        result
+    }
+
+    /// Deletes an object unless it is in use. Succeeds if it does not exist.
+    pub(super) async fn remove<T: Object>(&self, id: &str, call: &Call) -> Result<(), Status> {
+        let is_guarded = self.remote.is_some() || self.attachment.is_some();
+        match self.current::<T>(id, call).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(found)) => found.check_unused(self, call).await?,
+            Err(error) if is_guarded || !is_final(&error) => return Err(error),
+            // It is too damaged to be found, and there is nothing to check.
+            Err(_) => {}
+        }
+        let delete = async {
+            match T::delete(self, id, call).await {
+                Err(error) if error.code() == Code::NotFound && self.remote.is_some() => Ok(()),
+                result => result,
+            }
+        };
+        let gone =
+            async { self.wait_until::<T>(id, call, "deleted", |it| it.is_none()).await.map(drop) };
+        self.change(&format!("delete_{}", T::KIND), id, call, delete, gone).await
+    }
+}
+
+/// For a change that no lookup shows.
+pub(super) async fn unconfirmed() -> Result<(), Status> {
+    Ok(())
+}
+
+pub(super) fn failure<T: Object>(id: &str, reason: &str) -> Status {
+    Status::internal(format!("{} {id} has failed: {reason}", T::KIND))
+}
+
+/// An object that callers may know of.
+pub(super) fn usable<T: Object>(id: &str, found: Option<T>) -> Result<T, Status> {
+    if let Some(State::Failed(reason)) = found.as_ref().map(T::state) {
+        return Err(failure::<T>(id, reason));
+    }
+    let found = found.filter(|it| it.state() == State::Created);
+    found.ok_or_else(|| Status::not_found(format!("{} {id} not found", T::KIND)))
+}
+
+fn state(is_created: bool, failure: Option<&str>) -> State<'_> {
+    if is_created { State::Created } else { failure.map_or(State::Unfinished, State::Failed) }
+}
+
+#[tonic::async_trait]
+impl Object for Volume {
+    const KIND: &str = "volume";
+
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn state(&self) -> State<'_> {
+        state(self.is_finished, self.failure.as_deref())
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    async fn find<V: Volumes>(
+        service: &ControllerService<V>,
+        id: &str,
+        call: &Call,
+    ) -> Result<Option<Self>, Status> {
+        service
+            .supervisor
+            .lookup("find_volume", id, call, service.driver.find_volume(id, call))
+            .await
+    }
+
+    async fn check_unused<V: Volumes>(
+        &self,
+        service: &ControllerService<V>,
+        call: &Call,
+    ) -> Result<(), Status> {
+        service.check_detached(self, call).await
+    }
+
+    async fn delete<V: Volumes>(
+        service: &ControllerService<V>,
+        id: &str,
+        call: &Call,
+    ) -> Result<(), Status> {
+        service.driver.delete_volume(id, call).await
+    }
+}
+
+#[tonic::async_trait]
+impl Object for Snapshot {
+    const KIND: &str = "snapshot";
+
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn state(&self) -> State<'_> {
+        state(self.is_cut(), self.failure.as_deref())
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_pending
+    }
+
+    async fn find<V: Volumes>(
+        service: &ControllerService<V>,
+        id: &str,
+        call: &Call,
+    ) -> Result<Option<Self>, Status> {
+        let driver = implemented(&service.snapshots)?;
+        service.supervisor.lookup("find_snapshot", id, call, driver.find(id, call)).await
+    }
+
+    async fn check_unused<V: Volumes>(
+        &self,
+        _: &ControllerService<V>,
+        _: &Call,
+    ) -> Result<(), Status> {
+        Ok(())
+    }
+
+    async fn delete<V: Volumes>(
+        service: &ControllerService<V>,
+        id: &str,
+        call: &Call,
+    ) -> Result<(), Status> {
+        implemented(&service.snapshots)?.delete(id, call).await
+    }
+}

@@ -1,0 +1,188 @@
+//! Cancels the methods of a driver that hang, and reports those that keep running.
+
+use std::fmt::Write;
+use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use csi_identity::{Fault, Plugin, Readiness, ReadinessHandle};
+use humantime::format_duration;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::Call;
+
+const STUCK_AFTER: Duration = Duration::from_secs(120);
+/// A lookup can begin after the deadline, such as in the cleanup of a failed creation.
+const SHORTEST_LOOKUP: Duration = Duration::from_secs(5);
+/// The name of our part in the readiness of the plugin.
+const PART: &str = "controller calls";
+
+#[derive(Default)]
+pub(super) struct Supervisor {
+    /// For methods that change something. None if they must not be cancelled.
+    pub(super) time_limit: Option<Duration>,
+    reports: Arc<Reports>,
+}
+
+#[derive(Default)]
+struct Reports {
+    readiness: OnceLock<ReadinessHandle>,
+    /// A description of each stuck method, the oldest first.
+    stuck: Mutex<Vec<String>>,
+    cancelled: AtomicU64,
+}
+
+impl Supervisor {
+    pub(super) fn report_to(&self, plugin: &Plugin) {
+        let reports = Arc::clone(&self.reports);
+        reports.readiness.get_or_init(|| plugin.readiness());
+        plugin.metrics().add_text(move |text| {
+            let stuck = reports.stuck.lock().len();
+            let cancelled = reports.cancelled.load(Ordering::Relaxed);
+            _ = write!(
+                text,
+                "# HELP csi_driver_stuck_calls Controller calls in which the driver does not return\n\
+                 # TYPE csi_driver_stuck_calls gauge\n\
+                 csi_driver_stuck_calls {stuck}\n\
+                 # HELP csi_driver_cancelled_calls_total Methods of the driver that took too long\n\
+                 # TYPE csi_driver_cancelled_calls_total counter\n\
+                 csi_driver_cancelled_calls_total {cancelled}\n"
+            );
+        });
+    }
+
+    /// Runs a method that changes nothing, and so can be cancelled at any time.
+    pub(super) async fn lookup<T>(
+        &self,
+        method: &str,
+        subject: &str,
+        call: &Call,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        self.run(method, subject, call, Some(call.time_left().max(SHORTEST_LOOKUP)), work).await
+    }
+
+    pub(super) async fn change<T>(
+        &self,
+        method: &str,
+        subject: &str,
+        call: &Call,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        self.run(method, subject, call, self.time_limit, work).await
+    }
+
+    async fn run<T>(
+        &self,
+        method: &str,
+        subject: &str,
+        call: &Call,
+        limit: Option<Duration>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let (start, what) = (Instant::now(), format!("{method}({subject})"));
+        // A method that blocks its thread can only be watched from another task.
+        let mut watchdog = JoinSet::new();
+        watchdog.spawn(self.watch(what.clone(), call.clone(), start));
+        let Some(limit) = limit else { return work.await };
+        tokio::select! {
+            biased;
+            result = work => result,
+            () = call.overdue(start, limit) => {
+                self.reports.cancelled.fetch_add(1, Ordering::Relaxed);
+                let seconds = start.elapsed().as_secs();
+                tracing::warn!(method, subject, seconds, "cancelled a method of the driver");
+                Err(Status::deadline_exceeded(format!("{what} was cancelled after {seconds} s")))
+            }
+        }
+    }
+
+    /// Reports a method as stuck from some time on, until this future is dropped.
+    fn watch(&self, what: String, call: Call, start: Instant) -> impl Future<Output = ()> + use<> {
+        let reports = Arc::clone(&self.reports);
+        let limit = self.time_limit.unwrap_or_default().saturating_mul(2).max(STUCK_AFTER);
+        // Without a time limit, the method may be a long copy, which a restart would only repeat.
+        let needs_restart = self.time_limit.is_some();
+        async move {
+            call.overdue(start, limit).await;
+            let text = format!("{what} has not returned for more than {}", format_duration(limit));
+            tracing::warn!("a call is stuck: {text}");
+            let _stuck = Stuck::report(reports, text, needs_restart);
+            pending().await
+        }
+    }
+}
+
+/// Withdraws its report when it is dropped.
+struct Stuck {
+    reports: Arc<Reports>,
+    text: String,
+    needs_restart: bool,
+}
+
+impl Stuck {
+    fn report(reports: Arc<Reports>, text: String, needs_restart: bool) -> Self {
+        let stuck = Self { reports, text, needs_restart };
+        stuck.update(|all| all.push(stuck.text.clone()));
+        stuck
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Vec<String>)) {
+        let mut all = self.reports.stuck.lock();
+        change(&mut all);
+        let (Some(readiness), oldest) = (self.reports.readiness.get(), all.first().cloned()) else {
+            return;
+        };
+        if self.needs_restart {
+            readiness.set(PART, oldest.map_or(Readiness::Ready, Readiness::NotReady));
+        } else {
+            readiness.set_fault(PART, oldest.map(Fault::Degraded));
+        }
+    }
+}
+
+impl Drop for Stuck {
+    fn drop(&mut self) {
+        self.update(|all| {
+            if let Some(index) = all.iter().position(|text| *text == self.text) {
+                all.remove(index);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// The watchdog alone, as if the method blocked its thread.
+    #[tokio::test(start_paused = true)]
+    async fn a_stuck_method_needs_a_restart_only_if_it_has_a_time_limit() {
+        let reason = "controller calls: attach_volume(a) has not returned for more than 2m";
+        let time_limit = Some(Duration::from_secs(60));
+        for (time_limit, expected) in
+            [(None, Readiness::Ready), (time_limit, Readiness::NotReady(reason.into()))]
+        {
+            let supervisor = Supervisor { time_limit, ..Supervisor::default() };
+            let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap();
+            supervisor.report_to(&plugin);
+            let state = || (supervisor.reports.stuck.lock().len(), plugin.readiness().get());
+            let watch =
+                supervisor.watch("attach_volume(a)".into(), Call::default(), Instant::now());
+            let watchdog = tokio::spawn(watch);
+            sleep(Duration::from_secs(119)).await;
+            assert_eq!(state(), (0, Readiness::Ready));
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(state(), (1, expected));
+            watchdog.abort();
+            watchdog.await.unwrap_err();
+            assert_eq!(state(), (0, Readiness::Ready));
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! A randomized test: the example's driver on a simulated cloud, called as the sidecars call it.
+//!
+//! Time is simulated, so a seed always gives the same history. `CLOUD_SEEDS=1-10000` chooses seeds.
+
+mod api;
+mod backend;
+#[path = "../examples/cloud/controller.rs"]
+mod controller;
+mod plain_driver;
+mod plan;
+mod sidecars;
+mod users;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use csi_volumes::Remote;
+
+use self::backend::{Backend, Violation};
+use self::plan::Plan;
+use self::sidecars::{Sidecars, Start};
+
+#[test]
+fn the_example_is_correct_on_a_bad_cloud() {
+    check(Plan::of, |cloud, plan| {
+        let remote = Remote::default().lag(plan.declared_lag());
+        Arc::new(cloud.service(if plan.locks_servers {
+            remote.one_call_per_node()
+        } else {
+            remote
+        }))
+    });
+}
+
+#[test]
+fn a_driver_without_remote_is_correct_on_a_slow_cloud() {
+    check(|seed| Plan::of(seed).mild(), |cloud, _| Arc::new(plain_driver::service(cloud)));
+}
+
+fn check(plan_of: fn(u64) -> Plan, start: Start) {
+    let seeds = std::env::var("CLOUD_SEEDS").unwrap_or_else(|_| "1-200".to_owned());
+    let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
+    let mut failures = BTreeMap::<_, Vec<u64>>::new();
+    for seed in first.parse().unwrap()..=last.parse().unwrap() {
+        let Err(violation) = run(&plan_of(seed), start) else { continue };
+        let seeds = failures.entry(violation.invariant).or_default();
+        seeds.push(seed);
+        if seeds.len() == 1 {
+            let (plan, violation) = shrink(plan_of(seed), violation, start);
+            println!("{}\n{plan:?}\n{}\n", violation.history.join("\n"), violation.invariant);
+        }
+    }
+    let summary = failures.iter().map(|(invariant, seeds)| {
+        format!("{invariant}: {} seeds, such as {:?}", seeds.len(), &seeds[..seeds.len().min(5)])
+    });
+    assert!(failures.is_empty(), "{}", Vec::from_iter(summary).join("\n"));
+}
+
+fn run(plan: &Plan, start: Start) -> Result<(), Violation> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
+        let backend = Backend::new(plan);
+        let sidecars = Sidecars::new(backend.clone(), plan.clone(), start);
+        users::run(&sidecars).await;
+        backend.verdict()
+    })
+}
+
+/// Takes faults and PVCs out of a plan as long as the same invariant is violated.
+fn shrink(plan: Plan, violation: Violation, start: Start) -> (Plan, Violation) {
+    for simpler in plan.simpler() {
+        match run(&simpler, start) {
+            Err(same) if same.invariant == violation.invariant => {
+                return shrink(simpler, same, start);
+            }
+            _ => {}
+        }
+    }
+    (plan, violation)
+}

@@ -1,0 +1,71 @@
+//! Takes the place of the example's HTTP client: a network that is slow, loses responses and hangs.
+
+use std::future::pending;
+
+use csi_volumes::http_error;
+pub(crate) use reqwest::Method;
+use serde_json::Value;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::backend::Backend;
+
+pub(crate) type Result<T> = std::result::Result<T, Status>;
+pub(crate) type Map = std::collections::HashMap<String, String>;
+
+pub(crate) struct Cloud {
+    pub(crate) backend: Backend,
+    pub(crate) zone: String,
+}
+
+impl Cloud {
+    pub(crate) async fn send<T: serde::de::DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &[&str],
+        data: &Value,
+        _: &Map,
+    ) -> Result<T> {
+        let (backend, data) = (self.backend.clone(), data.clone());
+        // A request that was sent arrives even if the driver is killed.
+        let response = tokio::spawn(deliver(backend, method, path.join("/"), data));
+        Ok(serde_json::from_value(response.await.unwrap()?).unwrap())
+    }
+}
+
+async fn deliver(backend: Backend, method: Method, path: String, data: Value) -> Result<Value> {
+    let plan = backend.plan();
+    let (hanging, lost) = match method {
+        Method::GET => (plan.hanging_lookup, plan.lost_response),
+        Method::POST if !path.contains('/') => (plan.hanging_change, plan.lost_creation),
+        _ => (plan.hanging_change, plan.lost_response),
+    };
+    let request = format!("{method} {path} {data}");
+    sleep(backend.up_to(plan.latency)).await;
+    if backend.fails(plan.rate_limit) {
+        backend.log(format!("    {request}: 429"));
+        return Err(http_error(429, "too many requests"));
+    }
+    if backend.fails(hanging / 2.0) {
+        backend.log(format!("    {request}: never arrives"));
+        pending::<()>().await;
+    }
+    let response = backend.respond(&method, &path, &data);
+    match &response {
+        Ok(body) => backend.log(format!("    {request}: {body}")),
+        Err(error) => backend.log(format!("    {request}: {error:?}")),
+    }
+    if backend.fails(hanging / 2.0) {
+        backend.log(format!("    {request}: the response never arrives"));
+        pending::<()>().await;
+    }
+    sleep(backend.up_to(plan.latency)).await;
+    if backend.fails(lost) {
+        backend.log(format!("    {request}: the response is lost"));
+        return Err(http_error(502, "bad gateway"));
+    }
+    response.map_err(|(status, text)| match status {
+        403 => Status::resource_exhausted(text),
+        _ => http_error(status, text),
+    })
+}

@@ -1,0 +1,256 @@
+//! The simulated cloud. It protects nothing, and notes when a request does harm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::api::Method;
+use super::plan::Plan;
+
+type Response = Result<Value, (u16, &'static str)>;
+
+const PAGE: usize = 50;
+const ATTACH_LIMIT: usize = 3;
+
+#[derive(Clone)]
+pub(crate) struct Backend(Arc<Shared>);
+
+struct Shared {
+    plan: Plan,
+    start: Instant,
+    rng: Mutex<Rng>,
+    state: Mutex<State>,
+    history: Mutex<Vec<String>>,
+    violation: Mutex<Option<Violation>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By ID: each version with the time at which it begins, which may be in the future.
+    items: BTreeMap<String, Vec<(Instant, Option<Item>)>>,
+    /// The first response for each idempotency token.
+    tokens: BTreeMap<String, Value>,
+    /// Volume and node for each attachment that a pod uses.
+    in_use: BTreeSet<(String, String)>,
+    locked_servers: BTreeMap<String, Instant>,
+}
+
+/// A volume or a snapshot.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Item {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) status: &'static str,
+    pub(super) size: u64,
+    pub(super) servers: Vec<String>,
+    created: f64,
+    zone: Value,
+    snapshot: Value,
+    volume: Value,
+}
+
+pub(super) struct Violation {
+    pub(super) invariant: &'static str,
+    pub(super) history: Vec<String>,
+}
+
+impl Backend {
+    pub(super) fn new(plan: &Plan) -> Self {
+        let (state, history, violation) = Default::default();
+        let (start, rng) = (Instant::now(), Mutex::new(Rng::with_seed(!plan.seed)));
+        Self(Arc::new(Shared { plan: plan.clone(), start, rng, state, history, violation }))
+    }
+
+    pub(super) fn plan(&self) -> &Plan {
+        &self.0.plan
+    }
+
+    pub(super) fn up_to(&self, longest: Duration) -> Duration {
+        longest.mul_f64(self.0.rng.lock().f64())
+    }
+
+    /// Whether a fault with this probability happens now.
+    pub(super) fn fails(&self, probability: f64) -> bool {
+        self.0.rng.lock().f64() < probability && self.0.start.elapsed() < self.plan().trouble
+    }
+
+    pub(super) fn log(&self, line: String) {
+        self.0.history.lock().push(format!("{:8.2} {line}", self.0.start.elapsed().as_secs_f64()));
+    }
+
+    /// Keeps the first violation, with the end of its history.
+    pub(super) fn check(&self, holds: bool, invariant: &'static str) {
+        if !holds {
+            let history = self.0.history.lock();
+            let history = history[history.len().saturating_sub(150)..].to_vec();
+            self.0.violation.lock().get_or_insert(Violation { invariant, history });
+        }
+    }
+
+    pub(super) fn verdict(&self) -> Result<(), Violation> {
+        self.0.violation.lock().take().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn set_in_use(&self, volume: &str, node: &str, is_in_use: bool) {
+        let (in_use, pair) = (&mut self.0.state.lock().in_use, (volume.into(), node.into()));
+        _ = if is_in_use { in_use.insert(pair) } else { in_use.remove(&pair) };
+    }
+
+    /// The item as it really is.
+    pub(super) fn now(&self, id: &str) -> Option<Item> {
+        self.0.state.lock().item(id, Duration::ZERO)
+    }
+
+    /// The items as they will be when the cloud has finished its work.
+    pub(super) fn finally(&self) -> Vec<Item> {
+        self.0.state.lock().finally().cloned().collect()
+    }
+
+    pub(super) fn respond(&self, method: &Method, path: &str, data: &Value) -> Response {
+        let (state, plan) = (&mut *self.0.state.lock(), self.plan());
+        let not_found = (404, "not found");
+        match (method.as_str(), &Vec::from_iter(path.split('/'))[..]) {
+            ("GET", [kind]) => Ok(state.list(kind, data, plan.list_lag)),
+            ("GET", [_, id]) => Ok(json!(state.item(id, plan.lookup_lag).ok_or(not_found)?)),
+            ("POST", [kind]) => self.create(state, kind, data),
+            (method, [_, id, action @ ..]) => {
+                let item = state.item(id, Duration::ZERO).ok_or(not_found)?;
+                self.change(state, item, action.first().unwrap_or(&method), data)
+            }
+            _ => panic!("unknown request {method} {path}"),
+        }
+    }
+
+    fn create(&self, state: &mut State, kind: &str, data: &Value) -> Response {
+        let (plan, is_volume) = (self.plan(), kind == "volumes");
+        let token = data["token"].as_str().filter(|_| plan.has_tokens);
+        if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
+            return Ok(response.clone());
+        }
+        if self.fails(plan.quota) {
+            return Err((403, "the quota is used up"));
+        }
+        let mut size = data["size"].as_u64().unwrap_or_default();
+        if let Some(source) = data["snapshot"].as_str().or(data["volume"].as_str()) {
+            let source = state.item(source, Duration::ZERO).ok_or((404, "no such source"))?;
+            if is_volume && source.status != "available" {
+                return Err((409, "the snapshot is not ready"));
+            }
+            size = if !is_volume || plan.ignores_restore_size { source.size } else { size };
+        }
+        let name = data["name"].as_str().unwrap().to_owned();
+        let is_unique = state.finally().all(|item| item.name != name);
+        self.check(
+            is_unique || plan.allows_brief_duplicates,
+            "one volume or snapshot for each name",
+        );
+        let item = Item {
+            id: format!("{}-{:03}", &kind[..3], state.items.len()),
+            name,
+            status: if self.fails(plan.failure) { "error" } else { "available" },
+            size,
+            servers: Vec::new(),
+            created: 1.0,
+            zone: data["zone"].clone(),
+            snapshot: data["snapshot"].clone(),
+            volume: data["volume"].clone(),
+        };
+        let time = self.up_to(if is_volume { plan.creation } else { plan.upload });
+        let response = state.begin(item.clone(), "creating", time, Some(item));
+        state.tokens.extend(token.map(|token| (token.to_owned(), response.clone())));
+        Ok(response)
+    }
+
+    fn change(&self, state: &mut State, item: Item, action: &str, data: &Value) -> Response {
+        let (plan, now) = (self.plan(), Instant::now());
+        let (time, mut next) = (self.up_to(plan.change), item.clone());
+        match (action, item.status) {
+            ("DELETE", "available" | "error" | "creating") | (_, "available") => {}
+            _ => return Err((423, "the volume is locked")),
+        }
+        let server = data["server"].as_str().unwrap_or_default().to_owned();
+        if plan.locks_servers && state.locked_servers.get(&server).is_some_and(|end| *end > now) {
+            return Err((423, "the server is locked"));
+        }
+        let status = match action {
+            "DELETE" => {
+                self.check(item.servers.is_empty(), "nothing attached is deleted");
+                return Ok(state.begin(item, "deleting", time, None));
+            }
+            "PATCH" if data["iops"].as_u64() > Some(10_000) => return Err((400, "too many IOPS")),
+            "PATCH" => return Ok(json!(item)),
+            "resize" if data["size"].as_u64() <= Some(item.size) => {
+                return Err((400, "not larger"));
+            }
+            "resize" => {
+                next.size = data["size"].as_u64().unwrap();
+                "resizing"
+            }
+            "attach" if item.servers.contains(&server) => return Err((409, "already attached")),
+            "attach" => {
+                if state.finally().filter(|it| it.servers.contains(&server)).count() >= ATTACH_LIMIT
+                {
+                    return Err((403, "the server has too many volumes"));
+                }
+                next.servers.push(server.clone());
+                "attaching"
+            }
+            _ if item.servers.is_empty() => return Err((404, "no such attachment")),
+            _ => {
+                // As in clouds whose request names no server.
+                next.servers.retain(|it| *it != server && item.servers.len() > 1);
+                let mut lost = item.servers.iter().filter(|it| !next.servers.contains(it));
+                let is_used = lost.any(|it| state.in_use.contains(&(item.id.clone(), it.clone())));
+                self.check(!is_used, "no detach from a node that was not named");
+                "detaching"
+            }
+        };
+        if !server.is_empty() {
+            state.locked_servers.insert(server, now + time);
+        }
+        let next = if !time.is_zero() && self.fails(plan.failure) { item.clone() } else { next };
+        Ok(state.begin(item, status, time, Some(next)))
+    }
+}
+
+impl State {
+    fn item(&self, id: &str, lag: Duration) -> Option<Item> {
+        let now = Instant::now();
+        self.items.get(id)?.iter().rfind(|(time, _)| *time + lag <= now)?.1.clone()
+    }
+
+    fn finally(&self) -> impl Iterator<Item = &Item> {
+        self.items.values().filter_map(|versions| versions.last()?.1.as_ref())
+    }
+
+    fn list(&self, kind: &str, query: &Value, lag: Duration) -> Value {
+        let ids = self.items.keys().filter(|id| id.starts_with(&kind[..3]));
+        let items = ids.filter_map(|id| self.item(id, lag));
+        let items =
+            items.filter(|item| query["name"].as_str().is_none_or(|name| item.name == name));
+        let (items, page) = (Vec::from_iter(items), query["page"].as_u64().unwrap_or(1) as usize);
+        let next = (page * PAGE < items.len()).then_some(page + 1);
+        json!({"items": items.chunks(PAGE).nth(page - 1).unwrap_or_default(), "next": next})
+    }
+
+    /// Gives an item a status for some time, and then replaces it. Returns what it is now.
+    fn begin(
+        &mut self,
+        item: Item,
+        status: &'static str,
+        time: Duration,
+        end: Option<Item>,
+    ) -> Value {
+        let (now, id, meanwhile) = (Instant::now(), item.id.clone(), Item { status, ..item });
+        let versions = self.items.entry(id.clone()).or_default();
+        versions.retain(|(time, _)| *time <= now);
+        versions.extend([(now, Some(meanwhile.clone())), (now + time, end)]);
+        json!(self.item(&id, Duration::ZERO).unwrap_or(meanwhile))
+    }
+}

@@ -1,0 +1,143 @@
+//! A driver that uses only what the first release of the crate had, and checks nothing itself.
+
+use std::time::UNIX_EPOCH;
+
+use csi_volumes::*;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::api::{Cloud, Map, Method, Result};
+
+pub(super) struct Plain(Cloud);
+
+#[derive(Deserialize)]
+struct Item {
+    id: String,
+    status: String,
+    size: u64,
+    servers: Vec<String>,
+    volume: Option<String>,
+}
+
+pub(super) fn service(cloud: Cloud) -> ControllerService<Plain> {
+    let service = ControllerService::new(Plain(cloud), Kind::disk(["ext4"]).multi_node());
+    service.attachment().expansion().modification().snapshots()
+}
+
+fn volume(item: Item) -> Volume {
+    match &*item.status {
+        "available" => Volume::finished(item.id, item.size),
+        _ => Volume::unfinished(item.id),
+    }
+}
+
+fn snapshot(item: Item) -> Snapshot {
+    match &*item.status {
+        "available" => Snapshot::finished(item.id, item.volume.unwrap(), item.size, UNIX_EPOCH),
+        _ => Snapshot::unfinished(item.id),
+    }
+}
+
+impl Plain {
+    async fn send(&self, method: Method, path: &[&str], body: Value) -> Result<Item> {
+        self.0.send(method, path, &body, &Map::new()).await
+    }
+
+    async fn get(&self, kind: &str, id: &str) -> Result<Option<Item>> {
+        match self.send(Method::GET, &[kind, id], json!({})).await {
+            Err(error) if error.code() == Code::NotFound => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn search(&self, kind: &str, name: &str) -> Result<Option<String>> {
+        let page: Value =
+            self.0.send(Method::GET, &[kind], &json!({"name": name}), &Map::new()).await?;
+        Ok(page["items"][0]["id"].as_str().map(Into::into))
+    }
+}
+
+#[tonic::async_trait]
+impl Volumes for Plain {
+    type Parameters = ();
+
+    async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>> {
+        self.search("volumes", name).await
+    }
+
+    async fn find_volume(&self, id: &str, _: &Call) -> Result<Option<Volume>> {
+        Ok(self.get("volumes", id).await?.map(volume))
+    }
+
+    async fn create_volume(&self, new: &NewVolume, _: &Call) -> Result<Volume> {
+        let snapshot = if let Origin::Snapshot(id) = &new.origin { Some(id) } else { None };
+        let body = json!({"name": new.name, "size": new.size, "snapshot": snapshot});
+        self.send(Method::POST, &["volumes"], body).await.map(volume)
+    }
+
+    async fn delete_volume(&self, id: &str, _: &Call) -> Result<()> {
+        self.send(Method::DELETE, &["volumes", id], json!({})).await.map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl Attachment for Plain {
+    async fn attach_volume(&self, disk: &Volume, to: &str, _: &Access, _: &Call) -> Result<Map> {
+        self.send(Method::POST, &["volumes", &disk.id, "attach"], json!({"server": to})).await?;
+        Ok(Map::new())
+    }
+
+    async fn detach_volume(&self, disk: &Volume, node: &str, _: &Call) -> Result<()> {
+        let path = ["volumes", &disk.id, "detach"];
+        self.send(Method::POST, &path, json!({"server": node})).await.map(drop)
+    }
+
+    async fn attached_nodes(&self, disk: &Volume, _: &Call) -> Result<Vec<String>> {
+        Ok(self.send(Method::GET, &["volumes", &disk.id], json!({})).await?.servers)
+    }
+}
+
+#[tonic::async_trait]
+impl Expansion for Plain {
+    async fn expand_volume(&self, disk: &Volume, size: u64, _: &Call) -> Result<u64> {
+        let path = ["volumes", &disk.id, "resize"];
+        Ok(self.send(Method::POST, &path, json!({"size": size})).await?.size)
+    }
+}
+
+#[tonic::async_trait]
+impl Modification for Plain {
+    type Attributes = Map;
+
+    async fn modify_volume(&self, disk: &Volume, speed: &Map, _: &Call) -> Result<()> {
+        let body = json!({"iops": speed["iops"].parse::<u32>().unwrap()});
+        self.send(Method::PATCH, &["volumes", &disk.id], body).await.map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl Snapshots for Plain {
+    type SnapshotParameters = ();
+
+    async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>> {
+        self.search("snapshots", name).await
+    }
+
+    async fn find_snapshot(&self, id: &str, _: &Call) -> Result<Option<Snapshot>> {
+        Ok(self.get("snapshots", id).await?.map(snapshot))
+    }
+
+    async fn create_snapshot(&self, new: &NewSnapshot, of: &Volume, _: &Call) -> Result<Snapshot> {
+        let body = json!({"name": new.name, "volume": of.id});
+        self.send(Method::POST, &["snapshots"], body).await.map(snapshot)
+    }
+
+    async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<()> {
+        self.send(Method::DELETE, &["snapshots", id], json!({})).await.map(drop)
+    }
+
+    async fn restore_snapshot(&self, new: &NewVolume, _: &Snapshot, call: &Call) -> Result<Volume> {
+        self.create_volume(new, call).await
+    }
+}

@@ -1,0 +1,135 @@
+//! Calls the driver with a time limit and a backoff, and restarts it.
+
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::controller_server::Controller;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Request, Response, Status};
+
+use super::api::Cloud;
+use super::backend::Backend;
+use super::plan::Plan;
+
+/// Starts a process of the driver.
+pub(super) type Start = fn(Cloud, &Plan) -> Arc<dyn Controller>;
+type Method<Q, R> =
+    for<'a> fn(
+        &'a dyn Controller,
+        Request<Q>,
+    ) -> Pin<Box<dyn Future<Output = Result<Response<R>, Status>> + Send + 'a>>;
+
+/// The longest timeout, a change that hangs, and a cleanup.
+const LONGEST_CALL: Duration = Duration::from_secs(180);
+const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
+
+#[derive(Clone)]
+pub(super) struct Sidecars {
+    pub(super) backend: Backend,
+    plan: Plan,
+    start: Start,
+    process: Arc<Mutex<Option<Process>>>,
+}
+
+struct Process {
+    service: Arc<dyn Controller>,
+    calls: JoinSet<()>,
+}
+
+/// One kind of call, and the final codes that the specification has for it in this workload.
+pub(super) struct Rpc<Q, R> {
+    pub(super) name: &'static str,
+    pub(super) method: Method<Q, R>,
+    pub(super) final_codes: &'static [Code],
+}
+
+pub(super) fn is_final(error: &Status) -> bool {
+    !matches!(error.code(), Code::Aborted | Code::Unavailable | Code::DeadlineExceeded)
+}
+
+pub(super) async fn backoff(failures: u32) {
+    sleep(Duration::from_secs(1 << failures.min(9)).min(LONGEST_BACKOFF)).await;
+}
+
+impl Sidecars {
+    pub(super) fn new(backend: Backend, plan: Plan, start: Start) -> Self {
+        Self { backend, plan, start, process: Arc::default() }
+    }
+
+    /// The call goes on in the driver after the caller has given up.
+    pub(super) async fn call<Q: Send + 'static, R: Debug + Send + 'static>(
+        &self,
+        rpc: &Rpc<Q, R>,
+        subject: &str,
+        message: Q,
+    ) -> Result<R, Status> {
+        let (backend, method, (sender, response)) =
+            (self.backend.clone(), rpc.method, oneshot::channel());
+        let mut request = Request::new(message);
+        request.set_timeout(self.plan.timeout);
+        backend.log(format!("{} {subject}", rpc.name));
+        self.with_process(|Process { service, calls }| {
+            let service = Arc::clone(service);
+            calls.spawn(async move {
+                let result = timeout(LONGEST_CALL, method(&*service, request)).await;
+                backend.check(result.is_ok(), "each call ends");
+                _ = result.map(|result| sender.send(result));
+            });
+        });
+        if self.backend.fails(self.plan.restart) {
+            tokio::spawn(self.clone().kill());
+        }
+        let result = match timeout(self.plan.timeout, response).await {
+            Ok(Ok(result)) => result.map(Response::into_inner),
+            Ok(Err(_)) => Err(Status::unavailable("the driver was killed")),
+            Err(_) => Err(Status::deadline_exceeded("the sidecar has given up")),
+        };
+        let outcome = match &result {
+            Ok(_) => "OK".to_owned(),
+            Err(error) => format!("{:?}: {}", error.code(), error.message()),
+        };
+        self.backend.log(format!("{} {subject}: {outcome}", rpc.name));
+        let is_allowed =
+            |error: &Status| !is_final(error) || rpc.final_codes.contains(&error.code());
+        let is_allowed = result.as_ref().err().is_none_or(is_allowed);
+        self.backend.check(is_allowed, "the error codes are those of the specification");
+        result
+    }
+
+    pub(super) async fn retry<Q: Clone + Send + 'static, R: Debug + Send + 'static>(
+        &self,
+        rpc: &Rpc<Q, R>,
+        subject: &str,
+        message: Q,
+        attempts: u32,
+    ) -> Option<R> {
+        for failures in 0..attempts {
+            if let Ok(response) = self.call(rpc, subject, message.clone()).await {
+                return Some(response);
+            }
+            backoff(failures).await;
+        }
+        None
+    }
+
+    fn with_process(&self, action: impl FnOnce(&mut Process)) {
+        action(self.process.lock().get_or_insert_with(|| {
+            let cloud = Cloud { backend: self.backend.clone(), zone: "a".into() };
+            Process { service: (self.start)(cloud, &self.plan), calls: JoinSet::new() }
+        }));
+    }
+
+    /// Mostly in the middle of a request. The next call starts a new process.
+    async fn kill(self) {
+        let longest =
+            if self.backend.fails(0.7) { self.plan.latency * 4 } else { self.plan.timeout };
+        sleep(self.backend.up_to(longest)).await;
+        self.backend.log("the driver is killed".to_owned());
+        self.process.lock().take();
+    }
+}
