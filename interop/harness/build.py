@@ -84,6 +84,11 @@ def newcomer() -> None:
     update(NEWCOMER / "programs", "\n".join(programs_of_dockerfile()))
 
 
+def cloud() -> None:
+    """Builds the example for remote storage."""
+    install(cargo("csi-volumes", "examples/cloud", "release", "--example=cloud"))
+
+
 def tutorial_driver(name: str, change_manifest: Callable[[str], str] = str) -> Path:
     """Builds the driver of the page outside the workspace, with the libraries of this checkout."""
     project = NEWCOMER / name
