@@ -127,8 +127,9 @@ async fn a_disk_is_detached_if_its_attachment_vanishes_before_it_has_the_result(
 
 #[tokio::test]
 async fn an_unconfirmed_attach_outlasts_the_lease_unless_another_replica_has_led() {
-    for has_other_led in [false, true] {
-        let mut cluster = start_with_attachment().await;
+    // What another replica has left, such as a Lease that it has created again.
+    for other in [None, Some((7, None)), Some((1, Some("new")))] {
+        let (mut cluster, has_other_led) = (start_with_attachment().await, other.is_some());
         cluster.options.cluster.as_mut().unwrap().leader_election = true;
         cluster.set(
             "--leader-election-retry-period=50ms --leader-election-lease-duration=2s \
@@ -143,10 +144,15 @@ async fn an_unconfirmed_attach_outlasts_the_lease_unless_another_replica_has_led
         cluster.api.fail(Fault { request, status: 500, times: usize::MAX, is_late: false });
         tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
         force_delete(&cluster, "volumeattachments", "a");
-        if has_other_led {
-            let lease = "external-attacher-leader-disk-acme-io";
-            let spec = json!({"holderIdentity": "", "leaseTransitions": 7});
-            cluster.api.patch("leases", lease, &json!({"spec": spec}));
+        if let Some((transitions, uid)) = other {
+            let name = "external-attacher-leader-disk-acme-io";
+            let mut lease = cluster.api.get("leases", name).unwrap();
+            lease["spec"] = json!({"holderIdentity": "", "leaseTransitions": transitions});
+            if let Some(uid) = uid {
+                cluster.api.delete("leases", name);
+                lease["metadata"]["uid"] = json!(uid);
+            }
+            cluster.api.put("leases", lease);
         }
         cluster.api.heal();
         let before = cluster.api.count(request);

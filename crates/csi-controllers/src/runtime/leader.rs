@@ -35,8 +35,8 @@ pub(crate) struct Candidate<'a> {
     election: Election,
     /// From before the request, because its answer may be late.
     renewed: Instant,
-    /// How often the Lease had changed hands when we last held it.
-    transitions: Option<i32>,
+    /// The UID of the Lease, and how often it had changed hands, when we last held it.
+    transitions: Option<(Option<String>, i32)>,
     holder: Option<String>,
 }
 
@@ -72,7 +72,7 @@ impl<'a> Candidate<'a> {
     /// used again or another replica leads.
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) -> bool {
         let lease = object_name(lease);
-        let before = self.transitions.filter(|_| self.name == lease);
+        let before = self.transitions.clone().filter(|_| self.name == lease);
         self.name.clone_from(&lease);
         let (mut logged, mut failing_since) = (None, None);
         loop {
@@ -109,7 +109,9 @@ impl<'a> Candidate<'a> {
             sleep(self.config.leader_election_retry_period.unwrap_or(RETRY_INTERVAL)).await;
         }
         tracing::info!(lease, identity = self.election.identity, "holding a Lease");
-        !matches!(self.transitions.zip(before).map(|(now, before)| now - before), Some(0 | 1))
+        // A Lease that was deleted counts from the start.
+        let same = self.transitions.as_ref().zip(before).filter(|(now, before)| now.0 == before.0);
+        !matches!(same.map(|(now, before)| now.1 - before.1), Some(0 | 1))
     }
 
     /// Renews the Lease. Returns when this replica does not surely hold it any more.
@@ -175,7 +177,7 @@ impl<'a> Candidate<'a> {
 
     async fn try_release(&self) -> Result<(), Error> {
         let mut lease = self.leases.get(&self.name).await?;
-        if self.election.release(&mut lease) { self.write(&lease).await } else { Ok(()) }
+        if self.election.release(&mut lease) { self.write(&lease).await.map(drop) } else { Ok(()) }
     }
 
     async fn update(&mut self) -> Result<Action, Error> {
@@ -186,18 +188,18 @@ impl<'a> Candidate<'a> {
         let action = self.election.step(&mut lease, self.presence.check_ready().is_ok(), now);
         match action {
             Action::Wait => {}
-            Action::Apply => self.write(&lease).await?,
+            Action::Apply => _ = self.write(&lease).await?,
             Action::Hold | Action::HandOver => {
                 lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
-                self.write(&lease).await?;
+                let uid = self.write(&lease).await?.metadata.uid;
                 self.renewed = now;
-                self.transitions = lease.spec.and_then(|spec| spec.lease_transitions);
+                self.transitions = lease.spec.and_then(|spec| Some((uid, spec.lease_transitions?)));
             }
         }
         Ok(action)
     }
 
-    async fn write(&self, lease: &Lease) -> Result<(), Error> {
+    async fn write(&self, lease: &Lease) -> Result<Lease, Error> {
         let result = match lease.metadata.resource_version {
             None => self.leases.create(lease).await,
             Some(_) => self.leases.replace(&self.name, lease).await,
@@ -206,7 +208,7 @@ impl<'a> Candidate<'a> {
             Err(kube::Error::Api(status)) if status.is_already_exists() => Err(Error::Conflict),
             // Such as a namespace that does not exist
             Err(kube::Error::Api(status)) if status.is_not_found() => Err(status.message.into()),
-            result => Ok(result.map(drop)?),
+            result => Ok(result?),
         }
     }
 }
