@@ -42,8 +42,8 @@ pub trait Volumes: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the backend cannot tell now. For a damaged volume that users should be able to
-    /// delete, return [`Volume::failed`].
+    /// UNAVAILABLE if the backend cannot tell now. Return a damaged volume as
+    /// [finished](Volume::finished), so that users can still detach and delete it.
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status>;
 
     /// Creates an empty volume, or continues with [`NewVolume::unfinished`].
@@ -240,7 +240,7 @@ pub trait Attachment: Volumes {
     async fn attached_nodes(&self, volume: &Volume, _call: &Call) -> Result<Vec<String>, Status> {
         match &volume.nodes {
             Some(nodes) => Ok(nodes.clone()),
-            None if !volume.is_finished => Ok(Vec::new()),
+            None if !volume.is_finished && volume.failure.is_none() => Ok(Vec::new()),
             None => Err(Status::internal(format!(
                 "the driver does not say where {} is attached; call Volume::nodes in find_volume \
                  and list_volumes",

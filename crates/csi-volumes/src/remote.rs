@@ -32,7 +32,7 @@ impl Remote {
     /// Sets the longest time until lists and lookups show a change. The default is 10 s.
     ///
     /// If the outcome of a change is unknown, the next call for that volume first waits this long.
-    /// So do the first calls after a start, because an earlier process may have made changes.
+    /// So do the first calls of a process, because another process may have made changes.
     pub fn lag(mut self, lag: Duration) -> Self {
         self.lag = lag;
         self

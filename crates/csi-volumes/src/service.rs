@@ -197,8 +197,7 @@ impl<V: Volumes> ControllerService<V> {
         request: DeleteVolumeRequest,
         call: &Call,
     ) -> Result<DeleteVolumeResponse, Status> {
-        let _lock = self.declared.locks.try_lock(&request.volume_id)?;
-        self.remove::<Volume>(&request.volume_id, call).await?;
+        self.delete_by_id::<Volume>(&request.volume_id, call).await?;
         Ok(DeleteVolumeResponse {})
     }
 

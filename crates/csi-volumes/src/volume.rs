@@ -62,17 +62,17 @@ impl Volume {
         Self::unfinished(id).busy(true)
     }
 
-    /// A volume that is in an error state. CreateVolume deletes it and returns the reason, and
-    /// the next attempt creates another volume.
+    /// A volume whose creation has failed. CreateVolume **deletes it** and returns the reason, and the
+    /// next attempt creates another volume. Never use it for a volume that may have data.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
 
     /// Says whether the backend is attaching, detaching or resizing the volume. The service waits
-    /// until it is no longer busy.
+    /// until it is no longer busy. `false` leaves a [pending](Self::pending) volume pending.
     #[must_use]
     pub fn busy(mut self, is_busy: bool) -> Self {
-        self.is_busy = is_busy;
+        self.is_busy |= is_busy;
         self
     }
 

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
+mod array;
+mod caution;
 mod cloud;
 mod creation;
 mod optional;

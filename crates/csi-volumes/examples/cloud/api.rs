@@ -1,5 +1,7 @@
 //! The HTTP client for the cloud.
 
+use std::time::Duration;
+
 pub(crate) use reqwest::Method;
 use serde_json::Value;
 use tonic::Status;
@@ -26,7 +28,7 @@ pub(crate) struct Cloud {
 }
 
 impl Cloud {
-    /// It needs neither a timeout nor retries: the service cancels what hangs, and Kubernetes retries.
+    /// Kubernetes retries. The timeout is for the Node service, whose calls nothing else cancels.
     pub(crate) async fn send<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,
@@ -44,7 +46,7 @@ impl Cloud {
         let request = self.http.request(method.clone(), url).bearer_auth(token);
         let request = if method == Method::GET { request.query(data) } else { request.json(data) };
         let lost = |error| Status::unavailable(format!("{:#}", anyhow::Error::new(error)));
-        let response = request.send().await.map_err(lost)?;
+        let response = request.timeout(Duration::from_secs(90)).send().await.map_err(lost)?;
         match response.status().as_u16() {
             200..300 => response.json().await.map_err(lost),
             // This cloud uses 403 for quotas and for the attach limit.

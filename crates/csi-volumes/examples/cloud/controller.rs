@@ -49,7 +49,7 @@ struct Page {
 fn volume(item: Item) -> Volume {
     let volume = match &*item.status {
         "creating" | "deleting" => Volume::pending(item.id),
-        "error" => Volume::failed(item.id, "the cloud reports an error"),
+        "error" => Volume::failed(item.id, "the cloud could not create it"),
         // The others are attaching, detaching and resizing.
         status => Volume::finished(item.id, item.size).busy(status != "available"),
     };

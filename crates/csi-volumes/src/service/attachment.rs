@@ -1,7 +1,6 @@
 //! ControllerPublishVolume and ControllerUnpublishVolume.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::{
@@ -9,21 +8,31 @@ use csi_identity::proto::csi::v1::{
     ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse,
 };
 use csi_identity::{Lock, Locks};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::objects::usable;
+use super::objects::{Object, State, usable};
+use super::outcome::{is_final, is_refusal};
 use super::{ControllerService, implemented};
 use crate::{Access, Call, Volume, Volumes};
 
 type Context = HashMap<String, String>;
+
+/// How long a node waits for an attach or detach whose call has ended.
+const LONGEST_CHANGE: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
 pub(super) struct Attachments {
     volumes: Locks,
     /// On a node, or on a volume and a node.
     nodes: Locks,
-    /// Whether `attach_volume` has ever returned a publish context.
-    has_context: AtomicBool,
+    /// By node: the volume whose attach or detach the backend may still work on, and since when.
+    unsettled: Mutex<HashMap<String, (String, Instant)>>,
+    /// Whether `attach_volume` has ever returned a publish context. None until it has succeeded.
+    has_context: Mutex<Option<bool>>,
+    /// The volume and node of each attach with an unknown outcome, unless the storage is remote.
+    unknown: Mutex<HashSet<[String; 2]>>,
 }
 
 impl<V: Volumes> ControllerService<V> {
@@ -87,14 +96,17 @@ impl<V: Volumes> ControllerService<V> {
                 }
             };
             let confirm = async { self.wait_for_node(id, node, false, call).await.map(drop) };
-            self.change("detach_volume", id, call, work, confirm).await?;
+            self.occupy(node, id, self.change("detach_volume", id, call, work, confirm)).await?;
+            self.attachments.unknown.lock().remove(&[id.clone(), node.clone()]);
         }
         Ok(ControllerUnpublishVolumeResponse {})
     }
 
     /// Fails with FAILED_PRECONDITION if the volume is attached.
     pub(super) async fn check_detached(&self, volume: &Volume, call: &Call) -> Result<(), Status> {
-        if self.attachment.is_none() {
+        // No caller has its ID, and the driver may be unable to look at it.
+        let is_hidden = volume.state() == State::Unfinished && volume.nodes.is_none();
+        if self.attachment.is_none() || is_hidden && self.remote.is_none() {
             return Ok(());
         }
         let nodes = self.nodes_if_present(volume, call).await?;
@@ -112,7 +124,9 @@ impl<V: Volumes> ControllerService<V> {
     /// A volume that has just been deleted has no nodes.
     async fn nodes_if_present(&self, volume: &Volume, call: &Call) -> Result<Vec<String>, Status> {
         match self.nodes(volume, call).await {
-            Err(error) if error.code() == Code::NotFound => Ok(Vec::new()),
+            Err(error) if error.code() == Code::NotFound => {
+                Volume::find(self, &volume.id, call).await?.map_or(Ok(Vec::new()), |_| Err(error))
+            }
             nodes => nodes,
         }
     }
@@ -127,21 +141,25 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<Context, Status> {
         let work = implemented(&self.attachment)?.attach_volume(volume, node, access, call);
-        let has_context = &self.attachments.has_context;
-        match self.supervisor.change("attach_volume", &volume.id, call, work).await {
+        let result = self.supervisor.change("attach_volume", &volume.id, call, work).await;
+        let (pair, mut unknown) =
+            ([volume.id.clone(), node.to_owned()], self.attachments.unknown.lock());
+        let mut has_context = self.attachments.has_context.lock();
+        match result {
             Ok(context) => {
-                has_context.fetch_or(!context.is_empty(), Ordering::Relaxed);
+                unknown.remove(&pair);
+                *has_context.get_or_insert(false) |= !context.is_empty();
                 Ok(context)
             }
             // The code means that another node has the volume, but it is this node.
-            Err(error)
-                if is_repeated
-                    && error.code() == Code::FailedPrecondition
-                    && !has_context.load(Ordering::Relaxed) =>
-            {
-                Ok(Context::new())
+            Err(error) if is_repeated && error.code() == Code::FailedPrecondition => {
+                let needs_context = has_context.unwrap_or(!unknown.contains(&pair));
+                if needs_context { Err(error) } else { Ok(Context::new()) }
             }
-            Err(error) => Err(error),
+            Err(error) => {
+                unknown.extend((!is_refusal(&error)).then_some(pair));
+                Err(error)
+            }
         }
     }
 
@@ -162,7 +180,8 @@ impl<V: Volumes> ControllerService<V> {
                 attached = self.wait_for_node(id, node, true, call).await?;
                 Ok(())
             };
-            returned = self.change("attach_volume", id, call, work, confirm).await?;
+            let change = self.change("attach_volume", id, call, work, confirm);
+            returned = self.occupy(node, id, change).await?;
             volume = with_context(usable(id, attached)?, call);
         }
         let lookup = driver.publish_context(&volume, node, access, call);
@@ -215,15 +234,57 @@ impl<V: Volumes> ControllerService<V> {
             Some(_) if is_parallel => volumes.share(id, call.patience()).await?,
             _ => volumes.lock(id, call.patience()).await?,
         };
-        let subject = match &self.remote {
-            Some(remote) if remote.has_one_call_per_node && !node.is_empty() => {
-                // The node stays free for other volumes meanwhile.
-                self.doubts.wait(id, call).await?;
-                format!("node {node}")
-            }
-            _ => format!("{id} and node {node}"),
-        };
-        Ok([unchanged, volume, nodes.lock(&subject, call.patience()).await?])
+        if !self.has_one_call_per_node() || node.is_empty() {
+            let pair = nodes.lock(&format!("{id} and node {node}"), call.patience()).await?;
+            return Ok([unchanged, volume, pair]);
+        }
+        // The node stays free for other volumes meanwhile.
+        self.doubts.wait(id, call).await?;
+        let turn = nodes.lock(&format!("node {node}"), call.patience()).await?;
+        self.wait_until_settled(node, call).await?;
+        Ok([unchanged, volume, turn])
+    }
+
+    fn has_one_call_per_node(&self) -> bool {
+        self.remote.as_ref().is_some_and(|remote| remote.has_one_call_per_node)
+    }
+
+    /// Runs an attach or detach, which can go on in the backend after its call has ended.
+    async fn occupy<R>(
+        &self,
+        node: &str,
+        id: &str,
+        change: impl Future<Output = Result<R, Status>>,
+    ) -> Result<R, Status> {
+        if !self.has_one_call_per_node() {
+            return change.await;
+        }
+        let unsettled = &self.attachments.unsettled;
+        let note = || unsettled.lock().insert(node.to_owned(), (id.to_owned(), Instant::now()));
+        // In case of a panic.
+        note();
+        let result = change.await;
+        if result.as_ref().err().is_none_or(is_refusal) {
+            unsettled.lock().remove(node);
+        } else {
+            note();
+        }
+        result
+    }
+
+    /// Waits for the end of the last change on a node. One stuck volume must not block it for good.
+    async fn wait_until_settled(&self, node: &str, call: &Call) -> Result<(), Status> {
+        let unsettled = &self.attachments.unsettled;
+        let last = unsettled.lock().get(node).cloned();
+        if let Some((id, _)) = last.filter(|(_, since)| since.elapsed() < LONGEST_CHANGE)
+            && let Err(error) = self.current::<Volume>(&id, call).await
+            // The secrets of this call may not be for that volume.
+            && !is_final(&error)
+        {
+            return Err(Status::aborted(format!("waiting for node {node}: {}", error.message())));
+        }
+        unsettled.lock().remove(node);
+        Ok(())
     }
 }
 

@@ -10,12 +10,14 @@ use tonic::{Code, Status};
 
 use super::ControllerService;
 use super::names::{History, Key, Record};
-use super::objects::{Object, State};
+use super::objects::{Object, State, failure};
 use super::outcome::{is_final, undone};
 use crate::{Call, Volumes};
 
 /// How long a new object may be missing in lookups, even if the driver declares less lag.
 const SHORTEST_TRUST: Duration = Duration::from_secs(30);
+/// An unfinished object that the driver cannot continue may be dead. Each replacement gets twice as long.
+const FIRST_WAIT: Duration = Duration::from_secs(300);
 
 /// What the caller asks for.
 #[tonic::async_trait]
@@ -60,15 +62,23 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
 
     /// Returns the object with the name, created or failed. After a final error, there is none.
     pub(super) async fn obtain(&mut self, order: &mut dyn Order<T>) -> Result<T, Status> {
-        self.remove_doomed().await?;
-        let unfinished = match self.look(order).await.map_err(|error| self.unknown(error))? {
-            Some(found) if found.state() != State::Unfinished => return Ok(found),
-            unfinished => unfinished,
+        self.remove_duplicate().await?;
+        let found = self.look(order).await.map_err(|error| self.unknown(error))?;
+        let unfinished = match (found, self.record.last_error.take()) {
+            (None, Some(error)) => return Err(self.give_up(error)),
+            (None, None) if self.record.is_awaited => {
+                let id = self.record.former_id.as_deref().unwrap_or_default();
+                return Err(failure::<T>(id, "it has vanished before it was ready"));
+            }
+            (Some(found), _) if found.state() != State::Unfinished => return Ok(found),
+            (Some(found), _) if self.record.waits_until.is_some() => {
+                let reason = format!("{} {} was not finished in time", T::KIND, found.id());
+                return Err(self.discard(found.id(), Status::aborted(reason)).await);
+            }
+            (unfinished, _) => unfinished,
         };
         let unfinished_id = unfinished.as_ref().map(|it| it.id().to_owned());
-        if self.record.history == History::Unknown {
-            self.record.history = History::New;
-        }
+        self.record.was_requested = true;
         let created = match order.create(unfinished, self.record.token(&self.key)).await {
             Err(error) if is_final(&error) => return Err(self.clean_up(order, error).await),
             created => created?,
@@ -86,18 +96,27 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
         self.record.history
     }
 
-    /// The caller gets the ID.
-    pub(super) fn deliver(&mut self) {
-        self.record.history = History::Returned;
+    /// The response has the ID. After the deadline, the caller may not get it.
+    pub(super) fn deliver(&mut self, is_ready: bool) {
+        if !self.call.time_left().is_zero() {
+            (self.record.history, self.record.is_awaited) = (History::Returned, !is_ready);
+        } else if self.record.history == History::New {
+            self.record.history = History::Unknown;
+        }
     }
 
     /// Deletes the object. Returns `error` if that has worked, and a transient error otherwise.
     pub(super) async fn discard(&mut self, id: &str, error: Status) -> Status {
-        self.record.doomed = Some((id.to_owned(), Some(error.clone())));
-        let error = self.remove_doomed().await.err().unwrap_or(error);
-        // Only remote storage deletes in the background. Otherwise the next attempt may as well succeed.
-        self.record.doomed.take_if(|_| self.service.remote.is_none());
-        error
+        if self.record.history == History::Returned {
+            return undone(error, None);
+        }
+        match self.remove(id).await {
+            Ok(()) => {
+                self.record.forget();
+                error
+            }
+            Err(cause) => self.postpone(error, cause),
+        }
     }
 
     /// Finds the object by the ID that we remember, or else by its name.
@@ -127,7 +146,7 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
             if is_unfinished && record.history == History::Unknown {
                 record.history = History::New;
             }
-            !(found.is_busy() || is_unfinished && record.must_wait)
+            !(found.is_busy() || is_unfinished && record.must_wait())
         };
         service.doubts.wait(id, call).await?;
         let mut found = T::find(service, id, call).await?;
@@ -150,6 +169,10 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
         if id.is_empty() {
             return Err(Status::internal(format!("the driver has created a {kind} without an ID")));
         }
+        self.service.names.release(kind, &id);
+        if self.record.history == History::Unknown {
+            self.record.history = History::New;
+        }
         if let Some(earlier) = unfinished_id.filter(|earlier| *earlier != id) {
             tracing::warn!(
                 earlier,
@@ -159,9 +182,10 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
             );
             // The earlier one will be ready first.
             let duplicate = if is_created { earlier } else { std::mem::replace(&mut id, earlier) };
-            (self.record.id, self.record.must_wait) = (Some(id.clone()), !is_created);
-            self.record.doomed = Some((duplicate, None));
-            self.remove_doomed().await?;
+            let wait = FIRST_WAIT * (1 << self.record.used_tokens.min(10));
+            self.record.waits_until = (!is_created).then(|| Instant::now() + wait);
+            (self.record.id, self.record.duplicate) = (Some(id.clone()), Some(duplicate));
+            self.remove_duplicate().await?;
         }
         self.record.id = Some(id.clone());
         if !is_resumed && (is_remote || !is_created && self.expected_id.is_none()) {
@@ -177,7 +201,7 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
             ));
             return Err(self.discard(&id, error).await);
         }
-        if !(is_remote || created.is_busy() || self.record.must_wait) {
+        if !(is_remote || created.is_busy() || self.record.must_wait()) {
             return Ok(created);
         }
         if is_resumed {
@@ -191,40 +215,42 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
     /// Deletes what a failed creation has left. A complete object stays for the next attempt.
     async fn clean_up(&mut self, order: &mut dyn Order<T>, error: Status) -> Status {
         match self.look(order).await {
-            Ok(None) => {
-                self.record.history = History::Unknown;
-                self.record.used_tokens += u32::from(error.code() == Code::AlreadyExists);
-                error
-            }
+            Ok(None) => self.give_up(error),
             Ok(Some(found)) if found.state() == State::Created => undone(error, None),
             Ok(Some(found)) => self.discard(found.id(), error).await,
-            Err(cause) => undone(error, Some(cause)),
+            Err(cause) => self.postpone(error, cause),
         }
     }
 
-    /// Fails with the error for which the object was deleted, if there is one.
-    async fn remove_doomed(&mut self) -> Result<(), Status> {
-        let Some((id, error)) = self.record.doomed.clone() else { return Ok(()) };
-        let removed = async {
-            self.lock(&id)?;
-            self.service.remove::<T>(&id, self.call).await
-        };
-        if let Err(cause) = removed.await {
-            return Err(match error {
-                Some(error) => undone(error, Some(cause)),
-                None => undone(cause, None),
-            });
-        }
-        self.record.doomed = None;
-        if self.record.id == Some(id) {
-            self.record.forget();
-        }
-        error.map_or(Ok(()), Err)
+    /// The error of an attempt that has left nothing.
+    fn give_up(&mut self, error: Status) -> Status {
+        self.record.was_requested = false;
+        self.record.used_tokens += u32::from(error.code() == Code::AlreadyExists);
+        error
+    }
+
+    /// The error of an attempt that may have left something. A later call returns `error` itself.
+    fn postpone(&mut self, error: Status, cause: Status) -> Status {
+        // Only remote storage needs time for that. Otherwise the next attempt may as well succeed.
+        self.record.last_error = self.service.remote.as_ref().map(|_| error.clone());
+        undone(error, Some(cause))
+    }
+
+    async fn remove_duplicate(&mut self) -> Result<(), Status> {
+        let Some(id) = self.record.duplicate.clone() else { return Ok(()) };
+        self.remove(&id).await.map_err(|cause| undone(cause, None))?;
+        self.record.duplicate = None;
+        Ok(())
+    }
+
+    async fn remove(&mut self, id: &str) -> Result<(), Status> {
+        self.lock(id)?;
+        self.service.remove::<T>(id, self.call).await
     }
 
     /// The error of a call that cannot find out whether an earlier attempt has left something.
     fn unknown(&self, error: Status) -> Status {
-        let has_begun = self.record.id.is_some() || self.record.history == History::New;
+        let has_begun = self.record.id.is_some() || self.record.was_requested;
         match error.code() {
             // No attempt can have got past this error.
             Code::InvalidArgument | Code::FailedPrecondition if !has_begun => error,

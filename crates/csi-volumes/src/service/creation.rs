@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use super::ControllerService;
 use super::attempt::{Attempt, Order};
 use super::names::History;
-use super::objects::{Object, State, failure, unconfirmed};
+use super::objects::{Object, State, failure};
 use super::outcome::{is_final, undone};
 use crate::kind::{Range, smallest};
 use crate::{Access, Call, NewVolume, Origin, Volume, Volumes};
@@ -42,7 +42,8 @@ impl<V: Volumes> ControllerService<V> {
         }
         let completed = async {
             order.grow_copy(&mut volume, history).await?;
-            if !attempt.has_created {
+            // For a known idempotency token, a backend returns the volume of an earlier request.
+            if !attempt.has_created || self.remote.is_some() {
                 order.check_same(&volume).await?;
             }
             if attributes.is_empty() {
@@ -51,12 +52,13 @@ impl<V: Volumes> ControllerService<V> {
             self.set_attributes(&volume, &attributes, call).await
         };
         match completed.await {
-            Ok(()) => attempt.deliver(),
-            Err(error) if !is_final(&error) => return Err(error),
+            Ok(()) => attempt.deliver(true),
+            Err(error) if !is_final(&error) || error.code() == Code::AlreadyExists => {
+                return Err(error);
+            }
             Err(error) if history == History::New => {
                 return Err(attempt.discard(&volume.id, error).await);
             }
-            Err(error) if error.code() == Code::AlreadyExists => return Err(error),
             Err(error) => return Err(undone(error, None)),
         }
         volume.context.extend(self.driver.volume_context(&order.new));
@@ -99,33 +101,42 @@ impl<'a, V: Volumes> VolumeOrder<'a, V> {
         let Self { service, call, new, range, .. } = self;
         let is_our_copy = new.origin != Origin::Empty
             && volume.origin.as_ref().is_none_or(|origin| *origin == new.origin)
+            && !self.is_elsewhere(volume)
             && match history {
                 History::New => true,
                 History::Unknown => service.remote.is_some(),
                 History::Returned => false,
             };
-        if is_our_copy && range.needs_more_than(volume.size) && service.expansion.is_some() {
-            volume.size =
-                service.grow(volume, service.kind.size(*range, volume.size)?, call).await?;
+        if !(is_our_copy && range.needs_more_than(volume.size) && service.expansion.is_some()) {
+            return Ok(());
         }
+        match service.check_detached(volume, call).await {
+            // It is in use, so its creation has ended long ago.
+            Err(error) if error.code() == Code::FailedPrecondition => return Ok(()),
+            checked => checked?,
+        }
+        volume.size = service.grow(volume, service.kind.size(*range, volume.size)?, call).await?;
         Ok(())
+    }
+
+    fn is_elsewhere(&self, volume: &Volume) -> bool {
+        let is_wanted = |has| self.requisite.iter().any(|needs| overlap(has, needs));
+        !(self.requisite.is_empty()
+            || volume.topologies.is_empty()
+            || volume.topologies.iter().any(is_wanted))
     }
 
     /// Fails with ALREADY_EXISTS unless this is a repeated call.
     async fn check_same(&self, volume: &Volume) -> Result<(), Status> {
-        let Self { service, call, new, range, requisite } = self;
-        let is_elsewhere = !requisite.is_empty()
-            && !volume.topologies.is_empty()
-            && !volume
-                .topologies
-                .iter()
-                .any(|has| requisite.iter().any(|needs| overlap(has, needs)));
+        let Self { service, call, new, range, .. } = self;
         let difference = match service.check_access(&new.access, Some(volume), call).await {
             _ if !range.allows(volume.size) => format!("another size: {} bytes", volume.size),
             _ if volume.origin.as_ref().is_some_and(|it| *it != new.origin) => {
                 "another source".to_owned()
             }
-            _ if is_elsewhere => format!("another topology: {:?}", volume.topologies[0].segments),
+            _ if self.is_elsewhere(volume) => {
+                format!("another topology: {:?}", volume.topologies[0].segments)
+            }
             Err(refusal) if refusal.code() == Code::InvalidArgument => {
                 format!("other capabilities: {}", refusal.message())
             }
@@ -175,7 +186,7 @@ impl<V: Volumes> Order<Volume> for VolumeOrder<'_, V> {
                 ("restore_snapshot", driver.restore(new, &snapshot, call))
             }
         };
-        service.change(method, &new.name, call, work, unconfirmed()).await
+        service.creation(method, &new.name, call, work).await
     }
 }
 

@@ -1,5 +1,6 @@
 //! The changes that lookups may not show yet, because the backend lags.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,8 +11,8 @@ use crate::Call;
 
 pub(super) struct Doubts {
     pub(super) lag: Duration,
-    /// An earlier process may have changed anything until then.
-    start: Instant,
+    /// Another process may have changed anything until then, such as the leader of a standby replica.
+    first_call: OnceLock<Instant>,
     /// The name or ID and the time of each change with an unknown outcome.
     changes: Mutex<Vec<(String, Instant)>>,
 }
@@ -26,7 +27,7 @@ pub(super) struct Doubt<'a> {
 
 impl Doubts {
     pub(super) fn new(lag: Duration) -> Self {
-        Self { lag, start: Instant::now(), changes: Mutex::default() }
+        Self { lag, first_call: OnceLock::new(), changes: Mutex::default() }
     }
 
     pub(super) fn begin<'a>(&'a self, subject: &'a str) -> Doubt<'a> {
@@ -36,7 +37,8 @@ impl Doubts {
     /// Waits until lookups of this name or ID can be trusted.
     pub(super) async fn wait(&self, subject: &str, call: &Call) -> Result<(), Status> {
         let last = self.changes.lock().iter().filter(|it| it.0 == subject).map(|it| it.1).max();
-        let wait = self.lag.saturating_sub(last.unwrap_or(self.start).elapsed());
+        let first_call = *self.first_call.get_or_init(Instant::now);
+        let wait = self.lag.saturating_sub(last.unwrap_or(first_call).elapsed());
         if wait.is_zero() {
             return Ok(());
         }

@@ -23,10 +23,16 @@ pub(super) struct Record {
     /// When the driver has returned `id`, as long as no lookup has shown it.
     pub(super) unseen_since: Option<Instant>,
     pub(super) history: History,
-    /// Whether the driver would create a second object if it got the unfinished one.
-    pub(super) must_wait: bool,
-    /// An object that has to be deleted, and the error to return after that.
-    pub(super) doomed: Option<(String, Option<Status>)>,
+    /// Whether the driver was asked to create the object.
+    pub(super) was_requested: bool,
+    /// The driver would create a second object if it got the unfinished one, so we wait until then.
+    pub(super) waits_until: Option<Instant>,
+    /// A second object that the driver has created for the name, and that has to be deleted.
+    pub(super) duplicate: Option<String>,
+    /// The error to return when the object is gone. It is no reason to delete anything.
+    pub(super) last_error: Option<Status>,
+    /// Whether a caller has the ID and waits for this very object to become ready.
+    pub(super) is_awaited: bool,
     /// The last object that had the name. A stale list may still show it.
     pub(super) former_id: Option<String>,
     /// The number of idempotency tokens that are used up.
@@ -38,7 +44,7 @@ pub(super) struct Record {
 pub(super) enum History {
     #[default]
     Unknown,
-    /// Surely not, so DeleteVolume or DeleteSnapshot will never come.
+    /// Surely not: this process has created the object, or has seen it unfinished.
     New,
     Returned,
 }
@@ -57,13 +63,35 @@ impl Names {
         }
         names.insert(key, (Instant::now(), record));
     }
+
+    /// The ID no longer belongs to any remembered name. Some backends give it to the next object.
+    pub(super) fn release(&self, kind: &str, id: &str) {
+        let is_id = |known: &Option<String>| known.as_deref() == Some(id);
+        for (_, (_, record)) in self.0.lock().iter_mut().filter(|(key, _)| key.0 == kind) {
+            record.duplicate.take_if(|duplicate| duplicate == id);
+            if is_id(&record.id) {
+                record.forget();
+            }
+            record.is_awaited &= !is_id(&record.former_id);
+        }
+    }
 }
 
 impl Record {
     /// The object no longer exists.
     pub(super) fn forget(&mut self) {
-        let (former_id, used_tokens) = (self.id.take(), self.used_tokens + 1);
-        *self = Self { former_id, used_tokens, doomed: self.doomed.take(), ..Self::default() };
+        *self = Self {
+            former_id: self.id.take(),
+            used_tokens: self.used_tokens + 1,
+            duplicate: self.duplicate.take(),
+            last_error: self.last_error.take(),
+            is_awaited: self.is_awaited,
+            ..Self::default()
+        };
+    }
+
+    pub(super) fn must_wait(&self) -> bool {
+        self.waits_until.is_some_and(|end| Instant::now() < end)
     }
 
     /// A new process starts with the first token again. The backend then returns the deleted objects

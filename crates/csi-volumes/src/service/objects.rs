@@ -11,6 +11,7 @@ use crate::{Call, Snapshot, Volume, Volumes};
 #[tonic::async_trait]
 pub(super) trait Object: Clone + Send + Sync + 'static {
     const KIND: &str;
+    const CAN_BE_ATTACHED: bool;
 
     fn id(&self) -> &str;
     fn state(&self) -> State<'_>;
@@ -109,9 +110,34 @@ impl<V: Volumes> ControllerService<V> {
         result
     }
 
+    /// Runs a method of the driver that creates something.
+    pub(super) async fn creation<T>(
+        &self,
+        method: &str,
+        name: &str,
+        call: &Call,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let result = self.change(method, name, call, work, unconfirmed()).await;
+        // Even a refusal can come from an operation that has left a failed object.
+        result.inspect_err(|_| drop(self.doubts.begin(name)))
+    }
+
+    /// DeleteVolume and DeleteSnapshot.
+    pub(super) async fn delete_by_id<T: Object>(
+        &self,
+        id: &str,
+        call: &Call,
+    ) -> Result<(), Status> {
+        let _lock = self.declared.locks.try_lock(id)?;
+        self.remove::<T>(id, call).await?;
+        self.names.release(T::KIND, id);
+        Ok(())
+    }
+
     /// Deletes an object unless it is in use. Succeeds if it does not exist.
     pub(super) async fn remove<T: Object>(&self, id: &str, call: &Call) -> Result<(), Status> {
-        let is_guarded = self.remote.is_some() || self.attachment.is_some();
+        let is_guarded = self.remote.is_some() || T::CAN_BE_ATTACHED && self.attachment.is_some();
         match self.current::<T>(id, call).await {
             Ok(None) => return Ok(()),
             Ok(Some(found)) => found.check_unused(self, call).await?,
@@ -156,6 +182,7 @@ fn state(is_created: bool, failure: Option<&str>) -> State<'_> {
 #[tonic::async_trait]
 impl Object for Volume {
     const KIND: &str = "volume";
+    const CAN_BE_ATTACHED: bool = true;
 
     fn id(&self) -> &str {
         &self.id
@@ -200,6 +227,7 @@ impl Object for Volume {
 #[tonic::async_trait]
 impl Object for Snapshot {
     const KIND: &str = "snapshot";
+    const CAN_BE_ATTACHED: bool = false;
 
     fn id(&self) -> &str {
         &self.id

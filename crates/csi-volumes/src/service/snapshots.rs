@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::attempt::{Attempt, Order};
 use super::names::History;
-use super::objects::{Object, State, failure, unconfirmed, usable};
+use super::objects::{Object, State, failure, usable};
 use super::{ControllerService, implemented};
 use crate::pages::page;
 use crate::parameters::parse;
@@ -37,7 +37,9 @@ impl<V: Volumes> ControllerService<V> {
         };
         match (error, attempt.history()) {
             (None, _) => {}
-            (Some(error), History::New) => return Err(attempt.discard(&snapshot.id, error).await),
+            (Some(error), History::New) if !snapshot.is_cut() => {
+                return Err(attempt.discard(&snapshot.id, error).await);
+            }
             // It must stay if a caller has its ID, and would leak otherwise. So the caller gets the
             // ID now, and the error when it asks again.
             (Some(_), History::Unknown) if !snapshot.is_cut() => {
@@ -45,7 +47,7 @@ impl<V: Volumes> ControllerService<V> {
             }
             (Some(error), _) => return Err(error),
         }
-        attempt.deliver();
+        attempt.deliver(snapshot.is_finished);
         Ok(CreateSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
@@ -54,8 +56,7 @@ impl<V: Volumes> ControllerService<V> {
         request: DeleteSnapshotRequest,
         call: &Call,
     ) -> Result<DeleteSnapshotResponse, Status> {
-        let _lock = self.declared.locks.try_lock(&request.snapshot_id)?;
-        self.remove::<Snapshot>(&request.snapshot_id, call).await?;
+        self.delete_by_id::<Snapshot>(&request.snapshot_id, call).await?;
         Ok(DeleteSnapshotResponse {})
     }
 
@@ -136,7 +137,7 @@ impl<V: Snapshots> Order<Snapshot> for SnapshotOrder<'_, V> {
         (new.unfinished, new.idempotency_token) = (unfinished, token);
         let volume = service.volume(source, call).await?;
         let work = service.driver.create_snapshot(new, &volume, call);
-        service.change("create_snapshot", &new.name, call, work, unconfirmed()).await
+        service.creation("create_snapshot", &new.name, call, work).await
     }
 }
 

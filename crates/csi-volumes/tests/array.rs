@@ -1,0 +1,278 @@
+//! A driver with delays, for tests with simulated time, and calls to it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use csi_identity::proto::csi::v1::controller_server::Controller;
+use csi_volumes::{
+    Access, Attachment, Call, Expansion, NewSnapshot, NewVolume, Remote, Snapshot, Snapshots,
+    Volume, VolumeList, Volumes,
+};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tonic::Request;
+
+use super::*;
+
+pub(crate) const HOUR: Duration = Duration::from_secs(3600);
+
+/// The ID of a volume is `POOL/NAME`. A creation takes two steps if the class has `steps`.
+#[derive(Clone, Default)]
+pub(crate) struct Array(pub(crate) Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) volumes: BTreeMap<String, Volume>,
+    pub(crate) snapshot: Option<Snapshot>,
+    /// How long the next calls of a method take.
+    delays: HashMap<&'static str, Duration>,
+    pub(crate) is_uninterrupted: bool,
+    pub(crate) attach_context: HashMap<String, String>,
+    /// By name, if the backend chooses the lowest free number as the ID.
+    pub(crate) ids: Option<HashMap<String, String>>,
+    /// Whether a new volume is unfinished, whatever the driver was given.
+    pub(crate) starts_unfinished: bool,
+    /// Whether an attach leaves the volume busy.
+    pub(crate) attaches_slowly: bool,
+    /// For the next attaches, after they have worked.
+    pub(crate) attach_errors: Vec<Status>,
+    /// What the next creation returns, although it leaves a failed volume a second later.
+    pub(crate) creation_error: Option<Status>,
+    pub(crate) calls: Vec<&'static str>,
+}
+
+pub(crate) type Class = HashMap<String, String>;
+
+impl Array {
+    /// With the volume `fast/a`.
+    pub(crate) fn with_volume() -> Self {
+        let (array, zone) =
+            (Self::default(), Topology { segments: [("zone".into(), "a".into())].into() });
+        let volume = Volume::finished("fast/a", 32 << 20).nodes([""; 0]).topologies([zone]);
+        array.0.lock().volumes.insert("fast/a".into(), volume);
+        array
+    }
+
+    pub(crate) fn service(&self) -> ControllerService<Self> {
+        let kind = Kind::disk(["ext4"]).multi_node();
+        ControllerService::new(self.clone(), kind)
+            .attachment()
+            .expansion()
+            .snapshots()
+            .volume_list()
+    }
+
+    pub(crate) fn remote(&self) -> ControllerService<Self> {
+        self.service().remote(Remote::default().lag(Duration::ZERO))
+    }
+
+    pub(crate) fn delay(&self, method: &'static str, time: Duration) {
+        self.0.lock().delays.insert(method, time);
+    }
+
+    pub(crate) fn count(&self, method: &str) -> usize {
+        self.0.lock().calls.iter().filter(|it| **it == method).count()
+    }
+
+    async fn enter(&self, method: &'static str, call: &Call) {
+        self.0.lock().calls.push(method);
+        let wait = sleep(self.0.lock().delays.get(method).copied().unwrap_or_default());
+        let is_uninterrupted = self.0.lock().is_uninterrupted;
+        if is_uninterrupted { call.uninterrupted(wait).await } else { wait.await }
+    }
+
+    fn edit(&self, volume: &Volume, change: impl FnOnce(&mut Volume)) {
+        change(self.0.lock().volumes.get_mut(&volume.id).unwrap());
+    }
+}
+
+#[tonic::async_trait]
+impl Volumes for Array {
+    type Parameters = Class;
+
+    async fn volume_id_for(
+        &self,
+        new: &NewVolume<Class>,
+        _: &Call,
+    ) -> Result<Option<String>, Status> {
+        match &self.0.lock().ids {
+            Some(ids) => Ok(ids.get(&new.name).cloned()),
+            None => Ok(Some(format!("{}/{}", new.parameters["pool"], new.name))),
+        }
+    }
+
+    async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status> {
+        self.enter("find", call).await;
+        Ok(self.0.lock().volumes.get(id).cloned())
+    }
+
+    async fn create_volume(&self, new: &NewVolume<Class>, call: &Call) -> Result<Volume, Status> {
+        let mut id = self.volume_id_for(new, call).await?.unwrap_or_default();
+        if let Some(error) = self.0.lock().creation_error.take() {
+            let array = self.clone();
+            tokio::spawn(async move {
+                sleep(Duration::from_secs(1)).await;
+                array.0.lock().volumes.insert(id.clone(), Volume::failed(id, "").nodes([""; 0]));
+            });
+            return Err(error);
+        }
+        let State { volumes, ids, starts_unfinished, .. } = &mut *self.0.lock();
+        if let Some(ids) = ids {
+            id = (1..99).map(|it| it.to_string()).find(|id| !volumes.contains_key(id)).unwrap();
+            ids.entry(new.name.clone()).or_insert(id.clone());
+        }
+        let is_last = new.unfinished.is_some() || !new.parameters.contains_key("steps");
+        let volume = if is_last && !*starts_unfinished {
+            Volume::finished(&id, new.size).nodes([""; 0])
+        } else {
+            Volume::unfinished(&id)
+        };
+        volumes.insert(id, volume.clone());
+        Ok(volume)
+    }
+
+    async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
+        let State { volumes, ids, .. } = &mut *self.0.lock();
+        volumes.remove(id);
+        ids.iter_mut().for_each(|ids| ids.retain(|_, known| known != id));
+        Ok(())
+    }
+
+    fn volume_context(&self, new: &NewVolume<Class>) -> Class {
+        map("pool", &new.parameters["pool"])
+    }
+}
+
+#[tonic::async_trait]
+impl Attachment for Array {
+    async fn attach_volume(
+        &self,
+        volume: &Volume,
+        node: &str,
+        _: &Access,
+        call: &Call,
+    ) -> Result<Class, Status> {
+        self.enter("attach", call).await;
+        self.edit(volume, |it| it.nodes.get_or_insert_default().push(node.into()));
+        let is_busy = self.0.lock().attaches_slowly;
+        self.edit(volume, |it| *it = it.clone().busy(is_busy));
+        let mut state = self.0.lock();
+        state.attach_errors.pop().map_or(Ok(state.attach_context.clone()), Err)
+    }
+
+    async fn attached_nodes(&self, _: &Volume, _: &Call) -> Result<Vec<String>, Status> {
+        Err(Status::not_found("no such server"))
+    }
+
+    async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
+        self.enter("detach", call).await;
+        self.edit(volume, |it| it.nodes.get_or_insert_default().retain(|it| it != node));
+        Ok(())
+    }
+
+    async fn publish_context(
+        &self,
+        volume: &Volume,
+        _: &str,
+        _: &Access,
+        call: &Call,
+    ) -> Result<Class, Status> {
+        let mut context = volume.context.clone();
+        context.insert("seconds".into(), call.time_left().as_secs().to_string());
+        Ok(context)
+    }
+}
+
+#[tonic::async_trait]
+impl Expansion for Array {
+    async fn expand_volume(&self, volume: &Volume, size: u64, _: &Call) -> Result<u64, Status> {
+        self.edit(volume, |it| it.size = size);
+        Ok(size)
+    }
+}
+
+#[tonic::async_trait]
+impl VolumeList for Array {
+    async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>, Status> {
+        self.enter("list", call).await;
+        Ok(self.0.lock().volumes.values().cloned().collect())
+    }
+}
+
+#[tonic::async_trait]
+impl Snapshots for Array {
+    type SnapshotParameters = ();
+
+    async fn find_snapshot(&self, _: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
+        Ok(self.0.lock().snapshot.clone())
+    }
+
+    async fn create_snapshot(
+        &self,
+        new: &NewSnapshot,
+        of: &Volume,
+        call: &Call,
+    ) -> Result<Snapshot, Status> {
+        self.enter("snapshot", call).await;
+        let snapshot = Snapshot::uploading(&new.name, &of.id, of.size, SystemTime::now());
+        Ok(self.0.lock().snapshot.insert(snapshot).clone())
+    }
+
+    async fn delete_snapshot(&self, _: &str, _: &Call) -> Result<(), Status> {
+        self.0.lock().snapshot = None;
+        Ok(())
+    }
+
+    async fn restore_snapshot(
+        &self,
+        new: &NewVolume<Class>,
+        _: &Snapshot,
+        call: &Call,
+    ) -> Result<Volume, Status> {
+        self.create_volume(new, call).await
+    }
+}
+
+pub(crate) fn within_15_s<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(Duration::from_secs(15));
+    request
+}
+
+pub(crate) fn in_pool(name: &str) -> CreateVolumeRequest {
+    CreateVolumeRequest { parameters: map("pool", "fast"), ..request(name) }
+}
+
+pub(crate) async fn attach(
+    service: &impl Controller,
+    id: &str,
+    node: &str,
+) -> Result<Class, Status> {
+    let message = ControllerPublishVolumeRequest {
+        volume_id: id.into(),
+        node_id: node.into(),
+        volume_capability: Some(used_as("", Mode::MultiNodeReaderOnly)),
+        volume_context: map("cache", "writeback"),
+        ..Default::default()
+    };
+    Ok(service.controller_publish_volume(within_15_s(message)).await?.into_inner().publish_context)
+}
+
+pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), Status> {
+    let (volume_id, node_id) = ("fast/a".into(), node.into());
+    let message = ControllerUnpublishVolumeRequest { volume_id, node_id, ..Default::default() };
+    service.controller_unpublish_volume(within_15_s(message)).await.map(drop)
+}
+
+pub(crate) async fn is_snapshot_ready(service: &impl Controller) -> Result<bool, Status> {
+    let (name, source_volume_id) = ("monday".into(), "fast/a".into());
+    let message = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
+    Ok(service
+        .create_snapshot(within_15_s(message))
+        .await?
+        .into_inner()
+        .snapshot
+        .unwrap()
+        .ready_to_use)
+}
