@@ -187,7 +187,7 @@ impl Replica {
                 let context = &self.context(controller, &driver, events.clone(), busy.clone());
                 match controller {
                     Controller::Attacher => {
-                        attacher::start(context, &mut watches, &self.unconfirmed)
+                        attacher::start(context, &mut watches, &self.unconfirmed);
                     }
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
                     Controller::Resizer => resizer::start(context, &mut watches),

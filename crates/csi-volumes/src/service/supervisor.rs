@@ -112,7 +112,7 @@ impl Supervisor {
             let text = format!("{what} has not returned for more than {}", format_duration(limit));
             tracing::warn!("a call is stuck: {text}");
             let _stuck = Stuck::report(reports, text, needs_restart);
-            pending().await
+            pending::<()>().await;
         }
     }
 }
