@@ -26,7 +26,7 @@ struct Args {
     offline: bool,
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_ansi(false).init();
     let Args { csi, cloud, lag, offline } = clap::Parser::parse();
