@@ -39,6 +39,8 @@ pub(crate) struct State {
     pub(crate) attach_errors: Vec<Status>,
     /// What the next creation returns, although it leaves a failed volume a second later.
     pub(crate) creation_error: Option<Status>,
+    /// Whether the search for a snapshot finds nothing.
+    pub(crate) has_stale_lists: bool,
     pub(crate) calls: Vec<&'static str>,
 }
 
@@ -204,6 +206,10 @@ impl VolumeList for Array {
 impl Snapshots for Array {
     type SnapshotParameters = ();
 
+    async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
+        Ok((!self.0.lock().has_stale_lists).then(|| name.to_owned()))
+    }
+
     async fn find_snapshot(&self, _: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
         Ok(self.0.lock().snapshot.clone())
     }
@@ -216,7 +222,7 @@ impl Snapshots for Array {
     ) -> Result<Snapshot, Status> {
         self.enter("snapshot", call).await;
         let snapshot = Snapshot::uploading(&new.name, &of.id, of.size, SystemTime::now());
-        Ok(self.0.lock().snapshot.insert(snapshot).clone())
+        Ok(self.0.lock().snapshot.get_or_insert(snapshot).clone())
     }
 
     async fn delete_snapshot(&self, _: &str, _: &Call) -> Result<(), Status> {

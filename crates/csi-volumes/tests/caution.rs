@@ -169,3 +169,14 @@ async fn a_pending_volume_without_other_work_is_not_created_again() {
     put(&array, Volume::pending("fast/a").busy(false));
     assert_fails(create(&array.remote(), in_pool("a")).await, Code::Aborted, "not yet created");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_snapshot_that_a_token_returns_may_be_known_and_stays() {
+    let array = Array::with_volume();
+    array.0.lock().has_stale_lists = true;
+    array.0.lock().snapshot = Some(Snapshot::failed("monday", "the bucket is full"));
+    let service = array.remote();
+    assert!(!is_snapshot_ready(&service).await.unwrap());
+    assert_fails(is_snapshot_ready(&service).await, Code::Internal, "the bucket is full");
+    assert!(array.0.lock().snapshot.is_some());
+}

@@ -170,7 +170,8 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
             return Err(Status::internal(format!("the driver has created a {kind} without an ID")));
         }
         self.service.names.release(kind, &id);
-        if self.record.history == History::Unknown {
+        // For a known idempotency token, a backend returns what an earlier process has handed out.
+        if self.record.history == History::Unknown && !(is_remote && T::CAN_FAIL_LATE) {
             self.record.history = History::New;
         }
         if let Some(earlier) = unfinished_id.filter(|earlier| *earlier != id) {

@@ -12,6 +12,8 @@ use crate::{Call, Snapshot, Volume, Volumes};
 pub(super) trait Object: Clone + Send + Sync + 'static {
     const KIND: &str;
     const CAN_BE_ATTACHED: bool;
+    /// Whether its creation can still fail after a caller has got its ID.
+    const CAN_FAIL_LATE: bool;
 
     fn id(&self) -> &str;
     fn state(&self) -> State<'_>;
@@ -183,6 +185,7 @@ fn state(is_created: bool, failure: Option<&str>) -> State<'_> {
 impl Object for Volume {
     const KIND: &str = "volume";
     const CAN_BE_ATTACHED: bool = true;
+    const CAN_FAIL_LATE: bool = false;
 
     fn id(&self) -> &str {
         &self.id
@@ -228,6 +231,7 @@ impl Object for Volume {
 impl Object for Snapshot {
     const KIND: &str = "snapshot";
     const CAN_BE_ATTACHED: bool = false;
+    const CAN_FAIL_LATE: bool = true;
 
     fn id(&self) -> &str {
         &self.id
