@@ -73,9 +73,10 @@ async fn a_leader_without_a_watch_gives_up_its_lease_and_says_so() {
         || cluster.api.get("leases", "disk-acme-io").unwrap()["spec"]["holderIdentity"].take();
     let failing =
         r#"failing_seconds{controller="provisioner",resource="persistentvolumeclaims"} 2"#;
-    endpoints.wait_for("/metrics", failing).await;
     sleep(Duration::from_secs(15)).await;
     assert!(endpoints.get(HEALTH).await.contains(" 200 ") && holder() != "");
+    // From 20 to 29 s. A busy machine can miss a single second.
+    endpoints.wait_for("/metrics", failing).await;
 
     eventually("the Lease is free", || holder() == "").await;
     endpoints
