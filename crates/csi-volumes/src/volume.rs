@@ -69,7 +69,7 @@ impl Volume {
     }
 
     /// Says whether the backend is attaching, detaching or resizing the volume. The service waits
-    /// until it is no longer busy. `false` leaves a [pending](Self::pending) volume pending.
+    /// for the end of that work. `false` does not change a [pending](Self::pending) volume.
     #[must_use]
     pub fn busy(mut self, is_busy: bool) -> Self {
         self.is_busy |= is_busy;

@@ -29,7 +29,7 @@ pub(super) struct Record {
     pub(super) waits_until: Option<Instant>,
     /// A second object that the driver has created for the name, and that has to be deleted.
     pub(super) duplicate: Option<String>,
-    /// The error to return when the object is gone. It is no reason to delete anything.
+    /// The error to return after the object is deleted. The error never causes a deletion.
     pub(super) last_error: Option<Status>,
     /// Whether a caller has the ID and waits for this very object to become ready.
     pub(super) is_awaited: bool,

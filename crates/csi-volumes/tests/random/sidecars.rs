@@ -97,7 +97,7 @@ impl Sidecars {
         let is_allowed =
             |error: &Status| !is_final(error) || rpc.final_codes.contains(&error.code());
         let is_allowed = result.as_ref().err().is_none_or(is_allowed);
-        self.backend.check(is_allowed, "the error codes are those of the specification");
+        self.backend.check(is_allowed, "the error codes follow the specification");
         result
     }
 
