@@ -1,5 +1,6 @@
 //! Judges a plugin by the rules of CSI and of its callers.
 
+mod objects;
 mod report;
 mod rules;
 #[cfg(test)]

@@ -7,6 +7,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
+use crate::verify::objects::{self, invalid};
+
 const RESERVED: &str = "csi.storage.k8s.io/";
 
 type Map = HashMap<String, String>;
@@ -34,18 +36,9 @@ impl Classes {
     ///
     /// A plain map of keys and values is a secret too.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
-        // The parser's message would show the line, which may have a secret.
-        let documents: Vec<Value> =
-            serde_saphyr::from_multiple(text.trim_start_matches('\u{feff}')).map_err(|error| {
-                let line = error.location().map(|it| format!(" in line {}", it.line()));
-                invalid(format!("invalid YAML{}", line.unwrap_or_default()))
-            })?;
-        let objects = documents.iter().flat_map(|it| match it["items"].as_array() {
-            Some(items) => items.as_slice(),
-            None => std::slice::from_ref(it),
-        });
+        let objects = objects::read(text)?;
         let mut is_used = false;
-        for object in objects.filter(|it| it.is_object()) {
+        for object in objects.iter().filter(|it| it.is_object()) {
             match object["kind"].as_str() {
                 Some("StorageClass") => set(&mut self.storage, object, "provisioner")?,
                 Some("VolumeSnapshotClass") => set(&mut self.snapshots, object, "driver")?,
@@ -196,10 +189,6 @@ fn strings(map: &Value) -> io::Result<Map> {
         _ => Err(invalid(format!("invalid value of {key:?}: expected text; put it in quotes"))),
     });
     entries.collect()
-}
-
-fn invalid(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 #[cfg(test)]
