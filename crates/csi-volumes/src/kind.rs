@@ -14,9 +14,6 @@ const DEFAULT_SIZE: u64 = 1 << 30;
 /// Sizes are signed numbers in CSI.
 const LARGEST: u64 = i64::MAX as u64;
 
-/// Below these, `mkfs` fails, or the journal leaves no room.
-const SMALLEST: [(&str, u64); 2] = [("ext4", 16 << 20), ("xfs", 300 << 20)];
-
 /// What the volumes of a driver are. The service refuses each claim that does not fit.
 ///
 /// By default, a volume is used on one node at a time, and can have any size.
@@ -156,9 +153,21 @@ impl Kind {
     }
 }
 
-/// The bytes that an empty file system needs.
+/// Returns the size in bytes of the smallest volume that can hold a filesystem, if it is known.
+#[doc(hidden)]
+pub fn smallest_size(fs_type: &str) -> Option<u64> {
+    match fs_type {
+        // In a smaller ext4, the journal leaves no free space.
+        "ext4" => Some(16 << 20),
+        // xfsprogs refuses to create a smaller one.
+        "xfs" => Some(300 << 20),
+        _ => None,
+    }
+}
+
+/// The bytes that an empty filesystem needs.
 pub(crate) fn smallest(fs_type: Option<&str>) -> u64 {
-    SMALLEST.iter().find(|(name, _)| Some(*name) == fs_type).map_or(0, |(_, size)| *size)
+    fs_type.and_then(smallest_size).unwrap_or(0)
 }
 
 /// The sizes that a caller accepts.

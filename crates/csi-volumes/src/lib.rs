@@ -85,7 +85,7 @@ pub use driver::{
     Attachment, Capacity, Clones, Expansion, Modification, SnapshotList, Snapshots, VolumeList,
     Volumes,
 };
-pub use kind::Kind;
+pub use kind::{Kind, smallest_size};
 pub use paths::path_in;
 pub use remote::{Remote, http_error};
 pub use request::{NewSnapshot, NewVolume};
