@@ -104,6 +104,7 @@ mod registration;
 mod service;
 mod signals;
 mod storage;
+mod timeout;
 
 pub use agent::Agent;
 pub use agent_options::{AgentOptions, RegisterWhen, parse_duration};
@@ -124,3 +125,6 @@ pub use plugin::{Declared, Options, Plugin, StorageService};
 pub use readiness::{Fault, Readiness, ReadinessHandle};
 pub use registration::{State, Status};
 pub use storage::{ControllerCapability, NO_CAPACITY, NodeCapability};
+#[doc(hidden)]
+pub use timeout::run_with_timeout;
+pub use tonic;

@@ -1,0 +1,60 @@
+//! Puts a time limit on blocking calls.
+
+use std::io::{self, ErrorKind};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+/// Runs `work` on a new thread called `name`, and waits at most `limit` for the result.
+///
+/// Use it for system calls that can hang, for example on a frozen filesystem. Such a call cannot be
+/// cancelled, so the thread keeps running after a timeout.
+///
+/// # Errors
+///
+/// Returns [`ErrorKind::TimedOut`] if `work` has not finished in time. Returns another kind of error
+/// if the thread cannot be started, or if `work` panics.
+#[doc(hidden)]
+pub fn run_with_timeout<T: Send + 'static>(
+    name: &str,
+    limit: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (sender, result) = mpsc::sync_channel(1);
+    // Sending fails if the caller has given up.
+    thread::Builder::new().name(name.to_owned()).spawn(move || _ = sender.send(work()))?;
+    result.recv_timeout(limit).map_err(|error| match error {
+        RecvTimeoutError::Timeout => {
+            let limit = humantime::format_duration(limit);
+            io::Error::new(ErrorKind::TimedOut, format!("no result within {limit}"))
+        }
+        RecvTimeoutError::Disconnected => io::Error::other(format!("the thread {name} panicked")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn returns_the_result_from_a_named_thread() {
+        let name = run_with_timeout("worker", LONG, || thread::current().name().map(str::to_owned));
+        assert_eq!(name.unwrap().as_deref(), Some("worker"));
+    }
+
+    #[test]
+    fn a_late_call_times_out_and_keeps_running() {
+        let (release, blocked) = mpsc::channel::<()>();
+        let result = run_with_timeout("worker", Duration::from_millis(1), move || blocked.recv());
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::TimedOut);
+        assert!(release.send(()).is_ok());
+    }
+
+    #[test]
+    fn a_panic_is_not_a_timeout() {
+        let error = run_with_timeout::<()>("worker", LONG, || panic!("on purpose")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Other);
+    }
+}
