@@ -71,6 +71,8 @@ pub use api::client::{ConnectError, connect, find_cluster, log_in};
 pub use identity::IdentityOptions;
 pub use inventory::{Known, inventory};
 pub use options::{ClusterOptions, Controller, Options};
+#[doc(hidden)]
+pub use provisioner::PROVISIONER_STATE_DIR;
 pub use serve::{Args, Local, Reach, ServeError, Shared};
 pub use settings::Settings;
 pub use start::{Controllers, StartError, run, run_with, start, start_with};

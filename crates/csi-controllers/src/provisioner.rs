@@ -30,8 +30,9 @@ use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
 use crate::volumes::topology::Locations;
 
-/// In the directory of the provisioner. Nothing else may write there.
-const UNFINISHED_VOLUMES: &str = "unfinished-volumes";
+/// The provisioner's private directory inside `--state-dir`. Nothing else may write there.
+#[doc(hidden)]
+pub const PROVISIONER_STATE_DIR: &str = "unfinished-volumes";
 
 /// What the provisioner keeps while it does not run.
 pub(crate) struct Provisioner {
@@ -43,7 +44,7 @@ pub(crate) struct Provisioner {
 impl Provisioner {
     pub(crate) fn open(config: &Config, capacity_client: Client) -> io::Result<Self> {
         let dir = config.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
-        let unfinished = Unfinished::open(dir.map(|dir| dir.join(UNFINISHED_VOLUMES)))?;
+        let unfinished = Unfinished::open(dir.map(|dir| dir.join(PROVISIONER_STATE_DIR)))?;
         Ok(Self { unfinished, orphans: Orphans::default(), capacity_client })
     }
 
