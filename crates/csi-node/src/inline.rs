@@ -15,16 +15,17 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use tonic::{Request, Response, Status};
 
-use crate::bind::{remove_link, remove_spare, spare};
-use crate::caller::Caller;
+use crate::calls::publish::unpublish;
+use crate::calls::stats::usage_at;
+use crate::disk::wrong_options;
 use crate::error::{At, undone, unfinished};
-use crate::mount_options::Options;
-use crate::point::{PLACE, Point, mounts};
-use crate::publish::unpublish;
-use crate::stats::usage_at;
+use crate::kernel::inspect;
+use crate::kernel::mount_point::{PLACE, Point, mounts};
+use crate::mount::bind::{remove_link, remove_spare, spare};
+use crate::mount::caller::Caller;
+use crate::mount::options::Options;
 use crate::tool::TIME_LIMIT;
 use crate::volume::is_reader_only;
-use crate::{health, wrong_options};
 
 /// The kubelet puts this before what it says about the pod.
 const RESERVED: &str = "csi.storage.k8s.io/";
@@ -275,7 +276,7 @@ fn check(id: &str, target: &Path, flags: MountFlags, caller: Caller) -> Result<(
     let point = Point::at(target)?;
     let point = point.ok_or_else(|| Status::unavailable(wrong("nothing is mounted there")))?;
     let view =
-        health::look(&point, TIME_LIMIT)?.map_err(|reason| Status::unavailable(wrong(&reason)))?;
+        inspect::look(&point, TIME_LIMIT)?.map_err(|reason| Status::unavailable(wrong(&reason)))?;
     if view.magic != TMPFS_MAGIC {
         return Err(Status::already_exists(wrong("something else is mounted there")));
     }

@@ -31,47 +31,24 @@
 //!
 //! The driver's image needs `mount` and util-linux, and e2fsprogs for ext4 or xfsprogs for XFS.
 
-mod bind;
-mod caller;
-mod daemons;
-mod device;
-mod disk_mount;
+mod calls;
+mod disk;
 mod error;
-mod expand;
-mod file_system;
-mod flags;
-mod format;
-mod health;
-mod holders;
 mod inline;
-mod lost_disk;
-mod mount_options;
-mod mounts;
-mod namespace;
-mod offline_resize;
-mod old_kernel;
-mod point;
-mod publish;
-mod serial;
+mod kernel;
+mod mount;
 mod service;
 mod source;
-mod stage;
-mod staged;
-mod stats;
 mod storage;
-mod superblock;
 mod tool;
-mod unstage;
 mod volume;
-mod volume_health;
-mod wrong_options;
 
+pub use disk::superblock::sector_size;
+pub use disk::wrong_options::{check_mount_options, try_mount_options};
 pub use error::At;
 pub use inline::{Inline, InlineService, InlineVolume};
 pub use service::NodeService;
 pub use source::{Disk, Source};
 pub use storage::{Record, Storage};
-pub use superblock::sector_size;
 pub use tool::{Tool, run};
 pub use volume::Volume;
-pub use wrong_options::{check_mount_options, try_mount_options};

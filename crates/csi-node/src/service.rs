@@ -7,16 +7,16 @@ use csi_identity::proto::csi::v1::*;
 use csi_identity::{Declared, NodeCapability, Plugin, StorageService};
 use tonic::{Request, Response, Status};
 
-use crate::caller::Caller;
-use crate::expand::expand;
-use crate::publish::{Target, publish, unpublish};
-use crate::stage::stage;
-use crate::stats::stats;
+use crate::calls::expand::expand;
+use crate::calls::publish::{Target, publish, unpublish};
+use crate::calls::stage::stage;
+use crate::calls::stats::stats;
+use crate::calls::unstage::unstage;
+use crate::calls::volume_health::volume_health;
+use crate::mount::caller::Caller;
 use crate::storage::Storage;
 use crate::tool::TIME_LIMIT;
-use crate::unstage::unstage;
 use crate::volume::Volume;
-use crate::volume_health::volume_health;
 
 /// Serves the Node service for a [`Storage`].
 ///

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::device::{Device, wait_until};
 use crate::error::At;
-use crate::serial;
+use crate::kernel::device::{Device, wait_until};
+use crate::kernel::serial;
 
 /// Where a volume is on this node. A [`Disk`] converts into it.
 pub struct Source {

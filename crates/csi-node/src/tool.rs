@@ -1,5 +1,7 @@
 //! Runs the system's tools, and kills those that hang.
 
+mod daemons;
+
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::os::unix::process::CommandExt;
@@ -19,9 +21,9 @@ use rustix::process::{
 };
 use tonic::{Code, Status};
 
-use crate::daemons::{self, Capture};
+use self::daemons::Capture;
 use crate::error::At;
-use crate::namespace;
+use crate::kernel::namespace;
 
 /// Half of what the kubelet waits for a call.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);

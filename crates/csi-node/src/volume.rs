@@ -9,7 +9,7 @@ use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_identity::proto::csi::v1::volume_capability::{AccessType, MountVolume};
 use tonic::Status;
 
-use crate::mount_options::Options;
+use crate::mount::options::Options;
 
 /// The kubelet adds this to the context of a volume that is written in the pod. It stages none of them.
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";

@@ -11,8 +11,8 @@ use rustix::io::Errno;
 use rustix::mount::MountFlags;
 use tonic::Status;
 
+use super::mount_flags;
 use crate::error::At;
-use crate::flags;
 
 /// A thread can have other mounts than its process.
 const TABLE: &str = "/proc/thread-self/mountinfo";
@@ -84,7 +84,7 @@ impl View {
             device: makedev(stat.stx_dev_major, stat.stx_dev_minor),
             inode: stat.stx_ino,
             is_device: FileType::from_raw_mode(stat.stx_mode.into()) == FileType::BlockDevice,
-            flags: flags::from_statfs(fs.f_flags as u32),
+            flags: mount_flags::from_statfs(fs.f_flags as u32),
             magic: fs.f_type as u32,
         })
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::device::Device;
+use crate::disk::superblock::Superblock;
 use crate::error::At;
-use crate::health::{self, TURNED_READ_ONLY};
-use crate::point::{Point, View};
+use crate::kernel::device::Device;
+use crate::kernel::inspect::{self, TURNED_READ_ONLY};
+use crate::kernel::mount_point::{Point, View};
 use crate::source::Kind;
-use crate::superblock::Superblock;
 
 /// The kernel's numbers for the usual shares, which spare a look at the mount table.
 const SHARES: [(&str, u32); 6] = [
@@ -43,7 +43,7 @@ impl Staged {
             let reason = format!("another {} is mounted there", point.describe()?.fs_type);
             Ok(Self::Unusable(reason))
         };
-        let view = match (health::look(&point, limit), source) {
+        let view = match (inspect::look(&point, limit), source) {
             (Ok(Ok(view)), _) => view,
             (Ok(Err(reason)), _) => return Ok(Self::Unusable(reason)),
             (Err(_), Kind::Disk(disk)) if point.describe()?.device != disk.number => {
@@ -53,7 +53,7 @@ impl Staged {
         };
         let (is_ours, is_frozen) = match source {
             Kind::Disk(device) if view.device == device.number => {
-                let found = health::ask_disk(device, limit, read_disk)??;
+                let found = inspect::ask_disk(device, limit, read_disk)??;
                 (view.inode == found.root_inode, found.needs_recovery == Some(false))
             }
             Kind::Disk(_) => (false, false),
@@ -67,7 +67,7 @@ impl Staged {
             // Older kernels make the file system read-only, and leave the mount as it is.
             !is_read_only && point.describe()?.has_option("rw")
         } else {
-            !is_frozen && health::refuses_writes(&point, &view, limit)?
+            !is_frozen && inspect::refuses_writes(&point, &view, limit)?
         };
         Ok(if has_stopped { Self::Unusable(TURNED_READ_ONLY.into()) } else { Self::Working(view) })
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::device::Device;
-use crate::mount_options::{Item, Options};
-use crate::mounts::mount;
+use crate::kernel::device::Device;
+use crate::mount::operations::mount;
+use crate::mount::options::{Item, Options};
 use crate::tool::{Limit, failure, output, run_with, run_with_table};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

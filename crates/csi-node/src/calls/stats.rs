@@ -12,8 +12,8 @@ use rustix::fs::statvfs;
 use tonic::Status;
 
 use crate::error::At;
-use crate::health::ask;
-use crate::point::Point;
+use crate::kernel::inspect::ask;
+use crate::kernel::mount_point::Point;
 use crate::storage::Storage;
 
 pub(crate) async fn stats(

@@ -11,14 +11,14 @@ use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthError
 use rustix::fs::statvfs;
 use tonic::{Code, Status};
 
-use crate::device::{BLOCK, Device};
+use super::staged::Staged;
+use crate::disk::superblock::Superblock;
 use crate::error::At;
-use crate::health::{TURNED_READ_ONLY, ask, ask_disk, look};
-use crate::point::Point;
+use crate::kernel::device::{BLOCK, Device};
+use crate::kernel::inspect::{TURNED_READ_ONLY, ask, ask_disk, look};
+use crate::kernel::mount_point::Point;
 use crate::source::Kind;
-use crate::staged::Staged;
 use crate::storage::Storage;
-use crate::superblock::Superblock;
 
 /// The kubelet asks about one volume after the other.
 const LONGEST_WAIT: Duration = Duration::from_secs(20);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::device::{BLOCK, Device};
-use crate::file_system::FileSystem;
-use crate::holders::wait_until_free;
+use super::file_system::FileSystem;
+use super::superblock::{Superblock, is_zero};
+use crate::kernel::device::{BLOCK, Device};
+use crate::kernel::holders::wait_until_free;
 use crate::storage::{Record, Storage};
-use crate::superblock::{Superblock, is_zero};
 use crate::tool::{Limit, run_with};
 use crate::volume::Volume;
 

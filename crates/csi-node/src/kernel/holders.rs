@@ -9,8 +9,8 @@ use csi_identity::Mounts;
 use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, makedev, statx};
 use tonic::Status;
 
-use crate::device::{Device, wait_until};
-use crate::old_kernel;
+use super::device::{Device, wait_until};
+use super::optional_checks;
 
 /// More would not fit into an event.
 const MOST: usize = 3;
@@ -37,7 +37,7 @@ pub(crate) fn wait_until_free(device: &Device, limit: Duration) -> Result<(), St
 pub(crate) fn with_open_files(mount_id: u64) -> String {
     let has_mount_id = |file: Statx| file.stx_mask & StatxFlags::MNT_ID.bits() != 0;
     if !statx(CWD, "/", AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(has_mount_id) {
-        old_kernel::OPEN_FILES.skip();
+        optional_checks::OPEN_FILES.skip();
         return "a process that the driver cannot name on Linux before 5.8".into();
     }
     list(processes(|process| open_file(process, |file| file.stx_mnt_id == mount_id)))

@@ -13,12 +13,12 @@ use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use tonic::Status;
 
-use crate::device::wait_until;
+use super::options::Options;
 use crate::error::At;
-use crate::mount_options::Options;
-use crate::point::{Point, mounts};
+use crate::kernel::device::wait_until;
+use crate::kernel::mount_point::{Point, mounts};
+use crate::kernel::{holders, inspect};
 use crate::tool::{Limit, run_with};
-use crate::{health, holders};
 
 /// Whether a mount has a block device, unlike those of NFS and FUSE.
 pub(crate) fn is_on_disk(mount: &Mount) -> bool {
@@ -88,7 +88,7 @@ pub(crate) fn unmount_all(path: &Path, limit: Duration) -> Result<(), Status> {
 /// Returns false if the mount is busy.
 fn try_unmount(point: &Point, limit: Duration) -> Result<bool, Status> {
     let path = &point.path;
-    match health::within(path, limit, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
+    match inspect::within(path, limit, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
         Some(Err(Errno::BUSY)) => Ok(false),
         Some(unmounted) => unmounted.map(|()| true).at(path),
         // The last unmount of NFS removes the mount, and then waits for the server.
@@ -104,7 +104,7 @@ fn unmount_busy(point: &Point, limit: Duration) -> Result<(), Status> {
     let (path, mount) = (&*point.path, point.describe()?);
     check_empty(&mount, &mounts()?)?;
     // Calls that wait for a dead server never end. For a disk, this would only hide its use.
-    if !is_on_disk(&mount) && !matches!(health::look(point, limit), Ok(Ok(_))) {
+    if !is_on_disk(&mount) && !matches!(inspect::look(point, limit), Ok(Ok(_))) {
         unmount(path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).at(path)?;
         tracing::warn!(path = %path.display(), "dead mount detached lazily");
         return Ok(());

@@ -9,12 +9,12 @@ use csi_identity::proto::csi::v1::NodeExpandVolumeRequest;
 use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use tonic::Status;
 
-use crate::device::{Device, wait_until};
-use crate::health::ask;
-use crate::point::{Point, mounts};
+use crate::disk::superblock::Superblock;
+use crate::kernel::device::{Device, wait_until};
+use crate::kernel::inspect::ask;
+use crate::kernel::mount_point::{Point, mounts};
 use crate::source::{Kind, Source};
 use crate::storage::Storage;
-use crate::superblock::Superblock;
 
 pub(crate) async fn expand(
     storage: &dyn Storage,

@@ -10,12 +10,12 @@ use rustix::mount::{
 };
 use tonic::Status;
 
-use crate::file_system::FileSystem;
-use crate::mount_options::{Item, Options};
-use crate::point::{Point, mounts};
-use crate::superblock::Superblock;
+use super::file_system::FileSystem;
+use super::superblock::Superblock;
+use crate::kernel::mount_point::{Point, mounts};
+use crate::kernel::{mount_flags, namespace, optional_checks};
+use crate::mount::options::{Item, Options};
 use crate::tool::TIME_LIMIT;
-use crate::{flags, namespace, old_kernel};
 
 /// For every file system, besides the flags of a mount.
 const COMMON: &str = "async dirsync lazytime loud mand nofail nolazytime nomand silent sync _netdev \
@@ -93,7 +93,7 @@ pub(crate) fn ignored_context(
 /// Fails for an option that the kernel would ignore for a bind mount.
 pub(crate) fn check_bind(options: &Options) -> Result<(), Status> {
     let Some(option) = options.iter().find(|option| !option.is_flag()) else { return Ok(()) };
-    let (label, known) = (option.label(), flags::names(MountFlags::all()));
+    let (label, known) = (option.label(), mount_flags::names(MountFlags::all()));
     let reason = format!("unknown mount option {label} for a directory; expected {known}");
     Err(Status::invalid_argument(reason))
 }
@@ -164,7 +164,7 @@ fn check(fs: FileSystem, options: &Options) -> Result<(), Status> {
                 ),
                 (_, false) => format!(
                     "unknown mount option {label} for {name}; expected {own} {COMMON} {}",
-                    flags::names(MountFlags::all()).replace(',', " ")
+                    mount_flags::names(MountFlags::all()).replace(',', " ")
                 ),
             }
         };
@@ -179,7 +179,7 @@ fn ask_kernel(fs: FileSystem, option: &Item) -> Option<bool> {
     // Before Linux 5.17, ext4 accepts anything here.
     let context = context.filter(|context| fsconfig_set_flag(context, "no-such-option").is_err());
     let Some(context) = context else {
-        old_kernel::OPTION_VALUES.skip();
+        optional_checks::OPTION_VALUES.skip();
         return None;
     };
     let answer = match option.value() {

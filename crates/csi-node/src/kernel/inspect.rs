@@ -1,19 +1,19 @@
-//! Asks mounts and disks that may be broken, or may never answer.
+//! Inspects mounts and disks with a timeout, because they may be broken or may never respond.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, Instant};
 
+use csi_identity::run_with_timeout;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{Mode, OFlags, getxattr, open, removexattr};
 use rustix::io::Errno;
 use tonic::Status;
 
-use crate::device::Device;
+use super::device::Device;
+use super::mount_point::{PLACE, Point, View};
 use crate::error::At;
-use crate::point::{PLACE, Point, View};
 
 /// What a file system answers that was shut down or has lost its server.
 const DEAD: [Errno; 6] =
@@ -92,11 +92,11 @@ pub(crate) fn within<T: Send + 'static>(
     limit: Duration,
     calls: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Result<Option<T>, Status> {
-    let (owned, (sender, answer)) = (path.to_owned(), mpsc::sync_channel(1));
-    // The caller may have given up.
-    let run = move || _ = sender.send(calls(&owned));
-    thread::Builder::new().name("ask-mount".into()).spawn(run).at(path)?;
-    Ok(answer.recv_timeout(limit).ok())
+    let owned = path.to_owned();
+    match run_with_timeout("ask-mount", limit, move || calls(&owned)) {
+        Err(error) if error.kind() == ErrorKind::TimedOut => Ok(None),
+        result => result.map(Some).at(path),
+    }
 }
 
 fn in_turn<T: Send + 'static>(

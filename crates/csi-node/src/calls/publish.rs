@@ -7,17 +7,17 @@ use csi_identity::Mount;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::{Code, Status};
 
-use crate::bind::{self, bind, remove_spare};
-use crate::caller::Caller;
+use super::stage::{Ready, all_options, stage_again};
+use super::staged::Staged;
 use crate::error::{At, undone, unfinished};
-use crate::mounts::{check_unused, unmount_all};
-use crate::point::{Point, View, mounts};
+use crate::kernel::mount_point::{Point, View, mounts};
+use crate::kernel::{inspect, mount_flags};
+use crate::mount::bind::{self, bind, remove_spare};
+use crate::mount::caller::Caller;
+use crate::mount::operations::{check_unused, unmount_all};
 use crate::source::Kind;
-use crate::stage::{Ready, all_options, stage_again};
-use crate::staged::Staged;
 use crate::storage::Storage;
 use crate::volume::Volume;
-use crate::{flags, health};
 
 /// Where and how a pod wants a volume.
 pub(crate) struct Target<'a> {
@@ -108,7 +108,7 @@ fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Res
 
     remove_spare(path, limit)?;
     let old =
-        Point::at(path)?.and_then(|point| Some((health::look(&point, limit).ok()?.ok()?, point)));
+        Point::at(path)?.and_then(|point| Some((inspect::look(&point, limit).ok()?.ok()?, point)));
     match old.filter(|(old, _)| old.is_same_file(&view)) {
         Some((old, _)) if old.is_read_only() && !wanted.is_read_only() => {
             return Err(Status::already_exists(format!("{id} is published read-only")));
@@ -136,12 +136,12 @@ fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Res
     let wrong =
         |what: &str| Status::unavailable(format!("{} does not show {id}: {what}", path.display()));
     let point = Point::at(path)?.ok_or_else(|| wrong("nothing is mounted there"))?;
-    let found = health::look(&point, limit)?.map_err(|reason| wrong(&reason))?;
+    let found = inspect::look(&point, limit)?.map_err(|reason| wrong(&reason))?;
     if !found.is_same_file(&view) {
         return Err(wrong("it was just unmounted from its staging path"));
     }
     if found != wanted {
-        let [wanted, found] = [wanted, found].map(|view| flags::names(view.flags));
+        let [wanted, found] = [wanted, found].map(|view| mount_flags::names(view.flags));
         return Err(wrong(&format!("expected the flags {wanted}, got {found}")));
     }
     target.caller.check(&point, wanted, limit)

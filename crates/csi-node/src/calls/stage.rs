@@ -7,22 +7,22 @@ use std::time::Duration;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::Status;
 
-use crate::bind::bind;
-use crate::device::Device;
-use crate::disk_mount::mount_disk;
+use super::expand::grow;
+use super::staged::Staged;
+use super::unstage::{take_down, unstage};
+use crate::disk::mounting::mount_disk;
+use crate::disk::{format, lost_disk, offline_resize, wrong_options};
 use crate::error::{At, undone, unfinished};
-use crate::expand::grow;
-use crate::holders::wait_until_free;
-use crate::mount_options::{Options, secrets_in};
-use crate::mounts::{check_unused, mount, unmount_all};
-use crate::point::{Point, View, mounts};
+use crate::kernel::device::Device;
+use crate::kernel::holders::wait_until_free;
+use crate::kernel::mount_point::{Point, View, mounts};
+use crate::mount::bind::bind;
+use crate::mount::operations::{check_unused, mount, unmount_all};
+use crate::mount::options::{Options, secrets_in};
 use crate::source::{Kind, Source};
-use crate::staged::Staged;
 use crate::storage::Storage;
 use crate::tool::Limit;
-use crate::unstage::{take_down, unstage};
 use crate::volume::Volume;
-use crate::{format, lost_disk, offline_resize, wrong_options};
 
 /// A volume that pods can get.
 pub(crate) struct Ready {

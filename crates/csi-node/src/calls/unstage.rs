@@ -7,12 +7,12 @@ use std::time::Duration;
 use rustix::mount::{UnmountFlags, unmount};
 use tonic::{Code, Status};
 
-use crate::bind::{remove_copies, remove_spare};
-use crate::device::Device;
-use crate::holders::wait_until_free;
-use crate::lost_disk;
-use crate::mounts::{check_empty, check_unused, is_on_disk, unmount_all};
-use crate::point::{Point, mounts};
+use crate::disk::lost_disk;
+use crate::kernel::device::Device;
+use crate::kernel::holders::wait_until_free;
+use crate::kernel::mount_point::{Point, mounts};
+use crate::mount::bind::{remove_copies, remove_spare};
+use crate::mount::operations::{check_empty, check_unused, is_on_disk, unmount_all};
 use crate::source::Kind;
 use crate::storage::Storage;
 use crate::tool::{Limit, run_with};

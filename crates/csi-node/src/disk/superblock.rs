@@ -9,9 +9,9 @@ use std::path::Path;
 
 use tonic::Status;
 
-use crate::device::{BLOCK, Device};
+use super::file_system::FileSystem;
 use crate::error::At;
-use crate::file_system::FileSystem;
+use crate::kernel::device::{BLOCK, Device};
 
 /// Returns the largest sector size, up to 4096, with which the ext4 or XFS in an image file mounts.
 ///

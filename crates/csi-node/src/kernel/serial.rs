@@ -5,7 +5,7 @@ use std::path::Path;
 
 use tonic::Status;
 
-use crate::device::Device;
+use super::device::Device;
 
 pub(crate) fn check(device: &Device, expected: &str) -> Result<(), Status> {
     let found = read(&device.sysfs());

@@ -12,10 +12,10 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use tonic::Status;
 
+use super::operations::unmount_all;
 use crate::error::At;
-use crate::mounts::unmount_all;
-use crate::namespace;
-use crate::point::{PLACE, View};
+use crate::kernel::mount_point::{PLACE, View};
+use crate::kernel::namespace;
 
 /// Mounts a directory or device file, which `view` describes, at a second path with these flags.
 ///

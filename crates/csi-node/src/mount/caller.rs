@@ -8,9 +8,9 @@ use rustix::io::Errno;
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Status};
 
-use crate::health::ask;
-use crate::old_kernel;
-use crate::point::{PLACE, Point, View, find_mount};
+use crate::kernel::inspect::ask;
+use crate::kernel::mount_point::{PLACE, Point, View, find_mount};
+use crate::kernel::optional_checks;
 
 /// The process that has called.
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ fn differs(pid: i32, path: &Path, view: View) -> Option<bool> {
     let dir = match openat2(root, path.parent()?, PLACE, Mode::empty(), ResolveFlags::IN_ROOT) {
         // The seccomp profile of an old container runtime returns EPERM for calls it does not know.
         Err(Errno::NOSYS | Errno::PERM) => {
-            old_kernel::PROPAGATION.skip();
+            optional_checks::PROPAGATION.skip();
             return None;
         }
         dir => dir.ok()?,

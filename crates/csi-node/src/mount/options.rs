@@ -3,7 +3,7 @@
 use rustix::mount::MountFlags;
 use tonic::Status;
 
-use crate::flags::{Flags, is_flag};
+use crate::kernel::mount_flags::{Flags, is_flag};
 
 /// An option with one of these in its name has a secret.
 const SECRET_NAMES: [&str; 5] = ["pass", "secret", "token", "key", "cred"];

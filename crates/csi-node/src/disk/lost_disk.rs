@@ -12,9 +12,9 @@ use std::time::Duration;
 use csi_identity::Mount;
 use tonic::Status;
 
-use crate::device::Device;
 use crate::error::At;
-use crate::holders::wait_until_free;
+use crate::kernel::device::Device;
+use crate::kernel::holders::wait_until_free;
 
 /// Call this before the unmount.
 pub(crate) fn remember(path: &Path, mount: &Mount, limit: Duration) -> Result<(), Status> {

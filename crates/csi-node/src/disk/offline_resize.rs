@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::device::{BLOCK, Device};
-use crate::file_system::{FileSystem, damaged};
-use crate::superblock::{Superblock, is_zero};
+use super::file_system::{FileSystem, damaged};
+use super::superblock::{Superblock, is_zero};
+use crate::kernel::device::{BLOCK, Device};
 use crate::tool::{Limit, failure, output, run_with_table};
 
 /// An ext4 does not use the bytes before its superblock. They take the marker, and then the copy.

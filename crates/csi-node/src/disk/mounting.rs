@@ -5,12 +5,12 @@ use std::time::Duration;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::{Code, Status};
 
-use crate::device::Device;
-use crate::file_system::{FileSystem, has_clean_log};
-use crate::mount_options::Options;
-use crate::superblock::Superblock;
+use super::file_system::{FileSystem, has_clean_log};
+use super::superblock::Superblock;
+use super::{offline_resize, wrong_options};
+use crate::kernel::device::Device;
+use crate::mount::options::Options;
 use crate::volume::Volume;
-use crate::{offline_resize, wrong_options};
 
 pub(crate) fn mount_disk(
     device: &Device,

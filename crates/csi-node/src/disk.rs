@@ -1,0 +1,9 @@
+//! The ext4 or XFS on a disk: recognizing, formatting, checking, mounting and growing it.
+
+pub(crate) mod file_system;
+pub(crate) mod format;
+pub(crate) mod lost_disk;
+pub(crate) mod mounting;
+pub(crate) mod offline_resize;
+pub(crate) mod superblock;
+pub(crate) mod wrong_options;
