@@ -1,4 +1,4 @@
-//! The lower level: a driver that implements the gRPC services itself.
+//! A driver that implements the gRPC services itself.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use csi_identity::{Check, ControllerCapability, Plugin};
 struct Args {
     #[command(flatten)]
     plugin: csi_identity::Options,
-    /// Where to keep the volumes
+    /// Keep the volumes in this directory
     #[arg(long)]
     data_dir: PathBuf,
 }
@@ -40,6 +40,6 @@ impl Disks {
     }
 }
 
-// Implement create_volume, node_publish_volume and so on. Other calls answer UNIMPLEMENTED.
+// Implement create_volume, node_publish_volume and so on. Other calls return UNIMPLEMENTED.
 impl Controller for Disks {}
 impl Node for Disks {}

@@ -1,4 +1,4 @@
-//! Registers a plugin with the kubelet and reports its health, in the plugin's process or next to it.
+//! Registers a driver with the kubelet and reports its health, in the driver's process or next to it.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -16,9 +16,10 @@ use crate::registration::Registrar;
 use crate::signals::until_signal;
 use crate::{AgentOptions, Checks, Error, Metrics, Monitor, ReadinessHandle, Status};
 
-/// Registers the plugin at an endpoint and reports its health, until it is stopped.
+/// Registers the driver at an endpoint and reports its health, until it is stopped.
 ///
-/// [`Plugin::run`](crate::Plugin::run) does the same in the plugin's own process.
+/// Use an agent for a driver in another process. [`Plugin::run`](crate::Plugin::run) already
+/// includes registration and health checks.
 #[derive(Debug)]
 pub struct Agent {
     registrar: Option<Registrar>,
@@ -30,14 +31,18 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Opens the HTTP port. The plugin may start later.
+    /// Creates an agent and opens its HTTP port. The driver may start later.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Http`] if the port cannot be opened.
     pub async fn bind(plugin: Endpoint, options: AgentOptions) -> Result<Self, Error> {
         let prober = Prober::default();
         prober.set_target(plugin.clone(), options.probe_timeout, Handle::try_current().ok());
         Self::bind_with(plugin, options, Monitor::with_prober(prober)).await
     }
 
-    /// Shares its Probes and metrics with the plugin.
+    /// Shares its Probes and metrics with the driver.
     pub(crate) async fn bind_with(
         plugin: Endpoint,
         options: AgentOptions,
@@ -61,52 +66,66 @@ impl Agent {
         Ok(Self { registrar, health, monitor, checks, listeners, is_in_plugin: false })
     }
 
-    /// For an agent in the plugin's own process. If only a new container helps, it lets `/livez`
-    /// fail, so that the plugin works until the restart. Without HTTP it ends.
+    /// For an agent in the driver's own process. If only a new container helps, it lets `/livez`
+    /// fail, so that the driver works until the restart. Without HTTP it ends.
     pub(crate) fn in_plugin(self) -> Self {
         Self { is_in_plugin: true, ..self }
     }
 
-    /// Where HTTP is served, if it is.
+    /// Returns the address of the HTTP server, or `None` if there is no server.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.listeners.first()?.local_addr().ok()
     }
 
-    /// The state of the registration, now and as it changes, if the plugin is to be registered.
+    /// Returns a receiver for the registration state, or `None` if registration is off.
     pub fn status(&self) -> Option<watch::Receiver<Status>> {
         self.registrar.as_ref().map(Registrar::status)
     }
 
-    /// The numbers behind `/metrics`, to add to them.
+    /// Returns the metrics of `/metrics`, so that you can add your own.
     pub fn metrics(&self) -> Metrics {
         self.monitor.metrics()
     }
 
-    /// Readiness and registration of the plugin. Its Probes are those of the health endpoints.
+    /// Returns a monitor of the driver's readiness and registration. It shares Probe calls with the
+    /// health endpoints.
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
     }
 
-    /// What the plugin depends on, for a plugin whose Probe does not check it.
+    /// Returns the agent's checks. Use them for dependencies that the driver's Probe does not
+    /// check.
     ///
-    /// The agent runs these checks itself. They count for `/readyz`, the metrics and the
-    /// [`monitor`](Self::monitor). They never fail `/healthz` or `/livez` and never delay the
-    /// registration, so that an outage restarts no container and pods can still terminate.
+    /// The results affect `/readyz`, the metrics and the [`monitor`](Self::monitor). They never
+    /// fail `/healthz` or `/livez` and never delay registration, so an outage restarts no container
+    /// and pods can still terminate.
     pub fn checks(&self) -> Checks {
         self.checks.clone()
     }
 
-    /// Sets the readiness or the fault of further parts. They count as [`checks`](Self::checks) do.
+    /// Returns a handle that sets the readiness or fault of further parts. These parts have the
+    /// same effects as [`checks`](Self::checks).
     pub fn readiness(&self) -> ReadinessHandle {
         self.monitor.prober.checks.clone()
     }
 
-    /// Runs until SIGTERM or SIGINT. The kubelet then forgets the plugin.
+    /// Runs until SIGTERM or SIGINT. The kubelet then deregisters the driver.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`run_until`](Self::run_until). Also returns [`Error::Signal`] if the
+    /// signal handlers cannot be installed, and [`Error::Aborted`] after a second signal.
     pub async fn run(self) -> Result<(), Error> {
         until_signal(|shutdown| self.run_until(shutdown)).await
     }
 
-    /// Runs until `shutdown` completes. The kubelet then forgets the plugin.
+    /// Like [`run`](Self::run), but stops when `shutdown` completes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Refused`] if the kubelet refuses the driver and
+    /// [`AgentOptions::exit_on_refusal`] is set. Returns [`Error::RegistryRemoved`] if the mounted
+    /// registration directory was deleted.
     pub async fn run_until(self, shutdown: impl Future<Output = ()> + Send) -> Result<(), Error> {
         let mut http = JoinSet::new();
         for listener in self.listeners {

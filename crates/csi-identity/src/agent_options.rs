@@ -7,60 +7,61 @@ use grpc_socket::Endpoint;
 
 use crate::InvalidValue;
 
-/// Registration and health. Nothing is done by default.
+/// Settings for registration and health checks. Both are off by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct AgentOptions {
-    /// Register the plugin with the kubelet
+    /// Register the driver with the kubelet
     #[cfg_attr(feature = "clap", arg(long))]
     pub register: bool,
-    /// Path of the plugin's socket on the host, if it differs from the endpoint; implies --register
+    /// Tell the kubelet this host path of the driver's socket instead of the endpoint; implies
+    /// --register
     #[cfg_attr(feature = "clap", arg(long, value_name = "PATH"))]
     pub kubelet_registration_path: Option<Endpoint>,
-    /// The kubelet's plugins_registry directory
+    /// Create the registration socket in this directory, which is the kubelet's plugins_registry
     #[cfg_attr(feature = "clap", arg(long, value_name = "DIR", default_value = "/registration"))]
     pub plugin_registration_path: PathBuf,
-    /// When to register the plugin
+    /// Choose when to register the driver
     #[cfg_attr(feature = "clap", arg(long, value_name = "WHEN", value_enum, default_value_t))]
     pub register_when: RegisterWhen,
     /// Report a problem if no kubelet calls within this time
     #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_limit))]
     pub expect_kubelet_within: Duration,
-    /// Time limit for a call to the plugin
+    /// Wait at most this long for a call to the driver
     #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_limit))]
     pub timeout: Duration,
-    /// Exit with 1 if the kubelet refuses the plugin, instead of trying again
+    /// Exit with 1 if the kubelet refuses the driver, instead of retrying
     #[cfg_attr(feature = "clap", arg(long))]
     pub exit_on_refusal: bool,
     /// Write the state of the registration to this file, as JSON
     #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
     pub state_file: Option<PathBuf>,
-    /// Address for health and metrics over HTTP, such as :9808
+    /// Serve health checks and metrics over HTTP on this address, such as :9808
     #[cfg_attr(feature = "clap", arg(long, value_name = "ADDRESS"))]
     pub http_endpoint: Option<String>,
-    /// Path of the metrics
+    /// Serve the metrics at this HTTP path
     #[cfg_attr(feature = "clap", arg(long, value_name = "PATH", default_value = "/metrics"))]
     pub metrics_path: String,
-    /// Time limit for a Probe
+    /// Wait at most this long for a Probe call
     #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_limit))]
     pub probe_timeout: Duration,
-    /// A second address for HTTP, as livenessprobe can have one for metrics.
+    /// A second HTTP address, like the `--metrics-address` of livenessprobe.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub metrics_endpoint: Option<String>,
-    /// Lets `/healthz` answer about the registration socket, as node-driver-registrar does, and not
-    /// about the plugin.
+    /// Makes `/healthz` report on the registration socket instead of the driver, as
+    /// node-driver-registrar does.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub healthz_of_registration: bool,
 }
 
-/// When the kubelet learns of a plugin.
+/// When to register a driver with the kubelet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum RegisterWhen {
-    /// Once Probe says it is ready
+    /// Wait until Probe reports that the driver is ready
     #[default]
     Ready,
-    /// As soon as it answers, whatever Probe says
+    /// Register as soon as the driver responds, even if it is not ready
     Serving,
 }
 
@@ -86,6 +87,7 @@ impl Default for AgentOptions {
 
 impl AgentOptions {
     /// Whether there is nothing to do: neither registration nor HTTP.
+    #[doc(hidden)]
     pub fn is_idle(&self) -> bool {
         !self.registers() && self.http_endpoint.is_none() && self.metrics_endpoint.is_none()
     }
@@ -95,12 +97,16 @@ impl AgentOptions {
     }
 }
 
-/// Reads a duration such as `500ms`, `5s` or `2m`, for the arguments of a driver.
+/// Parses a duration such as `500ms`, `5s` or `2m`, for a driver's command-line flags.
 ///
 /// ```
 /// assert_eq!(csi_identity::parse_duration("1m 30s")?.as_secs(), 90);
 /// # Ok::<(), csi_identity::InvalidValue>(())
 /// ```
+///
+/// # Errors
+///
+/// Fails if the text is not a duration with units. It also rejects `M`, which would mean months.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     let expected = match text.contains('M') {
         // For humantime these are months.

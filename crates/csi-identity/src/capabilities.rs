@@ -1,4 +1,4 @@
-//! What the plugin can do, derived from the services it serves.
+//! What the driver can do, derived from the services it serves.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub enum Service {
     SnapshotMetadata,
 }
 
-/// What all instances of the plugin do together. Each instance has to report the same.
+/// What all instances of the driver do together. Each instance has to report the same.
 #[derive(Debug, Default)]
 pub(crate) struct Capabilities {
     pub(crate) services: BTreeSet<Service>,

@@ -29,11 +29,11 @@ use crate::{InvalidValue, Readiness};
 /// Whether a check passes, or why it fails.
 type Verdict = Result<(), String>;
 
-/// Something the plugin depends on, checked in the background while the plugin runs.
+/// Something the driver depends on, checked in the background while the driver runs.
 ///
-/// The plugin is starting until all checks have passed. From then on [`OnFailure`] says what a
-/// failed check means. However many callers ask Probe, a check runs once per interval, and one that
-/// hangs is not started a second time.
+/// The driver is considered to be starting until all checks have passed. After that, [`OnFailure`]
+/// decides what a failed check means. A check runs once per interval, however often Probe is
+/// called. A check that hangs is not started a second time.
 ///
 /// ```
 /// use std::time::Duration;
@@ -59,20 +59,25 @@ pub struct Check {
     is_optional: bool,
 }
 
-/// What a failed check means, once the plugin has been ready.
+/// What a failed check means, once the driver has been ready.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// The plugin is broken, and restarting it may help: Probe and `/livez` fail. The default of
-    /// [`Check::function`].
+    /// The driver is broken, and a restart may help. Probe and `/livez` fail. This is the default
+    /// for [`Check::function`].
     #[default]
     Error,
-    /// Restarting the plugin would not help: Probe answers `ready: false`. The default of all checks
-    /// that look outside the process, so that the outage of an array does not restart every plugin.
+    /// A restart would not help, so Probe returns `ready: false`. This is the default for all
+    /// checks except [`Check::function`], so that a storage outage does not restart the driver on
+    /// every node.
     NotReady,
 }
 
 impl Check {
     /// Passes if `host:port` accepts a connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address lacks a host or a valid port.
     pub fn tcp(address: &str) -> Result<Self, InvalidValue> {
         match address.parse::<Authority>() {
             Ok(address) if address.port_u16().is_some() && !address.host().is_empty() => {
@@ -86,7 +91,8 @@ impl Check {
     ///
     /// # Errors
     ///
-    /// If the URL has a password, or is not `http://`. `https://` needs the feature `https`.
+    /// Fails if the URL is invalid, contains a user name or password, or has a scheme other than
+    /// `http://`. With the feature `https`, `https://` is accepted too.
     pub fn http(url: &str) -> Result<Self, InvalidValue> {
         let expected = match cfg!(feature = "https") {
             true => "http://host[:port]/path or https://host[:port]/path",
@@ -115,8 +121,8 @@ impl Check {
         }))))
     }
 
-    /// Passes if a command exits with 0. It runs without a shell, and is killed with everything it
-    /// started when the time is up.
+    /// Passes if a command exits with 0. The command runs without a shell. At the timeout, its
+    /// whole process group is killed.
     pub fn exec<T: Into<OsString>>(command: impl IntoIterator<Item = T>) -> Self {
         Self::new(Probe::Exec(command.into_iter().map(Into::into).collect()))
     }
@@ -126,7 +132,7 @@ impl Check {
         Self::new(Probe::Path(path.into()))
     }
 
-    /// Passes if a file system is mounted at a path.
+    /// Passes if a filesystem is mounted at a path.
     pub fn mount(path: impl Into<PathBuf>) -> Self {
         Self::new(Probe::Mount { path: path.into(), fs_type: None })
     }
@@ -136,14 +142,15 @@ impl Check {
         Self::new(Probe::Function(Function(Arc::new(check))))
     }
 
-    /// Passes if a gRPC server on a Unix socket is ready, as it answers to Probe of CSI or to
-    /// `grpc.health.v1`.
+    /// Passes if a gRPC server on a Unix socket reports that it is ready. The check calls CSI's
+    /// Probe, or `grpc.health.v1` if the server has no Probe.
     pub fn grpc(endpoint: Endpoint) -> Self {
         Self::new(Probe::Grpc { endpoint, health_service: None })
     }
 
-    /// Also passes if `other` does, as for the second controller of an array. All alternatives run at
-    /// the same time, with the interval, the timeout and the thresholds of `self`.
+    /// Makes the check pass if either `self` or `other` passes, for example for an array with two
+    /// controllers. All alternatives run at the same time, with the interval, the timeout and the
+    /// thresholds of `self`.
     ///
     /// ```
     /// use csi_identity::Check;
@@ -172,39 +179,41 @@ impl Check {
         }
     }
 
-    /// For [`http`](Self::http): the status to expect, such as 401 for a server that wants a login.
+    /// Sets the status that an [`http`](Self::http) check expects, such as 401 for a server that
+    /// requires a login.
     pub fn status(mut self, expected: u16) -> Self {
         self.http_probes().for_each(|http| http.status = Some(expected));
         self
     }
 
-    /// For [`http`](Self::http): text that the answer must contain. At most 64 KiB are read.
+    /// Sets text that the response to an [`http`](Self::http) check must contain. At most 64 KiB
+    /// are read.
     pub fn body(mut self, expected: &str) -> Self {
         self.http_probes().for_each(|http| http.body = Some(expected.to_owned()));
         self
     }
 
-    /// For an `https://` URL: trusts the certificates in this PEM file instead of the system's. The
-    /// file can hold the server's own certificate. It is read for each run.
+    /// Makes an HTTPS check trust the certificates in this PEM file instead of the system's
+    /// certificates. The file can hold the server's own certificate. It is read for each run.
     #[cfg(feature = "https")]
     pub fn ca_file(self, file: impl Into<PathBuf>) -> Self {
         let file = file.into();
         self.with_tls(|tls| tls.ca_file = Some(file.clone()))
     }
 
-    /// For an `https://` URL: expects this name in the certificate, instead of the host of the URL.
+    /// Makes an HTTPS check expect this name in the certificate, instead of the URL's host.
     #[cfg(feature = "https")]
     pub fn server_name(self, name: &str) -> Self {
         self.with_tls(|tls| tls.server_name = Some(name.to_owned()))
     }
 
-    /// For an `https://` URL: accepts any certificate. The check sends no credentials.
+    /// Makes an HTTPS check accept any certificate. The check sends no credentials.
     #[cfg(feature = "https")]
     pub fn insecure_skip_verify(self) -> Self {
         self.with_tls(|tls| tls.skips_verification = true)
     }
 
-    /// For [`mount`](Self::mount): the type of file system to expect, such as `xfs`.
+    /// Sets the filesystem type that a [`mount`](Self::mount) check expects, such as `xfs`.
     pub fn fs_type(mut self, expected: &str) -> Self {
         for probe in &mut self.probes {
             if let Probe::Mount { fs_type, .. } = probe {
@@ -214,8 +223,8 @@ impl Check {
         self
     }
 
-    /// For [`grpc`](Self::grpc): the service to ask `grpc.health.v1` about, instead of Probe. An
-    /// empty name stands for the whole server.
+    /// Makes a [`grpc`](Self::grpc) check query this service through `grpc.health.v1`, instead of
+    /// calling Probe. An empty name means the whole server.
     pub fn health_service(mut self, name: &str) -> Self {
         for probe in &mut self.probes {
             if let Probe::Grpc { health_service, .. } = probe {
@@ -225,38 +234,40 @@ impl Check {
         self
     }
 
-    /// How often to check. Every 5 seconds by default.
+    /// Sets the time between two runs. The default is 5 seconds.
     pub fn interval(mut self, interval: Duration) -> Self {
         self.interval = interval;
         self
     }
 
-    /// How long a check may take. 1 second by default.
+    /// Sets the time limit of one run. The default is 1 second.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// How many failures in a row count. 3 by default.
+    /// Sets how many runs in a row must fail before the check fails. The default is 3.
     pub fn failure_threshold(mut self, failures: u32) -> Self {
         self.failure_threshold = failures;
         self
     }
 
-    /// How many successes in a row count. 1 by default.
+    /// Sets how many runs in a row must succeed before the check passes. The default is 1.
     pub fn success_threshold(mut self, successes: u32) -> Self {
         self.success_threshold = successes;
         self
     }
 
-    /// What a failure means. By default, only a failed [`function`](Self::function) is an error.
+    /// Sets what a failure means. By default, only a failed [`function`](Self::function) is an
+    /// error.
     pub fn on_failure(mut self, on_failure: OnFailure) -> Self {
         self.on_failure = on_failure;
         self
     }
 
-    /// Leaves the plugin ready when the check fails, and reports [`Fault::Degraded`](crate::Fault)
-    /// instead. For one of several backends. [`on_failure`](Self::on_failure) then has no effect.
+    /// Keeps the driver ready when the check fails, and reports [`Fault::Degraded`](crate::Fault)
+    /// instead. Use it for one of several backends. [`on_failure`](Self::on_failure) then has no
+    /// effect.
     pub fn optional(mut self) -> Self {
         self.is_optional = true;
         self
@@ -320,7 +331,7 @@ impl Check {
         has_passed == streak.passing
     }
 
-    /// What a failure means for the plugin.
+    /// What a failure means for the driver.
     fn unready(&self, reason: String, has_started: bool) -> Readiness {
         match self.on_failure {
             OnFailure::Error if has_started => Readiness::NotReady(reason),

@@ -1,4 +1,4 @@
-//! Calls any CSI plugin.
+//! Calls any CSI driver.
 
 use std::error::Error;
 use std::iter::successors;
@@ -25,9 +25,9 @@ use crate::service::FAULTS;
 /// Tells an agent that no kubelet is calling.
 const USER_AGENT: &str = "csi-identity";
 
-/// A client for any CSI plugin. It connects at the first call, and again when the plugin restarts.
+/// A client for any CSI driver. It connects at the first call, and again when the driver restarts.
 ///
-/// Answers arrive as the plugin sent them: nothing is checked.
+/// The client does not validate responses.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -49,22 +49,22 @@ pub struct Client {
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// No server answered.
+    /// The client could not connect.
     #[error(transparent)]
     Connect(ConnectError),
-    /// The plugin did not answer in time.
+    /// The driver did not respond in time.
     #[error("no answer within {}", humantime::format_duration(*.0))]
     Timeout(Duration),
-    /// The connection broke, or the server gave up the call, before the plugin answered.
+    /// The connection broke, or the server reset the call, before the driver responded.
     #[error("no answer: {0}")]
     Lost(String),
-    /// The plugin answered with an error.
+    /// The driver returned an error.
     #[error("{}: {}", code_name(.0.code()), .0.message())]
     Status(Status),
 }
 
 impl Client {
-    /// Calls may take `timeout` each.
+    /// Creates a client that waits at most `timeout` for each call.
     pub fn new(endpoint: Endpoint, timeout: Duration) -> Self {
         Self::with_channel(Channel::new(endpoint, &ConnectOptions::default()), timeout)
     }
@@ -79,24 +79,42 @@ impl Client {
         Self { channel: self.channel.count_in(metrics), ..self }
     }
 
-    /// Name, version and manifest.
+    /// Calls GetPluginInfo, which returns the name, the version and the manifest.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CallError`] if the driver does not respond or returns an error.
     pub async fn plugin_info(&self) -> Result<GetPluginInfoResponse, CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
         self.answer(client.get_plugin_info(GetPluginInfoRequest {})).await
     }
 
-    /// What the plugin says it can do.
+    /// Calls GetPluginCapabilities.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CallError`] if the driver does not respond or returns an error.
     pub async fn capabilities(&self) -> Result<GetPluginCapabilitiesResponse, CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
         self.answer(client.get_plugin_capabilities(GetPluginCapabilitiesRequest {})).await
     }
 
-    /// Whether the plugin is ready. `None` counts as ready.
+    /// Calls Probe and returns its field `ready`. `None` means that the driver is ready.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CallError`] if the driver does not respond or returns an error. A broken driver
+    /// returns FAILED_PRECONDITION.
     pub async fn probe(&self) -> Result<Option<bool>, CallError> {
         Ok(self.probe_with_faults().await?.0)
     }
 
-    /// The same, and the [faults](crate::ReadinessHandle::set_fault) that the plugin names, in one line.
+    /// Calls Probe, and also returns the driver's [faults](crate::ReadinessHandle::set_fault) as
+    /// one line.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`probe`](Self::probe).
     pub async fn probe_with_faults(&self) -> Result<(Option<bool>, Option<String>), CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
         let response = self.response(client.probe(ProbeRequest {})).await?;
@@ -105,14 +123,24 @@ impl Client {
         Ok((response.get_ref().ready, faults.as_deref().map(one_line)))
     }
 
-    /// What the kubelet asks when it registers a plugin.
+    /// Calls NodeGetInfo, as the kubelet does when it registers a driver.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CallError`] if the driver does not respond or returns an error. A driver without
+    /// a Node service returns UNIMPLEMENTED.
     pub async fn node_info(&self) -> Result<NodeGetInfoResponse, CallError> {
         let mut client = NodeClient::new(self.channel.clone());
         self.answer(client.node_get_info(NodeGetInfoRequest::default())).await
     }
 
-    /// What a registration socket tells the kubelet. An [`Agent`](crate::Agent) does not take this
-    /// call for one of the kubelet.
+    /// Calls GetInfo on a registration socket. An [`Agent`](crate::Agent) does not mistake this
+    /// call for a call from the kubelet.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CallError`] if the registrar does not respond or returns an error. A driver's
+    /// own socket returns UNIMPLEMENTED.
     pub async fn registration_info(&self) -> Result<PluginInfo, CallError> {
         let mut client = RegistrationClient::new(self.channel.clone());
         let mut request = Request::new(InfoRequest {});
@@ -135,7 +163,7 @@ impl Client {
         let answer = tokio::time::timeout(self.timeout, AssertUnwindSafe(call).catch_unwind());
         match answer.await {
             Ok(Ok(answer)) => Ok(answer?),
-            Ok(Err(_)) => Err(CallError::Lost("the plugin's error cannot be read".to_owned())),
+            Ok(Err(_)) => Err(CallError::Lost("the driver's error cannot be read".to_owned())),
             Err(_) => Err(CallError::Timeout(self.timeout)),
         }
     }
@@ -160,6 +188,7 @@ impl From<Status> for CallError {
 }
 
 /// The name of a gRPC code as the specification writes it, such as `FAILED_PRECONDITION`.
+#[doc(hidden)]
 pub fn code_name(code: Code) -> String {
     let mut name = String::new();
     for c in format!("{code:?}").chars() {

@@ -1,14 +1,14 @@
-//! Why a plugin or an agent stopped.
+//! Why a driver or an agent stopped.
 
 use crate::InvalidValue;
 
 /// Error returned by [`Plugin::run`](crate::Plugin::run) and [`Agent::run`](crate::Agent::run).
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The plugin was given a value that CSI or Kubernetes would reject.
+    /// The driver was given a value that CSI or Kubernetes would reject.
     #[error(transparent)]
     Invalid(#[from] InvalidValue),
-    /// The plugin's socket cannot be bound.
+    /// The driver's socket cannot be bound.
     #[error(transparent)]
     Bind(#[from] grpc_socket::BindError),
     /// The server failed.
@@ -20,17 +20,17 @@ pub enum Error {
     /// The HTTP port cannot be opened.
     #[error("cannot serve HTTP on {address}")]
     Http {
-        /// The address that was asked for.
+        /// The requested address.
         address: String,
-        /// What the system says.
+        /// The error from the operating system.
         source: std::io::Error,
     },
-    /// The kubelet refused the plugin, and
+    /// The kubelet refused the driver, and
     /// [`AgentOptions::exit_on_refusal`](crate::AgentOptions::exit_on_refusal) is set.
-    #[error("kubelet refused the plugin: {0}")]
+    #[error("kubelet refused the driver: {0}")]
     Refused(String),
-    /// The kubelet has another plugins_registry now. Only a new mount helps, so the container has
-    /// to be restarted.
+    /// The kubelet's `plugins_registry` directory was deleted. Only a restarted container can mount
+    /// the new directory.
     #[error("{} was removed while it was mounted here; restart the container", .0.display())]
     RegistryRemoved(std::path::PathBuf),
     /// A second signal arrived before all calls had finished.

@@ -12,6 +12,7 @@ use std::path::Path;
 ///
 /// Returns [`ErrorKind::FileTooLarge`] if the file is larger, and otherwise the errors of
 /// [`std::fs::read`]. The messages do not contain the path.
+#[doc(hidden)]
 pub fn read_limited(path: impl AsRef<Path>, max_mib: u32) -> io::Result<Vec<u8>> {
     let limit = u64::from(max_mib) << 20;
     let mut bytes = Vec::new();

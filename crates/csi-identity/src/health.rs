@@ -3,10 +3,10 @@
 //! | path | 200 | otherwise |
 //! |---|---|---|
 //! | `/healthz` | Probe says ready | 500, as livenessprobe |
-//! | `/livez` | the plugin answers, whatever it says; unless it says that a restart helps | 503 |
-//! | `/readyz` | Probe says ready, and the agent's checks pass | 503 |
+//! | `/livez` | the driver answers, whatever it says; unless it says that a restart helps | 503 |
+//! | `/readyz` | Probe says ready or is not implemented, and the agent's checks pass | 503 |
 //! | `/healthz/leader-election` | the controllers work or wait for a Lease, or there are none | 500 |
-//! | `/registrationz` | the kubelet has registered the plugin | 404 without a socket, else 503 |
+//! | `/registrationz` | the kubelet has registered the driver | 404 without a socket, else 503 |
 //! | `/metrics` | always | |
 
 mod connections;
@@ -27,13 +27,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, watch};
 use tokio::task::yield_now;
 use tokio::time::timeout;
-use tonic::Code;
 
 use self::connections::Activity;
 pub(crate) use self::connections::bind;
-use crate::prober::Prober;
-use crate::service::RESTART_HELPS;
-use crate::{AgentOptions, CallError, Metrics, Readiness, State, Status};
+use crate::prober::{Prober, is_alive, is_ready};
+use crate::{AgentOptions, Metrics, Readiness, State, Status};
 
 /// How long a client may take to send a request, also after its last one.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,14 +39,14 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Also ends connections whose client does not read.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Answers requests about one plugin.
+/// Answers requests about one driver.
 #[derive(Debug)]
 pub(crate) struct Health {
     prober: Arc<Prober>,
     registration: Option<watch::Receiver<Status>>,
     metrics_path: String,
     healthz_of_registration: bool,
-    /// Why only a restart of the plugin's container helps.
+    /// Why only a restart of the driver's container helps.
     restart_needed: OnceLock<String>,
     /// Requests that are not probes take turns, so that probes get in between.
     other_requests: Mutex<()>,
@@ -186,27 +184,19 @@ impl Health {
             "/healthz" => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        match self.prober.probe().await {
-            Ok(true) => ok(),
-            // A restart would not make it start faster.
-            Ok(false) if path == "/livez" => ok(),
+        let answer = self.prober.probe().await;
+        let answer = answer.as_ref().copied().map_err(Arc::as_ref);
+        let passes = match path {
+            "/livez" => is_alive(answer),
+            "/readyz" => is_ready(answer),
+            // livenessprobe accepts nothing else, not even a missing Probe.
+            _ => matches!(answer, Ok(true)),
+        };
+        match answer {
+            _ if passes => ok(),
             // The words of livenessprobe.
-            Ok(false) => (failed, "driver responded but is not ready".into()),
-            Err(error) => match &*error {
-                // It answers, so a restart would only take it away from the node's pods.
-                CallError::Status(status)
-                    if path == "/livez" && !status.metadata().contains_key(RESTART_HELPS) =>
-                {
-                    ok()
-                }
-                // Waiting would not help.
-                CallError::Status(status)
-                    if path == "/readyz" && status.code() == Code::Unimplemented =>
-                {
-                    ok()
-                }
-                error => (failed, error.to_string()),
-            },
+            Ok(_) => (failed, "driver responded but is not ready".into()),
+            Err(error) => (failed, error.to_string()),
         }
     }
 }

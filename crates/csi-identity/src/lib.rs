@@ -1,20 +1,25 @@
 //! Everything a CSI driver needs around its storage code.
 //!
-//! A driver implements the Controller and Node services of the Container Storage Interface. This
-//! crate does the rest: the Identity service, a Unix socket for every gRPC client there is,
-//! registration with the kubelet, health over HTTP, and a clean stop.
+//! A driver implements the Controller and Node services of the Container Storage Interface (CSI).
+//! This crate provides the rest: the Identity service, a Unix socket that works with every gRPC
+//! client, registration with the kubelet, health checks over HTTP, and graceful shutdown. CSI calls
+//! a driver a *plugin*, so the main type is [`Plugin`].
+//!
+//! Create a driver with [`Plugin::new`], add storage with [`Plugin::with`], and start it with
+//! [`Plugin::run`]. To replace the controller sidecars too, pass the driver to `Args::serve` of
+//! [`csi-controllers`] instead of calling `run`.
 //!
 //! | to do this | use |
 //! |---|---|
-//! | answer GetPluginInfo, GetPluginCapabilities and Probe, and serve your services | [`Plugin`] |
+//! | serve GetPluginInfo, GetPluginCapabilities and Probe, next to your services | [`Plugin`] |
 //! | say what the driver depends on | [`Check`], [`Readiness`] |
 //! | register a driver in another process, or call one | [`Agent`], [`Client`] |
 //! | serve the Controller service, given how to find, create and delete a volume | the crate [`csi-volumes`] |
 //! | serve the Node service, given where a volume is | the crate [`csi-node`] |
-//! | start all of it with one call, and need no sidecars | the crate [`csi-controllers`] |
+//! | run the driver and its controllers without sidecars | the crate [`csi-controllers`] |
 //! | test a driver without a cluster | the crate [`csi-testkit`] |
 //!
-//! The [tutorial] uses them together, from an empty folder to a pod with a volume.
+//! The [tutorial] uses them together, from an empty directory to a pod with a volume.
 //!
 //! [`csi-volumes`]: https://docs.rs/csi-volumes
 //! [`csi-node`]: https://docs.rs/csi-node
@@ -28,48 +33,61 @@
 #![doc = include_str!("../examples/identity.rs")]
 //! ```
 //!
-//! # Storage calls
+//! # Adding a service
 //!
-//! [`Plugin::with`] adds the services of `csi-volumes` and `csi-node`. Below these, a driver can
-//! implement the gRPC services itself:
+//! Use [`Plugin::with`]. It takes the services of `csi-volumes` and `csi-node`, which implement the
+//! gRPC calls for you. The other methods are for special cases:
+//!
+//! | case | use |
+//! |---|---|
+//! | you implement the gRPC calls yourself | [`Plugin::controller_with`], [`Plugin::node_with`] |
+//! | your service also validates requests and locks volumes | [`Plugin::controller`], [`Plugin::node`] |
+//!
+//! This driver implements the gRPC calls itself:
 //!
 //! ```no_run
 #![doc = include_str!("../examples/driver.rs")]
 //! ```
 //!
-//! With [`Plugin::controller_with`] and [`Plugin::node_with`], the requests that they get are complete,
-//! each volume has one operation at a time, and methods may block.
+//! The library rejects requests that lack a required field, and allows one operation at a time on
+//! each volume. Your methods may block.
+//!
+//! # Running a driver
+//!
+//! Use [`Plugin::run`], which stops at SIGTERM or SIGINT. Use [`Plugin::run_until`] only if your
+//! code handles signals itself. [`Plugin::serve`] is for tests that bind their own socket.
 //!
 //! # Two instances
 //!
 //! Most drivers run twice: as a Deployment with the Controller service, and as a DaemonSet with the
-//! Node service. Both have to report the same capabilities, so each declares what it does not serve
-//! itself: see [`Plugin::served_elsewhere`] and [`Plugin::accessibility_constraints`].
+//! Node service. Both instances must report the same capabilities. Use [`Plugin::served_elsewhere`]
+//! and [`Plugin::accessibility_constraints`] to declare what the other instance provides.
 //!
 //! # Readiness
 //!
-//! Probe answers from memory, so callers may ask as often as they like. What it answers is the worst
+//! Probe returns a stored result, so frequent calls are cheap. The result is the worst
 //! [`Readiness`] that the driver has set with [`Plugin::readiness`] or that a [`Check`] has found:
 //!
-//! | [`Readiness`] | Probe | the sidecars of Kubernetes |
+//! | [`Readiness`] | Probe | the upstream sidecars |
 //! |---|---|---|
 //! | `Ready` | `ready: true` | start to work |
-//! | `Starting` | `ready: false` | ask again every second |
+//! | `Starting` | `ready: false` | retry every second |
 //! | `NotReady` | FAILED_PRECONDITION, `NOT_READY: <reason>` | exit |
 //!
-//! The kubelet does not ask at all. [`Plugin::gate_on_readiness`] refuses its calls while the plugin
-//! is not ready. With the feature gate `CSIVolumeHealth` it calls NodeGetStorageHealth, which names
-//! each part that is not ready. A [`Fault`] is named there too, but leaves the plugin ready.
+//! The kubelet never calls Probe. Use [`Plugin::gate_on_readiness`] to reject storage calls while
+//! the driver is not ready. With the feature gate `CSIVolumeHealth`, the kubelet calls
+//! NodeGetStorageHealth, which lists each part that is not ready. The list also includes each
+//! [`Fault`], although a fault leaves the driver ready.
 //!
 //! # Registration and health
 //!
-//! On nodes, start the driver with `--register`, or set [`AgentOptions::register`]. The plugin is
-//! then registered as soon as it is ready, and no other container is needed. [`Agent`] does the same
-//! for a plugin in another process, in whatever language it is written, and can run
-//! [checks](Agent::checks) for a plugin whose Probe checks nothing.
+//! On nodes, start the driver with `--register`, or set [`AgentOptions::register`]. The driver then
+//! registers with the kubelet as soon as it is ready, and needs no other container. [`Agent`]
+//! registers a driver that runs in another process and is written in any language. An agent can
+//! also run [checks](Agent::checks) for a driver whose Probe checks nothing.
 //!
-//! With [`AgentOptions::http_endpoint`], `/metrics` has numbers for Prometheus. [`Metrics`] adds yours.
-//! A [`Monitor`] shows readiness and registration to your own code.
+//! If [`AgentOptions::http_endpoint`] is set, `/metrics` serves Prometheus metrics. Add your own
+//! with [`Metrics`]. A [`Monitor`] lets your code follow readiness and registration.
 //!
 //! # Features
 //!
@@ -81,6 +99,21 @@
 //! # Logs
 //!
 //! Events are logged with [`tracing`](https://docs.rs/tracing). Install a subscriber to see them.
+//!
+//! # Compatibility
+//!
+//! Code that compiles with one release also compiles with later releases, with one exception. Our
+//! API contains types of other crates, such as [`tonic::Status`], and these crates have their own
+//! incompatible releases. This crate re-exports them: [`tonic`], [`tokio`], [`grpc_socket`], and
+//! `clap` with its feature. [`proto`] re-exports `prost` and `prost_types`, and `csi-controllers`
+//! re-exports `kube`.
+//!
+//! Before 1.0, we move to a new major version of such a crate only in a new minor version of ours,
+//! such as 0.3. A change from tonic 0.14 to 0.15 is a major version in this sense. The [upgrade
+//! page] lists each such move. Write `csi_identity::tonic` instead of adding your own dependency,
+//! and your driver always uses the same version as this crate.
+//!
+//! [upgrade page]: https://github.com/csi-identity/csi-identity/blob/main/docs/upgrade.md
 
 mod agent;
 mod agent_options;
@@ -110,10 +143,13 @@ pub use agent::Agent;
 pub use agent_options::{AgentOptions, RegisterWhen, parse_duration};
 pub use capabilities::{Service, VolumeExpansion};
 pub use checks::{Check, Checks, OnFailure};
+#[cfg(feature = "clap")]
+pub use clap;
 pub use client::{CallError, Client, code_name};
 pub use csi_proto as proto;
 pub use error::Error;
 pub use files::read_limited;
+pub use grpc_socket;
 pub use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
 pub use info::{InvalidValue, PluginInfo, PluginName, is_semver};
 pub use locks::{Lock, Locks};
@@ -125,6 +161,6 @@ pub use plugin::{Declared, Options, Plugin, StorageService};
 pub use readiness::{Fault, Readiness, ReadinessHandle};
 pub use registration::{State, Status};
 pub use storage::{ControllerCapability, NO_CAPACITY, NodeCapability};
-#[doc(hidden)]
 pub use timeout::run_with_timeout;
+pub use tokio;
 pub use tonic;

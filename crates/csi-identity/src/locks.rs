@@ -11,11 +11,13 @@ use tonic::Status;
 /// The volumes and snapshots that calls change or use. Waiting calls get a lock in the order in
 /// which they came.
 #[derive(Clone, Debug, Default)]
+#[doc(hidden)]
 pub struct Locks(Arc<Mutex<HashMap<String, Arc<RwLock<()>>>>>);
 
 /// Unlocks its volume when it is dropped.
 #[derive(Debug, Default)]
 #[must_use = "the volume is unlocked when this is dropped"]
+#[doc(hidden)]
 pub struct Lock {
     _exclusive: Option<OwnedRwLockWriteGuard<()>>,
     _shared: Option<OwnedRwLockReadGuard<()>>,

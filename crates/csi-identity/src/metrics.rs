@@ -1,4 +1,4 @@
-//! Numbers for Prometheus, and a way to count calls to the plugin.
+//! Numbers for Prometheus, and a way to count calls to the driver.
 
 use std::fmt;
 use std::pin::Pin;
@@ -25,10 +25,10 @@ const PROBE_BUCKETS: [f64; 8] = [0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0
 
 type Labels<const N: usize> = [(&'static str, String); N];
 
-/// The numbers that `/metrics` shows about one plugin. Clones share them.
+/// The metrics that `/metrics` serves for one driver. Clones share them.
 ///
-/// They include the duration of each call that registration and health checks make to the plugin.
-/// Code that calls the plugin too can have its calls counted, and show numbers of its own:
+/// They include the duration of each call that registration and health checks make to the driver.
+/// Your code can record its own calls and add its own metrics:
 ///
 /// ```
 /// use csi_identity::Plugin;
@@ -49,13 +49,13 @@ struct Shared {
     registry: Registry,
     operations: Family<Labels<3>, Histogram>,
     probes: Histogram,
-    /// Absent until the plugin was asked.
+    /// Absent until the driver was asked.
     answering: Family<Labels<0>, Gauge>,
     ready: Family<Labels<0>, Gauge>,
     checks: Family<Labels<1>, Gauge>,
     registration: Family<Labels<1>, Gauge>,
     plugin: Family<Labels<2>, Gauge>,
-    /// Name of the plugin, once it is known.
+    /// Name of the driver, once it is known.
     driver: Mutex<Option<String>>,
     more: Mutex<Vec<WriteText>>,
 }
@@ -65,22 +65,23 @@ type WriteText = Box<dyn Fn(&mut String) + Send + Sync>;
 impl Metrics {
     pub(crate) const CONTENT_TYPE: &'static str = prometheus_text::CONTENT_TYPE;
 
-    /// Counts the calls to the plugin through a [`Channel`](grpc_socket::Channel), or another service
+    /// Counts the calls to the driver through a [`Channel`](grpc_socket::Channel), or another service
     /// for the clients that tonic generates.
     ///
-    /// They appear in `csi_sidecar_operations_seconds`, as those of the Kubernetes sidecars do. A
-    /// call that is dropped before its answer counts as `DeadlineExceeded`.
+    /// The calls appear in `csi_sidecar_operations_seconds`, the metric that the upstream sidecars
+    /// use. A call that is dropped before its response is recorded as `DeadlineExceeded`.
     pub fn count<S>(&self, service: S) -> Counted<S> {
         Counted { service, metrics: self.clone() }
     }
 
-    /// Adds a function that writes more numbers, in the text format of Prometheus. It runs at each
-    /// request for `/metrics`.
+    /// Adds a function that writes more metrics in the Prometheus text format. The function runs
+    /// for each request to `/metrics`.
     pub fn add_text(&self, write: impl Fn(&mut String) + Send + Sync + 'static) {
         lock(&self.0.more).push(Box::new(write));
     }
 
-    /// Says whose calls these are. Registration and health checks do it by themselves.
+    /// Sets the driver's name and version for the labels. Registration and health checks call this
+    /// automatically.
     pub fn set_plugin(&self, info: &GetPluginInfoResponse) {
         let labels =
             [("driver_name", info.name.clone()), ("vendor_version", info.vendor_version.clone())];
@@ -90,7 +91,7 @@ impl Metrics {
         *lock(&self.0.driver) = Some(info.name.clone());
     }
 
-    /// Name of the plugin, once it is known.
+    /// Name of the driver, once it is known.
     pub(crate) fn driver(&self) -> Option<String> {
         lock(&self.0.driver).clone()
     }
@@ -157,7 +158,7 @@ impl Default for Shared {
         );
         registry.register(
             "csi_plugin_ready",
-            "Whether the last Probe said ready, and no check of the agent prevents it",
+            "Whether the last Probe reported ready and the required checks of the agent pass",
             ready.clone(),
         );
         registry.register("csi_check_passing", "Whether a check passes", checks.clone());
@@ -166,7 +167,7 @@ impl Default for Shared {
             "1 for the current state",
             registration.clone(),
         );
-        registry.register("csi_plugin_info", "Version of the plugin", plugin.clone());
+        registry.register("csi_plugin_info", "Version of the driver", plugin.clone());
         registry.register("csi_identity_build_info", "Version of csi-identity", build);
         Self {
             registry,
@@ -191,6 +192,7 @@ impl fmt::Debug for Metrics {
 
 /// A service whose calls are counted; see [`Metrics::count`].
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct Counted<S> {
     service: S,
     metrics: Metrics,

@@ -1,4 +1,4 @@
-//! Shows a plugin's readiness and registration to other parts of the process.
+//! Shows a driver's readiness and registration to other parts of the process.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use crate::prober::Prober;
 use crate::{Metrics, Readiness, Status};
 
-/// Follows the readiness and the registration of one plugin.
+/// Follows the readiness and the registration of one driver.
 ///
-/// Clones share their Probes with each other and with the health endpoints. They work on any tokio
-/// runtime, and such a runtime may be dropped without disturbing the health endpoints.
+/// Clones share Probe calls with each other and with the health endpoints. A clone works on any
+/// tokio runtime, and dropping that runtime does not disturb the health endpoints.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -37,7 +37,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Creates a monitor for a process without an agent or plugin. Otherwise use
+    /// Creates a monitor for a process without an agent or driver. Otherwise use
     /// [`Agent::monitor`](crate::Agent::monitor) or [`Plugin::monitor`](crate::Plugin::monitor).
     pub fn new(plugin: Endpoint, probe_timeout: Duration, metrics: Metrics) -> Self {
         let prober = Prober::new(metrics, None);
@@ -45,40 +45,43 @@ impl Monitor {
         Self::with_prober(prober)
     }
 
-    /// The metrics in which Probes are counted.
+    /// Returns the metrics that record the Probe calls.
     pub fn metrics(&self) -> Metrics {
         self.prober.metrics.clone()
     }
 
-    /// The result of the latest Probe together with an [agent's checks](crate::Agent::checks), or
-    /// `None` before the first result. Notifies only of changes.
+    /// Follows the combined result of the latest Probe and the [agent's
+    /// checks](crate::Agent::checks). The value is `None` before the first result. The receiver is
+    /// notified only of changes.
     ///
-    /// `ready: false` is [`Readiness::Starting`]. An error other than UNIMPLEMENTED, or no answer, is
-    /// [`Readiness::NotReady`]. Without [`keep_probing`](Self::keep_probing), only health requests
-    /// and the registration cause Probes.
+    /// `ready: false` becomes [`Readiness::Starting`]. A missing response, or an error other than
+    /// UNIMPLEMENTED, becomes [`Readiness::NotReady`]. Without
+    /// [`keep_probing`](Self::keep_probing), only health requests and the registration call Probe.
     pub fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
         self.prober.readiness()
     }
 
-    /// The [faults](crate::ReadinessHandle::set_fault) that the latest Probe or an agent's checks
-    /// have named, in one line. Notifies only of changes.
+    /// Follows the [faults](crate::ReadinessHandle::set_fault) that the latest Probe or the agent's
+    /// checks have reported, as one line. The receiver is notified only of changes.
     pub fn faults(&self) -> watch::Receiver<Option<String>> {
         self.prober.faults.subscribe()
     }
 
-    /// Probes at once, and then whenever there was no Probe for `interval`. With several callers,
+    /// Calls Probe now, and again whenever `interval` passes without a Probe. With several callers,
     /// the shortest interval applies.
     pub async fn keep_probing(&self, interval: Duration) -> Infallible {
         self.prober.keep_probing(interval).await
     }
 
-    /// The state of the registration, or `None` while this process does not register the plugin.
+    /// Follows the registration state. The value is `None` while this process does not register the
+    /// driver.
     pub fn registration(&self) -> watch::Receiver<Option<Status>> {
         self.registration.subscribe()
     }
 
     /// Makes `/healthz/leader-election` fail with this reason, or pass again with `None`. The other
-    /// health endpoints are about the plugin, and do not change.
+    /// health endpoints are about the driver, and do not change.
+    #[doc(hidden)]
     pub fn set_controller_problem(&self, reason: Option<String>) {
         self.prober.controller_problem.send_replace(reason);
     }

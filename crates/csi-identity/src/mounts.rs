@@ -10,30 +10,31 @@ use std::{fs, io};
 
 use rustix::fs::makedev;
 
-/// What a process sees mounted, as the kernel lists it.
+/// The mount table of a process.
 ///
-/// That works for file systems too that answer no other question, because the kernel has shut them
-/// down after an error or their server is away.
+/// Reading the table never touches the filesystems. It therefore works even if the kernel has shut
+/// down a filesystem after an error, or if its server is unreachable.
 #[derive(Clone, Debug, Default)]
 pub struct Mounts(Vec<Mount>);
 
-/// A file system or a part of one, at a place.
+/// An entry of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mount {
-    /// Number of this mount. The kernel uses it again later.
+    /// ID of this mount. The kernel reuses IDs.
     pub id: u64,
-    /// Number of the mount that this one lies on. It may be missing from the table.
+    /// ID of the parent mount, which may be missing from the table.
     pub parent: u64,
-    /// Number of the device that has the file system.
+    /// Number of the device that has the filesystem.
     pub device: u64,
-    /// What is mounted, as a path on that file system.
+    /// What is mounted, as a path on that filesystem.
     pub root: PathBuf,
     /// Where it is mounted.
     pub point: PathBuf,
-    /// Type of the file system, such as `ext4`.
+    /// Type of the filesystem, such as `ext4`.
     pub fs_type: String,
-    /// Whether mounts below it reach containers, and those of containers the node.
+    /// Whether the mount has shared propagation, so that mounts below it propagate between the node
+    /// and containers.
     pub is_shared: bool,
     /// The device or address that was mounted, such as `/dev/sda1`.
     pub source: PathBuf,
@@ -42,12 +43,16 @@ pub struct Mount {
 }
 
 impl Mounts {
-    /// What this process sees.
+    /// Reads the mount table of this process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `/proc/self/mountinfo` cannot be read.
     pub fn read() -> io::Result<Self> {
         Ok(Self::parse(&fs::read("/proc/self/mountinfo")?))
     }
 
-    /// Reads a `/proc/PID/mountinfo`. Lines that are not as expected are skipped.
+    /// Parses the content of `/proc/PID/mountinfo`. Malformed lines are skipped.
     pub fn parse(table: &[u8]) -> Self {
         Self(table.split(|byte| *byte == b'\n').filter_map(Mount::parse).collect())
     }
@@ -57,15 +62,15 @@ impl Mounts {
         self.0.iter()
     }
 
-    /// What is mounted exactly here. A mount that another one covers, here or further up, does not
-    /// count.
+    /// Returns the mount whose mount point is `path`. Mounts that are hidden by another mount are
+    /// ignored.
     ///
-    /// The kernel lists paths without links: see [`Path::canonicalize`].
+    /// The table contains no symbolic links, so use [`Path::canonicalize`] first.
     pub fn at(&self, path: &Path) -> Option<&Mount> {
         self.above(path).filter(|mount| mount.point == path)
     }
 
-    /// The mount that has this path, here or further up.
+    /// Returns the mount that contains `path`.
     pub fn above(&self, path: &Path) -> Option<&Mount> {
         let mut candidates: Vec<_> = self.iter().filter(|it| path.starts_with(&it.point)).collect();
         let mut top: Option<&Mount> = None;
@@ -93,12 +98,12 @@ impl Mount {
         self.options.split(',').any(|it| it == option)
     }
 
-    /// Whether the file system has an option, for all of its mounts.
+    /// Whether the filesystem has an option, for all of its mounts.
     pub fn has_fs_option(&self, option: &str) -> bool {
         self.fs_options.split(',').any(|it| it == option)
     }
 
-    /// Whether the file system has any value for an option, such as `context`.
+    /// Whether the filesystem has any value for an option, such as `context`.
     pub fn has_fs_value(&self, name: &str) -> bool {
         self.fs_options.split(',').any(|it| it.split_once('=').is_some_and(|it| it.0 == name))
     }

@@ -21,7 +21,7 @@ const KUBELET_LABELS: [&str; 11] = [
 
 /// Whether the API server lets a kubelet add this topology segment as a new label to its Node.
 ///
-/// A kubelet copies the topology of each plugin to its Node. If one label is refused, the plugin is
+/// A kubelet copies the topology of each driver to its Node. If one label is refused, the driver is
 /// not registered. A label that passes only [`check_label_syntax`] still works if an administrator
 /// has put it on the Node, or if the cluster does not use the admission plugin NodeRestriction.
 ///
@@ -34,7 +34,7 @@ const KUBELET_LABELS: [&str; 11] = [
 ///
 /// # Errors
 ///
-/// If the syntax is wrong, or Kubernetes reserves the key.
+/// Fails if the syntax is wrong, or if Kubernetes reserves the key.
 pub fn check_label(key: &str, value: &str) -> Result<(), InvalidValue> {
     check_label_syntax(key, value)?;
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
@@ -50,12 +50,12 @@ pub fn check_label(key: &str, value: &str) -> Result<(), InvalidValue> {
 
 /// Whether a Node can have this label at all.
 ///
-/// CSI is stricter in two points: a value is not empty, and what stands before the `/` has at most
-/// 63 characters. A plugin that ignores them is registered, with a warning.
+/// CSI is stricter in two ways: the value must not be empty, and the prefix before the `/` has at
+/// most 63 characters. A driver that breaks these two rules is registered with a warning.
 ///
 /// # Errors
 ///
-/// If every cluster rejects the key or the value.
+/// Fails if every cluster would reject the key or the value.
 pub fn check_label_syntax(key: &str, value: &str) -> Result<(), InvalidValue> {
     let invalid_key = |expected| Err(InvalidValue::new("topology key", key, expected));
     let name = match key.split_once('/') {
@@ -80,11 +80,12 @@ pub fn check_label_syntax(key: &str, value: &str) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-/// Whether Kubernetes can accept the node ID and the topology of a plugin.
+/// Whether Kubernetes can accept the node ID and the topology of a driver.
 ///
 /// # Errors
 ///
 /// Only for what every cluster rejects. [`reserved_labels`] has what depends on the Node.
+#[doc(hidden)]
 pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     if node.node_id.is_empty() || node.node_id.len() > 256 {
         return Err(InvalidValue::new("node ID", &node.node_id, "1 to 256 bytes"));
@@ -93,8 +94,9 @@ pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     topology.try_for_each(|(key, value)| check_label_syntax(key, value))
 }
 
-/// The topology segments that a kubelet may not add to its Node, as sorted `key=value`. The plugin
+/// The topology segments that a kubelet may not add to its Node, as sorted `key=value`. The driver
 /// is registered if the Node has these labels already.
+#[doc(hidden)]
 pub fn reserved_labels(node: &NodeGetInfoResponse) -> Vec<String> {
     let segments = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
     let reserved = segments.filter(|(key, value)| {

@@ -19,7 +19,7 @@ const STORAGE_HEALTH: NodeServiceCapability = NodeServiceCapability {
     r#type: Some(Type::Rpc(Rpc { r#type: NodeCapability::GetStorageHealth as i32 })),
 };
 
-/// Answers what the driver does not answer itself. A plugin without a Node service needs it too, or
+/// Answers what the driver does not answer itself. A driver without a Node service needs it too, or
 /// a kubelet could not register it.
 pub(crate) struct DefaultNode {
     pub(crate) driver: Option<Arc<dyn Node>>,

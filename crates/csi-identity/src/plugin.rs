@@ -1,4 +1,4 @@
-//! What a driver declares about its plugin.
+//! What a driver declares about itself.
 
 mod run;
 mod storage_service;
@@ -29,8 +29,8 @@ use crate::{
     check_node,
 };
 
-/// Where a plugin listens, and what runs next to it. Flatten it into your own arguments, or fill
-/// it by hand.
+/// The socket of a driver, and its settings for registration and health. Flatten these options into
+/// your command-line arguments, or set the fields in code.
 ///
 /// ```
 /// use csi_identity::Options;
@@ -46,13 +46,13 @@ use crate::{
 // Without this, the text above would become the description of the driver's program.
 #[cfg_attr(feature = "clap", derive(clap::Args), command(about = None, long_about = None))]
 pub struct Options {
-    /// Unix socket to serve the plugin on
+    /// Serve the driver on this Unix socket
     #[cfg_attr(
         feature = "clap",
         arg(long, env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")
     )]
     pub endpoint: Endpoint,
-    /// Name of this node, as the driver's Controller service knows it
+    /// Identify this node to the driver's Controller service by this name
     #[cfg_attr(feature = "clap", arg(long, env = "NODE_ID", value_name = "ID"))]
     pub node_id: Option<String>,
     /// Registration and health
@@ -61,7 +61,7 @@ pub struct Options {
     /// Owner and mode of the socket
     #[cfg_attr(feature = "clap", arg(skip))]
     pub bind: BindOptions,
-    /// Limits for clients, and the time to finish calls at the end
+    /// Limits for clients, and the grace period at shutdown
     #[cfg_attr(feature = "clap", arg(skip))]
     pub serve: ServeOptions,
 }
@@ -78,10 +78,10 @@ impl Default for Options {
     }
 }
 
-/// A CSI plugin: the Identity service, and the storage services that are added to it.
+/// A CSI driver: the Identity service, and the storage services that you add to it.
 ///
 /// See the [crate's front page](crate) for an example.
-#[must_use = "a plugin does nothing until it runs"]
+#[must_use = "a driver does nothing until it runs"]
 pub struct Plugin {
     info: PluginInfo,
     capabilities: Capabilities,
@@ -107,7 +107,12 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// A plugin with a name such as `disk.acme.io`. The version can be any text.
+    /// Creates a driver with a name such as `disk.acme.io`. The version can be any text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is not a valid [`PluginName`](crate::PluginName), or if the version is
+    /// empty or longer than 128 bytes.
     pub fn new(name: &str, version: &str) -> Result<Self, InvalidValue> {
         let info = PluginInfo::new(name.parse()?, version)?;
         let metrics = Metrics::default();
@@ -134,14 +139,21 @@ impl Plugin {
         })
     }
 
-    /// Adds a fact about the plugin for people and tools, such as `url`.
+    /// Adds an entry such as `url` to the manifest that GetPluginInfo returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keys and values together exceed 4096 bytes.
     pub fn manifest(mut self, key: &str, value: &str) -> Result<Self, InvalidValue> {
         self.info.add_to_manifest(key, value)?;
         Ok(self)
     }
 
-    /// Serves a `ControllerService` of `csi-volumes`, or a `NodeService` or `InlineService` of
-    /// `csi-node`, with the capabilities that follow from it. Its calls are taken care of as with
+    /// Adds a storage service, and declares its capabilities. This is the usual way to add a
+    /// service.
+    ///
+    /// It takes a `ControllerService` of `csi-volumes`, or a `NodeService` or `InlineService` of
+    /// `csi-node`. The library handles their calls as described for
     /// [`controller_with`](Self::controller_with).
     pub fn with(mut self, service: impl StorageService) -> Self {
         self.capabilities.expansion = self.capabilities.expansion.or(service.volume_expansion());
@@ -149,8 +161,10 @@ impl Plugin {
         self
     }
 
-    /// Serves a Controller service as it is, and reports CONTROLLER_SERVICE. This is the lowest
-    /// level: the service declares its capabilities, checks its requests and locks its volumes itself.
+    /// Serves a Controller service unchanged, and reports CONTROLLER_SERVICE.
+    ///
+    /// The service must declare its capabilities, validate requests and lock volumes itself. For
+    /// new code, prefer [`with`](Self::with) or [`controller_with`](Self::controller_with).
     pub fn controller(mut self, service: impl Controller) -> Self {
         if self.has_controller {
             return Self { added_twice: Some("Controller"), ..self };
@@ -160,16 +174,25 @@ impl Plugin {
         self.served_elsewhere(Service::Controller)
     }
 
-    /// Serves a Controller service with these capabilities, and takes care of its calls:
+    /// Serves your own implementation of the Controller service with these capabilities.
     ///
-    /// - ControllerGetCapabilities is answered, and methods of other capabilities are UNIMPLEMENTED.
-    /// - A request without a required field is refused with INVALID_ARGUMENT.
-    /// - A volume or snapshot is changed by one call at a time. A second one gets ABORTED, for which
-    ///   callers try again. It can be copied several times at once, but not while it is changed.
-    /// - Each method runs on its own thread, so it may block. After two minutes the caller gets
-    ///   DEADLINE_EXCEEDED, and the volume stays locked until the method returns. If it panics, the
-    ///   caller gets UNAVAILABLE, for which Kubernetes repeats the call.
+    /// Prefer [`with`](Self::with) if `csi-volumes` fits your storage. The library handles each
+    /// call as follows:
+    ///
+    /// - ControllerGetCapabilities returns the given capabilities. Methods of other capabilities
+    ///   return UNIMPLEMENTED.
+    /// - A request that lacks a required field returns INVALID_ARGUMENT.
+    /// - Only one call at a time can change a volume or snapshot. A second call returns ABORTED,
+    ///   and its caller retries. Several clones or restores can share a source, but not while
+    ///   another call changes that source.
+    /// - Each method runs on its own thread, so it may block. After two minutes the call returns
+    ///   DEADLINE_EXCEEDED, and the volume stays locked until the method returns. If the method
+    ///   panics, the call returns UNAVAILABLE, and Kubernetes retries.
     /// - Calls are logged with duration and code, and without secrets.
+    ///
+    /// Your methods should return the gRPC codes that the CSI specification lists for each call. If
+    /// the outcome is unknown, return UNAVAILABLE or DEADLINE_EXCEEDED. For most other codes,
+    /// Kubernetes assumes that nothing was created and does not clean up.
     ///
     /// ```
     /// use csi_identity::proto::csi::v1::controller_server::Controller;
@@ -202,9 +225,12 @@ impl Plugin {
         self.controller(Managed::new(service, capabilities, None))
     }
 
-    /// Serves a Node service with these capabilities, and takes care of its calls as
-    /// [`controller_with`](Self::controller_with) does. NodePublishVolume and NodeUnpublishVolume wait
-    /// up to 20 s for their turn, because the pods of one volume start and end together.
+    /// Serves your own implementation of the Node service with these capabilities.
+    ///
+    /// Prefer [`with`](Self::with) if `csi-node` fits your storage. The library handles calls as
+    /// described for [`controller_with`](Self::controller_with). NodePublishVolume and
+    /// NodeUnpublishVolume wait up to 20 s for the volume's lock, because pods that share a volume
+    /// often start and terminate together.
     pub fn node_with(
         mut self,
         capabilities: impl IntoIterator<Item = NodeCapability>,
@@ -215,12 +241,13 @@ impl Plugin {
         self.node(service)
     }
 
-    /// Serves a Node service as it is, like [`controller`](Self::controller).
+    /// Serves a Node service unchanged. For new code, prefer [`with`](Self::with) or
+    /// [`node_with`](Self::node_with).
     ///
-    /// NodeGetInfo is answered with [`Options::node_id`], [`topology`](Self::topology) and
-    /// [`max_volumes`](Self::max_volumes), unless the service implements it. So is
-    /// NodeGetStorageHealth, with the [checks](Self::check) and the [readiness](Self::readiness), and its
-    /// capability is added.
+    /// The library provides two calls unless the service implements them. NodeGetInfo returns
+    /// [`Options::node_id`], [`topology`](Self::topology) and [`max_volumes`](Self::max_volumes).
+    /// NodeGetStorageHealth reports the [checks](Self::check) and the [readiness](Self::readiness),
+    /// and the library declares its capability.
     pub fn node(mut self, service: impl Node) -> Self {
         if self.node.is_some() {
             return Self { added_twice: Some("Node"), ..self };
@@ -243,7 +270,7 @@ impl Plugin {
         self.served_elsewhere(Service::SnapshotMetadata)
     }
 
-    /// Serves any other gRPC service on the plugin's socket, such as reflection. It takes a server
+    /// Serves any other gRPC service on the driver's socket, such as reflection. It takes a server
     /// that tonic has generated.
     pub fn service<S>(mut self, service: S) -> Self
     where
@@ -257,9 +284,9 @@ impl Plugin {
 
     /// Declares a service that another instance of the same version serves.
     ///
-    /// All instances have to report the same capabilities. A driver that runs its Controller service
-    /// in a Deployment and its Node service in a DaemonSet declares the Controller service in the
-    /// latter.
+    /// All instances must report the same capabilities. If the Controller service runs in a
+    /// Deployment and the Node service in a DaemonSet, declare the Controller service in the
+    /// DaemonSet with this method.
     pub fn served_elsewhere(mut self, service: Service) -> Self {
         self.capabilities.services.insert(service);
         self
@@ -268,23 +295,26 @@ impl Plugin {
     /// Reports VOLUME_ACCESSIBILITY_CONSTRAINTS: some nodes cannot reach some volumes.
     ///
     /// Call this in all instances of a driver whose nodes have a [`topology`](Self::topology). The
-    /// provisioner asks the one with the Controller service, and ignores the topology otherwise.
+    /// provisioner ignores the topology unless the instance with the Controller service reports
+    /// this capability.
     pub fn accessibility_constraints(mut self) -> Self {
         self.capabilities.accessibility_constraints = true;
         self
     }
 
-    /// Declares that a volume can only be used on the node that has created it. The plugin then needs
+    /// Declares that a volume can only be used on the node that has created it. The driver then needs
     /// a node ID.
     ///
-    /// The node gets the segment `topology.NAME/node` with its ID. If the driver has a
-    /// [`topology`](Self::topology), the key has its prefix, and is left out if that names the node.
+    /// The node gets the topology segment `topology.NAME/node`, with the node ID as its value. If
+    /// the driver declares its own [`topology`](Self::topology), the key uses the same prefix. No
+    /// segment is added if an existing segment already identifies the node.
     pub fn local_volumes(mut self) -> Self {
         self.has_local_volumes = true;
         self.accessibility_constraints()
     }
 
     /// Whether [`local_volumes`](Self::local_volumes) was called.
+    #[doc(hidden)]
     pub fn has_local_volumes(&self) -> bool {
         self.has_local_volumes
     }
@@ -296,6 +326,10 @@ impl Plugin {
     }
 
     /// Sets the name of this node, if it does not come from [`Options::node_id`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ID is empty or longer than 256 bytes.
     pub fn node_id(mut self, node_id: &str) -> Result<Self, InvalidValue> {
         self.node_info.node_id = node_id.to_owned();
         check_node(&self.node_info)?;
@@ -304,8 +338,12 @@ impl Plugin {
 
     /// Declares a topology segment of this node, such as `topology.acme.io/zone` and `z1`.
     ///
-    /// The kubelet makes it a label of the Node, so it has to pass [`check_label_syntax`]. A key
-    /// that Kubernetes reserves gets a warning: it works only if the Node has that label already.
+    /// The kubelet adds the segment to the Node as a label. A key that Kubernetes reserves causes a
+    /// warning, because it works only if the Node already has that label.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key or the value does not pass [`check_label_syntax`].
     pub fn topology(mut self, key: &str, value: &str) -> Result<Self, InvalidValue> {
         check_label_syntax(key, value)?;
         let topology = self.node_info.accessible_topology.get_or_insert_default();
@@ -319,33 +357,37 @@ impl Plugin {
         self
     }
 
-    /// Lets Probe answer from a background check.
+    /// Adds a background check. Probe reports its latest result.
     pub fn check(self, name: &str, check: Check) -> Self {
         self.checks.add(name, check);
         self
     }
 
-    /// All checks, to replace them also while the plugin runs.
+    /// Returns a handle that can replace the checks, even while the driver runs.
     pub fn checks(&self) -> Checks {
         self.checks.clone()
     }
 
-    /// Reports a plugin as broken that is still starting after this time. No limit by default.
+    /// Reports the driver as broken if it is still starting after this time. There is no limit by
+    /// default.
     pub fn startup_timeout(self, timeout: Duration) -> Self {
         self.readiness.set_startup_timeout(timeout);
         self
     }
 
-    /// Lets Probe fail while the plugin starts. By default it answers `ready: false`, for which
-    /// the sidecars of Kubernetes wait; they exit on an error.
+    /// Makes Probe return an error while the driver starts.
+    ///
+    /// By default, Probe returns `ready: false`. The upstream sidecars wait after `ready: false`,
+    /// but exit after an error.
     pub fn fail_while_starting(self) -> Self {
         self.readiness.set_fail_while_starting();
         self
     }
 
-    /// Refuses storage calls while the plugin is not ready, except those for health and to remove pods.
+    /// Rejects storage calls with UNAVAILABLE while the driver is not ready. Calls that report
+    /// health, unpublish or unstage still pass, so pods can terminate.
     ///
-    /// Kubernetes calls a plugin whatever Probe says, and repeats calls that fail.
+    /// Kubernetes calls a driver regardless of Probe, and retries failed calls.
     pub fn gate_on_readiness(mut self) -> Self {
         self.gate_on_readiness = true;
         self
@@ -357,24 +399,26 @@ impl Plugin {
         self
     }
 
-    /// Leaves out the health calls of the Node service that the libraries answer, and their
-    /// capabilities. For a csi-sanity from before these calls, which fails on an unknown capability.
+    /// Turns off the libraries' health calls in the Node service, and their capabilities. Use it
+    /// with an older csi-sanity, which fails on capabilities that it does not know.
     pub fn without_health_calls(mut self) -> Self {
         self.has_health_calls = false;
         self
     }
 
-    /// Sets what Probe answers, also while the plugin runs.
+    /// Returns a handle that sets the result of Probe, even while the driver runs.
     pub fn readiness(&self) -> ReadinessHandle {
         self.readiness.clone()
     }
 
-    /// The numbers that `/metrics` shows if [`AgentOptions::http_endpoint`] is set, to add to them.
+    /// Returns the metrics, so that you can add your own. `/metrics` serves them if
+    /// [`AgentOptions::http_endpoint`] is set.
     pub fn metrics(&self) -> Metrics {
         self.monitor.metrics()
     }
 
-    /// Readiness and registration as callers see them. Its Probes wait until the plugin runs.
+    /// Returns a monitor of the driver's readiness and registration. The monitor calls Probe only
+    /// after the driver has started.
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
     }

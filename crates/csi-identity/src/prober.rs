@@ -1,4 +1,4 @@
-//! Asks the plugin whether it is ready, once for all who want to know at the same time.
+//! Asks the driver whether it is ready, once for all who want to know at the same time.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,9 +11,10 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::readiness::one_line;
+use crate::service::RESTART_HELPS;
 use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
 
-/// Whether the plugin is ready or still starting, or why it is neither.
+/// Whether the driver is ready or still starting, or why it is neither.
 pub(crate) type Answer = Result<bool, Arc<CallError>>;
 
 /// A scrape starts a Probe if the last one is older.
@@ -26,9 +27,9 @@ const TIME_FOR_CHECKS: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
     pub(crate) metrics: Metrics,
-    /// Of a plugin in this process. `ready: false` carries no reason, but this has it.
+    /// Of a driver in this process. `ready: false` carries no reason, but this has it.
     local: Option<ReadinessHandle>,
-    /// The results of an agent's own checks, which count together with the plugin's Probe.
+    /// The results of an agent's own checks, which count together with the driver's Probe.
     pub(crate) checks: ReadinessHandle,
     target: SetOnce<Target>,
     /// The latest Probe. Its sender is gone once it is answered.
@@ -67,7 +68,7 @@ impl Prober {
         Self { metrics, local, ..Self::default() }
     }
 
-    /// Says where the plugin is. Probes wait for this, and only the first call counts.
+    /// Says where the driver is. Probes wait for this, and only the first call counts.
     ///
     /// Probes and their connection run on `runtime`, so that health checks do not depend on the
     /// runtime of another caller.
@@ -108,7 +109,7 @@ impl Prober {
         }
     }
 
-    /// Keeps the metrics current if nothing else asks the plugin. Does not wait for the answer.
+    /// Keeps the metrics current if nothing else asks the driver. Does not wait for the answer.
     pub(crate) fn refresh(self: &Arc<Self>) {
         if self.time_until_due(MAX_AGE).is_none() {
             self.join_or_start(&Handle::current());
@@ -197,14 +198,10 @@ impl Prober {
 
     fn to_readiness(&self, answer: Result<bool, &CallError>) -> Readiness {
         match answer {
-            Ok(true) => Readiness::Ready,
-            // As for `/readyz`: waiting would not help.
-            Err(CallError::Status(status)) if status.code() == tonic::Code::Unimplemented => {
-                Readiness::Ready
-            }
-            Ok(false) => match self.local.as_ref().map(ReadinessHandle::get) {
+            _ if is_ready(answer) => Readiness::Ready,
+            Ok(_) => match self.local.as_ref().map(ReadinessHandle::get) {
                 Some(starting @ Readiness::Starting(_)) => starting,
-                _ => Readiness::Starting("Probe answered ready=false".into()),
+                _ => Readiness::Starting("Probe returned ready=false".into()),
             },
             Err(error) => {
                 let message = match error {
@@ -220,8 +217,28 @@ impl Prober {
     }
 }
 
+/// Whether this result of Probe means that the driver is ready. A driver without Probe is ready,
+/// because waiting would not help.
+pub(crate) fn is_ready(answer: Result<bool, &CallError>) -> bool {
+    match answer {
+        Ok(is_ready) => is_ready,
+        Err(CallError::Status(status)) => status.code() == tonic::Code::Unimplemented,
+        Err(_) => false,
+    }
+}
+
+/// Whether the driver should keep running. A restart would only take a responding driver away from
+/// the node's pods, unless the driver itself reports that a restart helps.
+pub(crate) fn is_alive(answer: Result<bool, &CallError>) -> bool {
+    match answer {
+        Ok(_) => true,
+        Err(CallError::Status(status)) => !status.metadata().contains_key(RESTART_HELPS),
+        Err(_) => false,
+    }
+}
+
 impl History {
-    /// Logs a change of the plugin's health.
+    /// Logs a change of the driver's health.
     fn log(&mut self, error: Option<&CallError>) {
         let had_started = self.has_started;
         self.has_started |= !matches!(
@@ -231,10 +248,10 @@ impl History {
         let error = error.map(CallError::to_string);
         match &error {
             _ if error == self.logged_error => {}
-            Some(error) if self.has_started => tracing::warn!(%error, "plugin is unhealthy"),
-            Some(error) => tracing::info!(%error, "plugin has not started yet"),
-            None if had_started => tracing::info!("plugin is healthy again"),
-            None => tracing::info!("plugin has started"),
+            Some(error) if self.has_started => tracing::warn!(%error, "driver is unhealthy"),
+            Some(error) => tracing::info!(%error, "driver has not started yet"),
+            None if had_started => tracing::info!("driver is healthy again"),
+            None => tracing::info!("driver has started"),
         }
         self.logged_error = error;
     }

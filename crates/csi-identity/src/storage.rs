@@ -19,8 +19,10 @@ use tonic::{Code, Request, Response, Status};
 use crate::code_name;
 use crate::locks::{Lock, Locks};
 
-/// Metadata of an answer to GetCapacity: why the class can have no volumes in this place, as UTF-8.
-/// The provisioner of `csi-controllers` shows it on a claim that no node has room for.
+/// Metadata key in a GetCapacity response. Its UTF-8 value says why the StorageClass cannot have
+/// volumes in this topology. The provisioner of `csi-controllers` shows it on a PVC that fits on no
+/// node.
+#[doc(hidden)]
 pub const NO_CAPACITY: &str = "csi-identity-no-capacity-bin";
 
 /// How long a caller waits. Kubernetes waits no longer, and repeats the call.

@@ -61,9 +61,9 @@ async fn each_kind_passes_and_fails() {
         (Check::tcp(&open.replace("127.0.0.1", "localhost")).unwrap(), None),
         (http(&good), None),
         (http(&good).body("well"), None),
-        (http(&good).body("bad"), Some("answered without \"bad\"")),
-        (http(&good).status(401), Some("answered 200 OK")),
-        (http(&bad), Some("answered 503 Service Unavailable")),
+        (http(&good).body("bad"), Some("does not contain \"bad\"")),
+        (http(&good).status(401), Some("returned 200 OK")),
+        (http(&bad), Some("returned 503 Service Unavailable")),
         (http(&bad).status(503), None),
         (Check::exec(["true"]), None),
         (

@@ -39,7 +39,7 @@ async fn an_error_that_nobody_can_read_is_an_error() {
     let plugin = Router::new().fallback(async move || answer);
     tokio::spawn(grpc_socket::serve(listener, plugin.into(), Default::default(), pending()));
     let error = Client::new(endpoint, LIMIT).probe().await.unwrap_err();
-    assert_eq!(error.to_string(), "no answer: the plugin's error cannot be read");
+    assert_eq!(error.to_string(), "no answer: the driver's error cannot be read");
 }
 
 #[tokio::test]

@@ -1,14 +1,21 @@
 //! Messages, clients and servers of the [Container Storage Interface][csi] and of the kubelet's
 //! plugin registration.
 //!
-//! The code is generated from `proto/` and committed, so no `protoc` is needed. Debug output shows
-//! no secrets, service account tokens, mount flags and publish contexts.
+//! The code is generated from `proto/` and committed, so no `protoc` is needed. Debug output hides
+//! secrets, service account tokens, mount flags and publish contexts. Server methods that you do
+//! not implement return UNIMPLEMENTED. The specification lists the gRPC error codes of each call.
+//!
+//! The crate re-exports [`tonic`], [`prost`] and [`prost_types`], because their types are part of
+//! its API. Before 1.0, it moves to a new major version of these crates only in a new minor version
+//! of its own.
 //!
 //! [csi]: https://github.com/container-storage-interface/spec
 #![allow(missing_docs, clippy::allow_attributes, reason = "generated code")]
 
 use std::collections::HashMap;
 use std::fmt;
+
+pub use {prost, prost_types, tonic};
 
 /// The Container Storage Interface, specification 1.14.
 pub mod csi {
@@ -36,7 +43,7 @@ impl fmt::Debug for WithoutCredentials<'_> {
     }
 }
 
-/// How a plugin makes itself known to the kubelet.
+/// The protocol by which a driver registers with the kubelet.
 pub mod pluginregistration {
     pub mod v1 {
         include!("generated/pluginregistration.rs");

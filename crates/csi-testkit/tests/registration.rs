@@ -142,8 +142,8 @@ async fn plugins_that_would_be_refused_are_not_offered() {
     let mut agent = RunningAgent::start(&node).await;
     for (fault, reason) in [
         (Fault::NoIdentity, "GetPluginInfo failed: UNIMPLEMENTED"),
-        (Fault::EmptyName, "invalid plugin name \"\""),
-        (Fault::NotReady, "plugin is not ready yet"),
+        (Fault::EmptyName, "invalid driver name \"\""),
+        (Fault::NotReady, "driver is not ready yet"),
         (Fault::ProbeFails, "Probe failed: INTERNAL: disk array is on fire"),
         (Fault::LongNodeId, "invalid node ID"),
     ] {

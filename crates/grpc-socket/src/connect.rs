@@ -55,7 +55,7 @@ pub enum ConnectError {
     NotFound {
         /// Path of the socket.
         path: PathBuf,
-        /// What is missing, or there instead.
+        /// What is missing, or what is at the path instead.
         reason: String,
     },
     /// There is a socket, but no process accepts connections.
@@ -85,13 +85,13 @@ pub enum ConnectError {
     Failed {
         /// Path of the socket.
         path: PathBuf,
-        /// The error of the system.
+        /// The error from the operating system.
         reason: String,
     },
 }
 
 impl ConnectError {
-    /// Returns why a call was not sent, if that is the reason for its status.
+    /// Returns the connection error that caused this status, if there is one.
     pub fn of(status: &Status) -> Option<Self> {
         status.source()?.downcast_ref::<Self>().cloned()
     }
@@ -151,12 +151,16 @@ impl Channel {
         Self(Arc::new(Shared { endpoint, options, authority, session: Mutex::default() }))
     }
 
-    /// Where the server is.
+    /// Returns the server's endpoint.
     pub fn endpoint(&self) -> &Endpoint {
         &self.0.endpoint
     }
 
     /// Connects now, unless there is a connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ConnectError`] that says why the server cannot be reached.
     pub async fn connect(&self) -> Result<(), ConnectError> {
         self.0.session().await.map(drop)
     }

@@ -15,8 +15,8 @@ use crate::authority::RequestEditor;
 
 /// A connection of a gRPC client, for any HTTP/2 server.
 ///
-/// What it reads differs from what the client sent in one way: a socket path as `:authority` is
-/// turned into something that an HTTP/2 server accepts.
+/// The connection changes one thing in the client's data: if `:authority` is a socket path, it is
+/// rewritten to a value that an HTTP/2 server accepts.
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,

@@ -32,6 +32,11 @@ pub struct InvalidEndpoint {
 
 impl Endpoint {
     /// The endpoint of a socket at an absolute path.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path is relative, longer than 107 bytes or not UTF-8. Also fails if it contains
+    /// a control character, or ends in a space, `/`, `/.` or `/..`.
     pub fn from_path(path: impl AsRef<Path>) -> Result<Self, InvalidEndpoint> {
         let path = path.as_ref();
         let value = path.to_string_lossy();

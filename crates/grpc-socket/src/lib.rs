@@ -1,8 +1,8 @@
 //! gRPC servers and clients on Unix sockets.
 //!
-//! A server needs a [`Listener`]. It never takes over a socket that is in use, replaces one that was
-//! left behind, and accepts every gRPC client. That includes kubelets and clients in Python, C++,
-//! Ruby and Java, whose `:authority` a plain tonic server rejects.
+//! A server needs a [`Listener`]. A listener replaces a stale socket, but never a socket that is in
+//! use. It accepts every gRPC client, including kubelets and clients in Python, C++, Ruby and Java,
+//! whose `:authority` a plain tonic server rejects.
 //!
 //! ```no_run
 //! # async fn example(greeter: tonic::service::Routes) -> Result<(), Box<dyn std::error::Error>> {
@@ -16,11 +16,13 @@
 //! # }
 //! ```
 //!
-//! [`serve`](serve()) does more: limits for clients, a clean shutdown, and a new socket if somebody
-//! deletes it. A [`Channel`] connects the clients that tonic generates. If it cannot, it says which
-//! directory is missing, who has no permission, or what answers instead.
+//! [`serve`](serve()) adds limits for clients and graceful shutdown, and recreates the socket if it
+//! is deleted. A [`Channel`] connects the clients that tonic generates. Its errors state the cause,
+//! such as a missing directory, missing permissions, or a server that does not speak gRPC.
 //!
-//! Only for Linux.
+//! The crate supports only Linux. It re-exports [`tonic`], [`hyper`] and [`tokio`], because their
+//! types are part of its API. Before 1.0, it moves to a new major version of these crates only in a
+//! new minor version of its own.
 
 mod authority;
 mod connect;
@@ -38,3 +40,4 @@ pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use listener::{BindError, BindOptions, Listener};
 pub use serve::{Limits, ServeError, ServeOptions, serve};
 pub use watch::PathWatch;
+pub use {hyper, tokio, tonic};

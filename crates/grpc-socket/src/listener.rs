@@ -60,7 +60,7 @@ pub enum BindError {
         /// The process, such as `process 123`.
         user: String,
     },
-    /// Something else is at the path. It is left alone.
+    /// The path exists and is not a socket. The file is not changed.
     #[error("{} exists and is not a socket", path.display())]
     NotASocket {
         /// Path of the endpoint.
@@ -107,15 +107,25 @@ impl Listener {
     /// # Panics
     ///
     /// Panics outside of a tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BindError::InUse`] if another process listens on the socket,
+    /// [`BindError::NotASocket`] if another kind of file is at the path, and [`BindError::Failed`]
+    /// if a system call fails.
     pub fn bind(endpoint: &Endpoint, options: &BindOptions) -> Result<Self, BindError> {
         Self::bind_with(endpoint, options, false)
     }
 
     /// Like [`bind`](Self::bind), for a directory that a kubelet watches.
     ///
-    /// A kubelet logs an error if a new file is gone before it has looked at it, even a hidden one.
-    /// So the hidden name under which the socket was bound stays until the first client connects.
-    /// A kubelet handles new files in order, and has seen that name by then.
+    /// A kubelet logs an error if a new file, even a hidden one, is deleted before the kubelet has
+    /// inspected it. So the socket also keeps its temporary hidden name until the first client
+    /// connects. The kubelet handles new files in order, and has seen the hidden name by then.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`bind`](Self::bind).
     pub fn bind_watched(endpoint: &Endpoint, options: &BindOptions) -> Result<Self, BindError> {
         Self::bind_with(endpoint, options, true)
     }
@@ -147,12 +157,16 @@ impl Listener {
         bind().inspect_err(|_| drop(fs::remove_file(&hidden)))
     }
 
-    /// Where the socket is.
+    /// Returns the socket's endpoint.
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
     /// Waits for a client to connect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system call fails, for example because the process has too many open files.
     pub async fn accept(&self) -> io::Result<Connection> {
         let (stream, _) = self.socket.accept().await?;
         self.remove_hidden();

@@ -35,9 +35,10 @@ const MAX_HEADER_LIST_SIZE: u32 = 16 * 1024;
 /// How a socket is served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServeOptions {
-    /// What clients may use.
+    /// Limits for clients.
     pub limits: Limits,
-    /// How long calls may take to finish after the shutdown, 10 s by default. Then they are cut.
+    /// How long running calls may take to finish at shutdown, 10 s by default. After that, they are
+    /// aborted.
     pub grace: Duration,
     /// Creates the socket again if somebody deletes it, true by default. Otherwise serving ends
     /// with [`ServeError::SocketDeleted`].
@@ -50,10 +51,11 @@ impl Default for ServeOptions {
     }
 }
 
-/// What clients may use. A client that goes beyond loses its call or its connection.
+/// Limits for clients. The server closes the connection of a client that exceeds a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Open connections, 1024 by default. Further ones are closed at once.
+    /// The maximum number of open connections, 1024 by default. Further connections are closed at
+    /// once.
     pub max_connections: usize,
     /// How long a new client may take to send its first bytes, 10 s by default.
     pub preface_timeout: Duration,
@@ -80,11 +82,16 @@ pub enum ServeError {
 
 /// Serves gRPC services until `shutdown` completes.
 ///
-/// Then the socket is removed, and calls in flight may finish for as long as
-/// [`ServeOptions::grace`]. If the future is dropped, they are cut at once.
+/// At shutdown, the socket is removed, and running calls get [`ServeOptions::grace`] to finish. If
+/// the future is dropped, the calls are aborted at once.
 ///
 /// Services find the process and the user of a client in tonic's
 /// [`UdsConnectInfo`](tonic::transport::server::UdsConnectInfo), an extension of each request.
+///
+/// # Errors
+///
+/// Returns [`ServeError::Server`] if the HTTP/2 server fails. Returns [`ServeError::SocketDeleted`]
+/// if the socket is deleted while [`ServeOptions::restore_socket`] is off.
 pub async fn serve(
     listener: Listener,
     routes: Routes,

@@ -21,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Wakes up when a file or socket at a path may have been created, replaced or deleted.
 ///
-/// Its directories may be missing, and may come and go. Look at the path after each wake-up, as
-/// there are some without a change. No change between two calls is lost.
+/// The parent directories may be missing, and may be created or deleted at any time. Check the path
+/// after each wake-up, because wake-ups can be spurious. No change between two calls is lost.
 ///
 /// ```no_run
 /// # async fn example() {

@@ -63,7 +63,7 @@ impl Http {
             let answer = sender.send_request(request).await.map_err(failed)?;
             let found = answer.status();
             if !status.map_or(found.is_success(), |expected| expected == found.as_u16()) {
-                return Err(format!("{address} answered {found}"));
+                return Err(format!("{address} returned {found}"));
             }
             let Some(expected) = body else { return Ok(()) };
             let mut response = Limited::new(answer.into_body(), 64 << 10);
@@ -71,8 +71,9 @@ impl Http {
             // Stops at the text: some servers end a response without closing TLS properly.
             while !String::from_utf8_lossy(&found).contains(expected) {
                 let frame = response.frame().await;
-                let frame =
-                    frame.ok_or_else(|| format!("{address} answered without {expected:?}"))?;
+                let frame = frame.ok_or_else(|| {
+                    format!("the response from {address} does not contain {expected:?}")
+                })?;
                 let frame = frame.map_err(|error| format!("{address}: {error}"))?;
                 found.extend(frame.into_data().unwrap_or_default());
             }

@@ -1,4 +1,4 @@
-//! Runs the checks of a plugin, which can be replaced while they run.
+//! Runs the checks of a driver, which can be replaced while they run.
 
 use std::convert::Infallible;
 
@@ -38,9 +38,9 @@ impl Checks {
 
     /// Replaces all checks. If two have the same name, the second is called `NAME (2)`.
     ///
-    /// A check that has not changed keeps its results. A new or changed check counts from its first
-    /// result on, so a replacement by itself never changes the readiness of a running plugin,
-    /// unless it only removes a failing check.
+    /// An unchanged check keeps its results. A new or changed check takes effect with its first
+    /// result. So the replacement itself changes the readiness of a running driver only if it just
+    /// removes a failing check.
     pub fn replace(&self, checks: impl IntoIterator<Item = (String, Check)>) {
         let mut named = Vec::<Named>::new();
         for (name, check) in checks {
@@ -121,7 +121,7 @@ impl Checks {
         check.run(publish).await
     }
 
-    /// Keeps the plugin unready until the checks with new names have results.
+    /// Keeps the driver unready until the checks with new names have results.
     fn mark_unchecked(&self, old: &[Named], new: &[Named]) {
         for (name, check) in new {
             if !check.is_optional && old.iter().all(|(old, _)| old != name) {

@@ -1,4 +1,4 @@
-//! Completes a plugin, binds its socket, and serves it.
+//! Completes a driver, binds its socket, and serves it.
 
 use std::mem::take;
 
@@ -19,13 +19,28 @@ use crate::signals::until_signal;
 use crate::{Agent, AgentOptions, Error, InvalidValue, Readiness, check_label};
 
 impl Plugin {
-    /// Serves the plugin until SIGTERM or SIGINT, then lets calls in flight finish. A second signal
-    /// ends it at once, with [`Error::Aborted`].
+    /// Serves the driver until SIGTERM or SIGINT, then lets running calls finish. This is the usual
+    /// way to run a driver.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Invalid`] if the node ID is invalid, local volumes have no node ID, or a service
+    ///   was added twice.
+    /// - [`Error::Bind`], [`Error::Http`] or [`Error::Signal`] if the socket, the HTTP port or the
+    ///   signal handlers cannot be set up.
+    /// - [`Error::Serve`] if the gRPC server fails.
+    /// - [`Error::Refused`] or [`Error::RegistryRemoved`] if registration cannot continue.
+    /// - [`Error::Aborted`] if a second signal arrives during the shutdown.
     pub async fn run(self, options: Options) -> Result<(), Error> {
         until_signal(|shutdown| self.run_until(options, shutdown)).await
     }
 
-    /// Serves the plugin until `shutdown` completes, then lets calls in flight finish.
+    /// Like [`run`](Self::run), but stops when `shutdown` completes. Use it if your code handles
+    /// signals itself.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`run`](Self::run), except [`Error::Signal`] and [`Error::Aborted`].
     pub async fn run_until(
         mut self,
         options: Options,
@@ -54,8 +69,15 @@ impl Plugin {
         serving.await.and(agent_result)
     }
 
-    /// Serves the plugin on a socket that is already bound, until `shutdown` completes. For tests,
-    /// and for programs that do the rest themselves.
+    /// Serves gRPC on an already bound socket until `shutdown` completes.
+    ///
+    /// This method is meant for tests. It does not register the driver, serve HTTP or handle
+    /// signals, so a real driver should use [`run`](Self::run).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Invalid`] if local volumes have no node ID or a service was added twice,
+    /// and [`Error::Serve`] if the gRPC server fails.
     pub async fn serve(
         self,
         listener: Listener,
@@ -125,8 +147,9 @@ impl Plugin {
         // A driver's own Node service may know the topology.
         if lacks_topology && self.node.is_none() && !self.node_info.node_id.is_empty() {
             warnings.push(
-                "volumes have accessibility constraints, but this node has no topology; unless \
-                 the provisioner has --feature-gates=Topology=false, it creates no volume for it"
+                "volumes have accessibility constraints, but this node has no topology; the \
+                 provisioner creates no volume for this node unless it runs with \
+                 --feature-gates=Topology=false"
                     .to_owned(),
             );
         }

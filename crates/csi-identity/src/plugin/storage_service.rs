@@ -1,4 +1,4 @@
-//! How a library adds a whole service to a plugin.
+//! How a library adds a whole service to a driver.
 
 use csi_proto::csi::v1::Topology;
 
@@ -7,30 +7,35 @@ use crate::{NodeCapability, Plugin, VolumeExpansion};
 
 /// A Controller or Node service that knows its capabilities, for [`Plugin::with`].
 ///
-/// The crates `csi-volumes` and `csi-node` implement it. A driver has no need to.
+/// The crates `csi-volumes` and `csi-node` implement this trait. Drivers do not need to implement
+/// it.
 pub trait StorageService: Send + Sync + 'static {
     /// When this service can expand volumes. The driver's own declaration takes precedence.
+    #[doc(hidden)]
     fn volume_expansion(&self) -> Option<VolumeExpansion> {
         None
     }
 
-    /// The file system that this service promises for volumes that name none.
+    /// The filesystem that this service promises for volumes that name none.
+    #[doc(hidden)]
     fn default_fs_type(&self) -> Option<&str> {
         None
     }
 
-    /// Serves itself on the plugin. Called at the start, so the order of the driver's calls does not
-    /// matter.
+    /// Adds the service to the [`Plugin`]. This happens at the start, so the order of the builder's
+    /// methods does not matter.
+    #[doc(hidden)]
     fn add_to(self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin;
 }
 
-/// What a [`StorageService`] has to know about the rest of its plugin.
+/// What a [`StorageService`] has to know about the rest of its driver.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Declared {
     /// When volumes can be expanded, if they can.
     pub expansion: Option<VolumeExpansion>,
-    /// The file system for volumes that name none, if the Controller service has one.
+    /// The filesystem for volumes that name none, if the Controller service has one.
     pub default_fs_type: Option<String>,
     /// The topology of this node, if volumes are [local](Plugin::local_volumes).
     pub local_topology: Option<Topology>,

@@ -1,4 +1,4 @@
-//! Asks a plugin what its callers will ask. Only what every cluster refuses prevents the
+//! Asks a driver what its callers will ask. Only what every cluster refuses prevents the
 //! registration. The rest is a warning, and the kubelet decides.
 
 use std::convert::Infallible;
@@ -21,7 +21,7 @@ use crate::{CallError, Client, PluginInfo, PluginName, RegisterWhen, check_node}
 /// A kubelet gives NodeGetInfo this much time.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// First pause before a plugin is asked again. It may have created its socket just before it listens.
+/// First pause before a driver is asked again. It may have created its socket just before it listens.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct PluginCheck {
     pub(super) plugin: Endpoint,
     pub(super) register_when: RegisterWhen,
     pub(super) timeout: Duration,
-    /// The plugin's socket on the host.
+    /// The driver's socket on the host.
     pub(super) host_path: Endpoint,
     pub(super) prober: Arc<Prober>,
 }
@@ -44,13 +44,13 @@ struct Answers {
 
 impl Answers {
     fn log(&self) {
-        tracing::info!(driver = %self.plugin.name, version = self.version, "plugin answers");
+        tracing::info!(driver = %self.plugin.name, version = self.version, "driver responded");
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     }
 }
 
 impl PluginCheck {
-    /// Asks whenever the socket is new, the connection was lost, or the plugin could not be
+    /// Asks whenever the socket is new, the connection was lost, or the driver could not be
     /// registered.
     pub(super) async fn follow(
         self,
@@ -127,10 +127,11 @@ impl PluginCheck {
         self.prober.publish(started, ready.as_ref().copied());
         match ready {
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-                warnings.push("Probe is not implemented; sidecars exit because of that".into());
+                warnings
+                    .push("Probe is not implemented, so the upstream sidecars would exit".into());
             }
             Ok(false) if self.register_when == RegisterWhen::Ready => {
-                return Err(PluginError::NotReady("plugin is not ready yet".into()));
+                return Err(PluginError::NotReady("driver is not ready yet".into()));
             }
             Err(_) if self.register_when == RegisterWhen::Serving => {}
             Err(error) => return Err(call_failed("Probe", &error)),
@@ -150,17 +151,17 @@ impl PluginCheck {
         Ok(Answers { plugin, version: info.vendor_version, warnings })
     }
 
-    /// The paths on the host are only a guess, made from the path of the plugin's socket.
+    /// The paths on the host are only a guess, made from the path of the driver's socket.
     fn path_warnings(&self, name: &PluginName) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(registry) = host_registry(&self.host_path)
             && let Err(error) = Endpoint::from_path(format!("{registry}/{}", socket_name(name)))
         {
-            warnings.push(format!("the plugin name may be too long for the kubelet: {error}"));
+            warnings.push(format!("the driver name may be too long for the kubelet: {error}"));
         }
         if self.host_path.path().iter().any(|part| part == "plugins_registry") {
             warnings.push(format!(
-                "the plugin's socket {} is in plugins_registry, so the kubelet keeps mistaking it \
+                "the driver's socket {} is in plugins_registry, so the kubelet keeps mistaking it \
                  for a registration socket",
                 self.host_path.path().display()
             ));
@@ -169,7 +170,7 @@ impl PluginCheck {
     }
 }
 
-/// The kubelet's `plugins_registry` on the host, as the path of a plugin's socket tells it.
+/// The kubelet's `plugins_registry` on the host, as the path of a driver's socket tells it.
 pub(super) fn host_registry(plugin: &Endpoint) -> Option<String> {
     let (root, _) = plugin.path().to_str()?.rsplit_once("/plugins/")?;
     Some(format!("{root}/plugins_registry"))

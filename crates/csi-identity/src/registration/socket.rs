@@ -28,7 +28,7 @@ use crate::client::is_ours;
 use crate::prober::Prober;
 use crate::{AgentOptions, Error, PluginName};
 
-/// Registers a plugin with the kubelet and keeps it registered.
+/// Registers a driver with the kubelet and keeps it registered.
 #[derive(Debug)]
 pub(crate) struct Registrar {
     check: PluginCheck,
@@ -82,7 +82,7 @@ impl Registrar {
     }
 
     /// Runs until `shutdown` completes, then removes the socket, so that the kubelet forgets the
-    /// plugin.
+    /// driver.
     pub(crate) async fn run(
         mut self,
         shutdown: impl Future<Output = ()> + Send,
@@ -243,7 +243,7 @@ impl Service {
     async fn handle(&self, call: KubeletCall) -> Result<(), GrpcStatus> {
         let (answer, answered) = oneshot::channel();
         let _ = self.calls.send(Call { socket: self.socket, call, answer }).await;
-        answered.await.map_err(|_| GrpcStatus::unavailable("plugin is down"))
+        answered.await.map_err(|_| GrpcStatus::unavailable("driver is down"))
     }
 }
 

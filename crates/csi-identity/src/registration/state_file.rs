@@ -9,6 +9,11 @@ use super::Status;
 
 impl Status {
     /// Reads the state file of a running agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or parsed, or if the agent that wrote it is no longer
+    /// running.
     pub fn read(path: impl AsRef<Path>) -> io::Result<Self> {
         loop {
             let file = File::open(&path)?;

@@ -212,7 +212,7 @@ fn each_cause_is_named() {
         (
             |it| offer(it).name.clear(),
             Cause::KubeletRefuses,
-            "invalid plugin name \"\": expected 1 to 63 characters",
+            "invalid driver name \"\": expected 1 to 63 characters",
         ),
         (
             |it| offer(it).supported_versions = vec!["0.3.0".into()],
