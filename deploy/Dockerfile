@@ -1,14 +1,14 @@
-# An image with nothing but the program, with all commands and controllers:
+# An image that contains only the csi-identity binary, with all commands and controllers:
 #
 #   docker build -f deploy/Dockerfile -t csi-identity:dev .
 #
-# Images that take the place of the two sidecars in a Helm chart:
+# Images that replace the two upstream node sidecars in a Helm chart:
 #
 #   docker build -f deploy/Dockerfile --target csi-node-driver-registrar -t csi-node-driver-registrar .
 #   docker build -f deploy/Dockerfile --target livenessprobe -t livenessprobe .
 #
-# The same for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. These images differ only in their
-# entry points, and csi-controllers is another name for csi-identity:
+# There are also targets for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. These images differ only in
+# their entry points, and csi-controllers is another name for csi-identity:
 #
 #   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:dev .
 #
@@ -34,7 +34,7 @@ ENTRYPOINT ["csi-driver-loop"]
 
 # Below the driver's image: without BuildKit, docker builds all stages above its target.
 FROM source AS build
-# A static program needs musl: glibc cannot look up host names without its shared libraries.
+# A static binary needs musl: glibc cannot look up host names without its shared libraries.
 RUN target="$(uname -m)-unknown-linux-musl" \
  && apt-get update \
  && apt-get install --yes --no-install-recommends musl-tools \

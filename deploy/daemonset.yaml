@@ -1,11 +1,12 @@
 # A CSI driver on every node, with csi-identity instead of node-driver-registrar and livenessprobe.
 #
-# The driver here is csi-identity itself, which has no volumes. Put yours in place of the container "driver", and its name
-# in place of disk.example.org.
+# The driver here is csi-identity itself, which has no volumes. Replace the container "driver" with your driver, and
+# replace disk.example.org with your driver's name.
 #
 # docs/install.md shows how to build the image and load it on the nodes.
 #
-# It needs no access to the API server. docs/status.md has the flags and roles that publish version and readiness.
+# This DaemonSet needs no access to the API server. docs/node-readiness.md lists the flags and RBAC permissions that
+# publish the driver's version and readiness.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -50,7 +51,7 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          # The agent answers: the containers of a pod share its address.
+          # The agent serves this probe. That works because the containers of a pod share one IP address.
           livenessProbe:
             httpGet: {path: /livez, port: 9808}
             initialDelaySeconds: 5
@@ -89,5 +90,5 @@ spec:
         - name: plugin
           hostPath: {path: /var/lib/kubelet/plugins/disk.example.org, type: DirectoryOrCreate}
         - name: registration
-          # Not created if it is missing: then the kubelet has another root directory.
+          # This directory is not created. If it is missing, the kubelet has another root directory.
           hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}

@@ -18,7 +18,7 @@ tests:
           - exp_labels: {severity: critical, job: disk, instance: a, node: node-1}
             exp_annotations:
               summary: A CSI driver is not ready.
-              description: The driver of disk on node-1 is not ready. Its log and /readyz say why.
+              description: The driver of disk on node-1 is not ready. Its log and /readyz show the reason.
 
   - name: a degraded backend, and an invalid file
     interval: 1m
@@ -80,12 +80,14 @@ tests:
             exp_annotations:
               summary: Prometheus cannot scrape a CSI driver.
               description: >-
-                The driver of pods on died does not run, or its port cannot be reached. No other alert about it can fire.
+                The driver of pods on died is not running, or its port is unreachable.
+                No other alert about this driver can fire.
           - exp_labels: {severity: critical, job: pods, instance: never, csi_driver: disk}
             exp_annotations:
               summary: Prometheus cannot scrape a CSI driver.
               description: >-
-                The driver of pods on never does not run, or its port cannot be reached. No other alert about it can fire.
+                The driver of pods on never is not running, or its port is unreachable.
+                No other alert about this driver can fire.
 
   - name: no target at all
     interval: 1m
@@ -98,9 +100,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: Prometheus has no metrics of a CSI driver.
+              summary: Prometheus has no metrics from a CSI driver.
               description: >-
-                No pod of the driver is scraped, so no other alert about it can fire. Check that the pods run, and that
+                Prometheus scrapes no pod of the driver, so no other alert about the driver can fire.
+                Check that the pods are running, and that
                 Prometheus selects their PodMonitor.
 
   - name: one object waits, while others take turns
@@ -116,8 +119,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: disk, controller: provisioner, exported_namespace: shop, name: data}
             exp_annotations:
-              summary: A claim, volume or snapshot waits for a CSI driver.
-              description: The controller "provisioner" of disk keeps failing for shop/data. The object's events say why.
+              summary: A PVC, PV or snapshot is waiting for a CSI driver.
+              description: >-
+                The controller "provisioner" of disk keeps failing for shop/data. The object's events show the reason.
 
   - name: controller stuck
     interval: 1m
@@ -130,9 +134,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: disk, instance: a, controller: attacher}
             exp_annotations:
-              summary: A controller of a CSI driver cannot work.
+              summary: A controller of a CSI driver is stuck.
               description: >-
-                The attacher of disk on a cannot use the API server. Its log and /healthz/leader-election say why.
+                The attacher of disk on a cannot use the API server. Its log and /healthz/leader-election
+                show the reason.
 
   - name: stuck call
     interval: 1m
@@ -145,8 +150,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: disk, instance: a}
             exp_annotations:
-              summary: A call to a CSI driver does not end.
-              description: The driver of disk on a keeps a volume locked. Its log names the volume.
+              summary: A call to a CSI driver is stuck.
+              description: The driver of disk on a keeps a volume locked. Its log shows which volume.
 
   - name: pool down
     interval: 1m
@@ -163,7 +168,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: loop, instance: a, pool: fast}
             exp_annotations:
-              summary: A pool of csi-driver-loop does not work.
+              summary: A pool of csi-driver-loop is down.
               description: Pool fast on a has the state missing. Check its disk, and the driver's log.
 
   - name: a full disk is critical only with thin volumes
@@ -196,7 +201,7 @@ tests:
               summary: Thin volumes are about to fill their disk.
               description: >-
                 The disk of pool thin on a has 4% free, and its volumes may write more than that. Their writes fail when
-                it is full. Delete volumes or snapshots, run fstrim on thin volumes, or enlarge the disk.
+                the disk is full. Delete volumes or snapshots, run fstrim on thin volumes, or enlarge the disk.
 
   - name: thick volumes may fill their own disk, but not the kubelet's
     interval: 1m
@@ -246,7 +251,7 @@ tests:
             exp_annotations:
               summary: The disk of a pool will be full within four hours.
               description: >-
-                The disk of pool fast on a has 30% free. At the rate of the last hour, it is full within four hours.
+                The disk of pool fast on a has 30% free. At the rate of the last hour, it will be full within four hours.
 
   - name: overcommitted, on a disk that other files share
     interval: 1m
@@ -264,5 +269,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, job: loop, instance: a, pool: shared}
             exp_annotations:
-              summary: The volumes of a pool may write more than its disk has free.
-              description: Pool shared on a lacks 1kiB if all its volumes are filled.
+              summary: The volumes of a pool may need more space than is free on the disk.
+              description: Pool shared on a needs 1kiB more free space if all its volumes are filled.

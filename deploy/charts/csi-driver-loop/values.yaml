@@ -1,43 +1,44 @@
-# Name of the driver. A second installation in the same cluster needs its own release name, driverName, dataDir,
-# pools and names of classes.
+# Name of the driver. A second installation in the same cluster needs its own release name, driverName, dataDir, pools,
+# StorageClass names and VolumeSnapshotClass name.
 driverName: loop.csi.internal
 
-# Root directory of the kubelet, which k0s and microk8s have elsewhere
+# Root directory of the kubelet. k0s and microk8s use another directory than this default.
 kubeletDir: /var/lib/kubelet
 
-# Where the volumes of the pool `default` are stored on each node. It stays when the chart is uninstalled.
+# Directory on each node for the volumes of the pool `default`. Uninstalling the chart does not delete it.
 dataDir: /var/lib/csi-driver-loop
 
-# More pools, which a StorageClass chooses by name. A node has a pool if a disk is mounted at that directory, or if you
-# have created a directory `volumes` in it. To remove a pool or a StorageClass with `--set KEY=null`, use
-# --reset-then-reuse-values: with --reuse-values, Helm keeps it.
+# Additional pools. A StorageClass selects a pool by its name. A node uses a pool if a disk is mounted at the pool's
+# directory, or if you have created the subdirectory `volumes` there. To remove a pool or a StorageClass with `--set
+# KEY=null`, add --reset-then-reuse-values. With --reuse-values, Helm keeps the old entry.
 #
 #   pools:
 #     fast: /mnt/fast
 #     slow: /mnt/slow
 pools: {}
 
-# Give the driver the node's /proc, through which it opens dataDir and the pools on the node. It then notices each disk
-# that is mounted, unmounted or replaced. Turn it off only if a security policy forbids that access. The container then
-# mounts dataDir and the parent of each pool, and you have to restart it after each change to the disk of dataDir.
+# Mount the node's /proc into the driver's container. The driver opens dataDir and the pools through /proc, and so
+# notices each disk that is mounted, unmounted or replaced. Set this to false only if a security policy forbids that
+# access. The container then mounts dataDir and the parent directory of each pool, and you have to restart the driver's
+# pod whenever the disk of dataDir changes.
 followHostMounts: true
 
-# Percentage of the disk that volumes leave free, if the kubelet uses the same disk: below 15 % it evicts pods. Writes
-# to thin volumes can still take that space.
+# Percentage of a disk that the driver keeps free if the kubelet uses the same disk. The kubelet evicts pods when less
+# than 15 % is free. Writes to thin volumes can still use this space.
 keepFree: 20
 
-# Kubernetes does not change the driver, pool, fsType, thin and reclaimPolicy of a StorageClass. For others, choose a new
-# name: `helm upgrade` then replaces the class. Volumes of the old class stay, but cannot grow without it. To keep both,
-# leave this one as it is, and add one to storageClasses.
+# The driver, pool, fsType, thin and reclaimPolicy of a StorageClass are immutable. To change them, also choose a new
+# name. `helm upgrade` then replaces the StorageClass. Existing volumes keep working, but cannot be expanded without
+# their StorageClass. To keep both StorageClasses, leave these values unchanged and add an entry to storageClasses.
 storageClass:
   name: loop
   default: false
-  # A name in pools; `default` is dataDir
+  # A key of pools, or `default` for dataDir
   pool: default
   # ext4 or xfs
   fsType: ext4
-  # Take space only when it is written. The volumes can then be larger than the disk in all, and pods can fill the
-  # disk in spite of keepFree. Use it only for a pool that is not on the kubelet's disk.
+  # Allocate disk space only when a pod writes. The total size of the volumes can then exceed the disk, and pods can
+  # fill the disk despite keepFree. Use this only for a pool that is not on the kubelet's disk.
   thin: false
   reclaimPolicy: Delete
   mountOptions: []
@@ -45,53 +46,57 @@ storageClass:
   labels: {}
   annotations: {}
 
-# More classes, by name. Each has the keys of storageClass except `name`. What it leaves out has the default shown above,
-# whatever you set there.
+# Additional StorageClasses, by name. Each entry accepts the keys of storageClass except `name`. An omitted key gets the
+# default shown above, even if you have changed that key in storageClass.
 #
 #   storageClasses:
 #     fast: {pool: fast, fsType: xfs, mountOptions: [noatime]}
 #     scratch: {pool: slow, thin: true}
 storageClasses: {}
 
-# Snapshots need the CRDs and the snapshot-controller of external-snapshotter. Without the CRDs, the chart leaves out
-# what is for snapshots.
+# Snapshots need the CRDs and the snapshot-controller of external-snapshotter. If the CRDs are missing, the chart
+# installs the driver without snapshot support.
 snapshotClass:
   name: loop
   deletionPolicy: Delete
   labels: {}
   annotations: {}
 
-# Write version and readiness to the CSINode, for `csi-identity status`. The driver may then patch CSINodes.
+# Write the driver's version and readiness to the CSINode, for `csi-identity status`. This gives the driver the RBAC
+# permission to patch CSINodes.
 publishIdentity: true
 
-# While the driver on a node is not ready, begin no volume or snapshot there, and report no free capacity.
+# While the driver on a node is not ready, create no volume or snapshot on that node, and report no free capacity.
 gateOnReadiness: true
 
-# Key of a taint that new nodes have, such as loop.csi.internal/not-ready. The driver removes it when it is registered
-# and ready. It may then patch Nodes.
+# Key of a taint that you set on new nodes, such as loop.csi.internal/not-ready. The driver removes the taint when the
+# driver is registered and ready. This gives the driver the RBAC permission to patch Nodes.
 startupTaint: ""
 
-# From Kubernetes 1.37 on, keep pods with volumes off nodes where the driver is not registered. Turn it off if your
-# autoscaler does not simulate the CSINodes of new nodes.
+# On Kubernetes 1.37 and later, do not schedule pods with volumes to nodes where the driver is not registered. Set this
+# to false if your autoscaler does not simulate the CSINodes of new nodes.
 preventPodSchedulingIfMissing: true
 
-# From Kubernetes 1.30 on, let the driver on each node change only what belongs to that node. Without this
-# ValidatingAdmissionPolicy, its rights hold for all volumes, claims, snapshots and nodes. SECURITY.md has the details.
+# On Kubernetes 1.30 and later, let the driver on each node change only the objects of that node. Without this
+# ValidatingAdmissionPolicy, the driver's RBAC permissions apply to all PVs, PVCs, snapshots and nodes. See
+# docs/loop-clusters.md.
 admissionPolicy: true
 
-# Let the driver see the processes of its node, so that it can name one that keeps a volume from being unmounted.
+# Let the driver see the processes of its node, so that it can report which process keeps a volume from being unmounted.
 hostPID: true
 
-# Give the driver /etc/selinux and /sys/fs/selinux of its node, which the mount option `context` needs, and let the
-# sidecars reach its socket. Only for nodes that have SELinux, and not tested on one.
+# Mount the node's /etc/selinux and /sys/fs/selinux into the driver's container, and let the sidecars reach the driver's
+# socket. The mount option `context` needs these directories. Use this only on nodes with SELinux. It has not been
+# tested on such a node.
 seLinux: false
 
-# Run Kubernetes' own sidecars beside the driver, for comparison, or if a privileged container must not have access to
-# the API server. They need many times the memory. Images of 0.1.0 always need them. With sidecars, publishIdentity,
-# gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
+# Run the upstream sidecars next to the driver. Use them for a comparison, or if a privileged container must not have
+# access to the API server. The sidecars need many times the driver's memory. Driver images of version 0.1.0 always need
+# them. With the sidecars, publishIdentity, gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
 #
-# With sidecars only, the snapshot-controller needs --enable-distributed-snapshotting. It then lists the nodes, which its
-# own manifest does not allow. Allow it first: otherwise, snapshots stop for every driver in the cluster.
+# With the sidecars, the snapshot-controller also needs the flag --enable-distributed-snapshotting. That flag makes it
+# list nodes, which its default RBAC permissions do not allow. Grant the permission before you add the flag. Otherwise,
+# snapshots stop working for every driver in the cluster.
 #
 #   kubectl create clusterrole snapshot-controller-nodes --verb=get,list,watch --resource=nodes
 #   kubectl create clusterrolebinding snapshot-controller-nodes --clusterrole=snapshot-controller-nodes \
@@ -99,7 +104,8 @@ seLinux: false
 sidecars: false
 
 # docs/monitoring.md explains the metrics and alerts. The PodMonitor and the rules need the CRDs of the Prometheus
-# Operator, and the labels by which your Prometheus selects them: with kube-prometheus-stack, {release: ITS_RELEASE}.
+# Operator. They also need the labels that your Prometheus selects. For kube-prometheus-stack, set the label `release`
+# to the name of its Helm release.
 monitoring:
   podMonitor:
     enabled: false
@@ -108,16 +114,17 @@ monitoring:
     annotations: {}
   rules:
     enabled: false
-    # Names of alerts to leave out
+    # Names of the alerts to omit
     disabled: []
-    # Selects the driver's series if you scrape it without the PodMonitor, such as job="loop"
+    # Label selector for the driver's metrics, such as job="loop". Set it if you scrape the driver without the
+    # PodMonitor.
     selector: ""
     labels: {}
     annotations: {}
   # A ConfigMap with the label grafana_dashboard: "1", for the sidecar of Grafana's chart
   dashboard:
     enabled: false
-    # If empty, that of the release
+    # If empty, the namespace of the release
     namespace: ""
     labels: {}
     annotations: {}
@@ -125,7 +132,7 @@ monitoring:
 images:
   # If empty, ghcr.io/csi-identity/csi-driver-loop with the appVersion of the chart as its tag
   driver: ""
-  # For the sidecars
+  # Images of the upstream sidecars
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
@@ -133,17 +140,18 @@ images:
 # For a private registry: [{name: SECRET}], in the namespace of the release
 imagePullSecrets: []
 
-# Of the driver. A memory limit also counts mkfs, fsck and the page cache of copies.
+# Resources of the driver's container. A memory limit also covers mkfs, fsck, and the page cache used to copy images.
 resources:
   requests: {cpu: 10m, memory: 16Mi}
-# Of each sidecar
+# Resources of each upstream sidecar
 sidecarResources:
   requests: {cpu: 5m, memory: 32Mi}
 
-# For all objects of the chart. The pods get these labels too, except `app`, which selects them.
+# Labels and annotations for all objects of the chart. The pods also get these labels, except `app`, which the DaemonSet
+# uses as its selector.
 labels: {}
 annotations: {}
-# For the pods only
+# Labels and annotations for the pods only
 podLabels: {}
 podAnnotations: {}
 

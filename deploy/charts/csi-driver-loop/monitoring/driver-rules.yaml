@@ -12,7 +12,7 @@ groups:
           summary: A CSI driver is not ready.
           description: >-
             The driver of {{ $labels.job }} on {{ or $labels.node $labels.instance }} is not ready.
-            Its log and /readyz say why.
+            Its log and /readyz show the reason.
 
       - alert: CSIDriverDegraded
         expr: csi_check_passing{job=~".+"} == 0 and on (job, instance) csi_plugin_ready{job=~".+"} == 1
@@ -45,7 +45,8 @@ groups:
             Pods on {{ or $labels.node $labels.instance }} cannot mount volumes of {{ $labels.job }}. Run
             `csi-identity doctor` on that node.
 
-      # A job may have other targets too. A driver is one that has answered as such, or has the label csi_driver.
+      # A job may have other targets too. A target is a driver if it has served a driver's metrics, or has the
+      # label csi_driver.
       - alert: CSIDriverDown
         expr: >-
           up{job=~".+"} == 0
@@ -56,8 +57,8 @@ groups:
         annotations:
           summary: Prometheus cannot scrape a CSI driver.
           description: >-
-            The driver of {{ $labels.job }} on {{ or $labels.node $labels.instance }} does not run, or its port cannot
-            be reached. No other alert about it can fire.
+            The driver of {{ $labels.job }} on {{ or $labels.node $labels.instance }} is not running, or its port
+            is unreachable. No other alert about this driver can fire.
 
       - alert: CSIDriverAbsent
         expr: absent(csi_plugin_answering{job=~".+"})
@@ -65,10 +66,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Prometheus has no metrics of a CSI driver.
+          summary: Prometheus has no metrics from a CSI driver.
           description: >-
-            No pod of the driver is scraped, so no other alert about it can fire. Check that the pods run, and that
-            Prometheus selects their PodMonitor.
+            Prometheus scrapes no pod of the driver, so no other alert about the driver can fire. Check that the pods
+            are running, and that Prometheus selects their PodMonitor.
 
       - alert: CSIDriverCallStuck
         expr: csi_driver_stuck_calls{job=~".+"} > 0
@@ -76,9 +77,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A call to a CSI driver does not end.
+          summary: A call to a CSI driver is stuck.
           description: >-
-            The driver of {{ $labels.job }} on {{ $labels.instance }} keeps a volume locked. Its log names the volume.
+            The driver of {{ $labels.job }} on {{ $labels.instance }} keeps a volume locked. Its log shows which volume.
 
       # A stuck leader gives up its Lease and tries again later, so the metric can drop to 0 for a moment.
       - alert: CSIControllerStuck
@@ -87,19 +88,20 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A controller of a CSI driver cannot work.
+          summary: A controller of a CSI driver is stuck.
           description: >-
             The {{ $labels.controller }} of {{ $labels.job }} on {{ $labels.instance }} cannot use the API server.
-            Its log and /healthz/leader-election say why.
+            Its log and /healthz/leader-election show the reason.
 
-      # Prometheus renames the object's namespace to exported_namespace, because the target has one too.
+      # Prometheus renames the object's namespace to exported_namespace, because the target has a namespace label too.
       - alert: CSIObjectWaiting
         expr: csi_controller_waiting{job=~".+"} == 1
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: A claim, volume or snapshot waits for a CSI driver.
+          summary: A PVC, PV or snapshot is waiting for a CSI driver.
           description: >-
             The controller "{{ $labels.controller }}" of {{ $labels.job }} keeps failing for
-            {{ with $labels.exported_namespace }}{{ . }}/{{ end }}{{ $labels.name }}. The object's events say why.
+            {{ with $labels.exported_namespace }}{{ . }}/{{ end }}{{ $labels.name }}.
+            The object's events show the reason.

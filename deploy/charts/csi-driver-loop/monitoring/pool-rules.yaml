@@ -9,7 +9,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A pool of csi-driver-loop does not work.
+          summary: A pool of csi-driver-loop is down.
           description: >-
             Pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} has the state
             {{ range printf "csi_loop_pool_state{job=%q, instance=%q, pool=%q} == 1" $labels.job $labels.instance $labels.pool | query }}{{ .Labels.state }}{{ end }}.
@@ -33,7 +33,7 @@ groups:
             The disk of pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} has
             {{ $value | humanizePercentage }} free.
 
-      # Volumes that have their space go on working on a full disk. Without `for`, since little time may be left.
+      # Preallocated volumes keep working on a full disk. This alert has no `for`, because little time may be left.
       - alert: CSILoopWritesAboutToFail
         expr: >-
           csi_loop_pool_free_bytes{job=~".+"} / csi_loop_pool_size_bytes{job=~".+"} < 0.05
@@ -45,8 +45,8 @@ groups:
           summary: Thin volumes are about to fill their disk.
           description: >-
             The disk of pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} has
-            {{ $value | humanizePercentage }} free, and its volumes may write more than that. Their writes fail when it
-            is full. Delete volumes or snapshots, run fstrim on thin volumes, or enlarge the disk.
+            {{ $value | humanizePercentage }} free, and its volumes may write more than that. Their writes fail when the
+            disk is full. Delete volumes or snapshots, run fstrim on thin volumes, or enlarge the disk.
 
       - alert: CSILoopDiskFilling
         expr: >-
@@ -59,9 +59,9 @@ groups:
           summary: The disk of a pool will be full within four hours.
           description: >-
             The disk of pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} has
-            {{ $value | humanizePercentage }} free. At the rate of the last hour, it is full within four hours.
+            {{ $value | humanizePercentage }} free. At the rate of the last hour, it will be full within four hours.
 
-      # Not promised > size: other files may take a part of the disk.
+      # This does not compare promised bytes with the disk's size, because other files may use a part of the disk.
       - alert: CSILoopPoolOvercommitted
         expr: >-
           csi_loop_pool_promised_bytes{job=~".+"} - csi_loop_pool_allocated_bytes{job=~".+"}
@@ -70,7 +70,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: The volumes of a pool may write more than its disk has free.
+          summary: The volumes of a pool may need more space than is free on the disk.
           description: >-
-            Pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} lacks {{ $value | humanize1024 }}B if all
-            its volumes are filled.
+            Pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} needs {{ $value | humanize1024 }}B more
+            free space if all its volumes are filled.

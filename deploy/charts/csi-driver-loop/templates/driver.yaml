@@ -88,7 +88,7 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # The capacities of a node belong to the pod, and go with it when the node is removed.
+            # The pod owns the node's CSIStorageCapacity objects, so they are deleted when the node is removed.
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_UID
@@ -140,7 +140,7 @@ spec:
           hostPath: {path: {{ .Values.kubeletDir }}/plugins/{{ .Values.driverName }}, type: DirectoryOrCreate}
         {{- if $followsHost }}
         - name: host-proc
-          # Through it, the driver opens the pools on the node, and sees each disk that is mounted or unmounted later.
+          # The driver opens the pools through the node's /proc, and so sees later mounts and unmounts.
           hostPath: {path: /proc, type: Directory}
         {{- end }}
         {{- if $mountsPools }}

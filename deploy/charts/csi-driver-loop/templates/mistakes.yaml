@@ -25,14 +25,14 @@
 {{- fail (printf "%s: the driver mounts the parent of %s, and %s would hide files of its container; use a path such as /mnt/%s" $key $path (dir $path) $name) }}
 {{- end }}
 {{- with get $directories $path }}
-{{- fail (printf "%s: %s is also the directory of %s; each pool needs its own" $key $path .) }}
+{{- fail (printf "%s: %s is also the directory of %s; each pool needs its own directory" $key $path .) }}
 {{- end }}
 {{- $directories = set $directories $path $key }}
 {{- end }}
 {{- /* `--reuse-values` keeps the image of an older release. */}}
 {{- $version := regexFind ":v?0\\.1\\.[0-2]([^0-9.]|$)" (include "csi-driver-loop.image" .) | regexFind "0\\.1\\.." }}
 {{- if and $pools $version (ne $version .Chart.AppVersion) }}
-{{- fail (printf "pools: the image of %s has no pools; set images.driver to a newer one, or to \"\"" $version) }}
+{{- fail (printf "pools: the image of %s has no pools; set images.driver to a newer image, or to \"\"" $version) }}
 {{- end }}
 
 {{- $classes := include "csi-driver-loop.classes" . | fromJsonArray }}
@@ -41,18 +41,18 @@
 {{- fail (printf "%s.pool: expected one of %s, got %q; add it to pools" .key (prepend (keys $pools | sortAlpha) "default" | join ", ") .pool) }}
 {{- end }}
 {{- if and (ne .key "storageClass") (eq .name $.Values.storageClass.name) }}
-{{- fail (printf "%s: storageClass.name has this name too; change one of them" .key) }}
+{{- fail (printf "%s: storageClass.name has this name too; rename one of the two StorageClasses" .key) }}
 {{- end }}
 {{- end }}
 
 {{- range $name, $class := .Values.storageClasses }}
 {{- if hasKey ($class | default dict) "name" }}
-{{- fail (printf "storageClasses.%s.name: the key is the name of the class; leave this out" $name) }}
+{{- fail (printf "storageClasses.%s.name: the key is the name of the class; remove this field" $name) }}
 {{- end }}
 {{- end }}
 
 {{- if hasKey (.Values.podLabels | default dict) "app" }}
-{{- fail "podLabels.app: the DaemonSet selects its pods by this label; choose another one" }}
+{{- fail "podLabels.app: the DaemonSet selects its pods by this label; choose another label" }}
 {{- end }}
 
 {{- with .Values.startupTaint }}
@@ -83,7 +83,7 @@
 {{- end }}
 
 {{- if .Release.IsInstall }}
-{{- $advice := "a second installation needs its own release name, driverName, dataDir, pools and names of classes" }}
+{{- $advice := "a second installation needs its own release name, driverName, dataDir, pools and class names" }}
 {{- range $objects }}
 {{- $annotations := dig "metadata" "annotations" dict (lookup (index . 0) (index . 1) "" (index . 2)) }}
 {{- $release := get $annotations "meta.helm.sh/release-name" }}

@@ -21,7 +21,7 @@ spec:
       interval: {{ $podMonitor.interval | default "15s" }}
       relabelings:
         - {action: replace, targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
-        # For the alert about a pod that has never answered
+        # For the alert about a pod that Prometheus has never reached
         - {action: replace, targetLabel: csi_driver, replacement: {{ .Values.driverName | quote }}}
 {{- end }}
 

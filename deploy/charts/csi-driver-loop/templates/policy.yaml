@@ -1,10 +1,30 @@
+{{- /*
+With this policy, the driver on a node may:
+
+- create, expand and delete this driver's PVs on its node, and change their metadata;
+- take a pending PVC of this driver, pass its own PVC to another node, or return a PVC to the scheduler;
+- report the expansion of its node's PVCs in their status. It can also write the status of a PVC of any driver if the PV
+  was written by hand or created for another PVC, or if the PVC has lost its annotations;
+- add and remove the finalizer that protects the source of a clone or restore. This applies to all VolumeSnapshots, all
+  PVCs of this driver, and the PVCs in the previous item;
+- change the status and metadata of its node's VolumeSnapshotContents, and adopt a VolumeSnapshotContent that has no
+  node. It may remove the finalizer of a deleted VolumeSnapshotContent that has no node and no snapshot to delete;
+- write its node's CSIStorageCapacity objects;
+- write this driver's annotation on its CSINode, and remove startupTaint from its Node;
+- write events in the name of this driver and its node.
+
+With the upstream sidecars, each node may also change the size and the provisioner's finalizer of all PVs of this driver,
+the status of their PVCs, the clone finalizer of any PVC, all events, and the resizer's Lease.
+
+The policy rejects tokens that contain no node name. It does not limit reading.
+*/}}
 {{- /* From 1.30 on, Kubernetes has these policies, and the token of a pod names its node. The values of older releases
 lack the key. */}}
 {{- if and (ne (toString .Values.admissionPolicy) "false") (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
 {{- $driver := .Values.driverName }}
 {{- /* As in the driver: the prefix of a topology key has at most 63 characters. */}}
 {{- $topologyKey := printf "%s%s/node" (ternary "topology." "" (le (len $driver) 54)) $driver }}
-# RBAC gives the driver the same rights on all nodes. This limits each pod to what belongs to its node.
+# RBAC gives the driver the same permissions on all nodes. This policy limits each pod to the objects of its node.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -38,7 +58,7 @@ spec:
   variables:
     - name: node
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
-    # One resizer works for all nodes, and each provisioner sets finalizers for all.
+    # One resizer works for all nodes, and each provisioner sets finalizers on the objects of all nodes.
     - name: sidecars
       expression: {{ include "sidecars.exist" . | empty | not | quote }}
     - name: resource
@@ -69,7 +89,7 @@ spec:
         variables.spec + variables.labels + variables.annotations + variables.finalizers +
         (variables.old.metadata.?ownerReferences == variables.new.metadata.?ownerReferences ? [] : ['owners'])
 
-    # For each term in the node affinity of a volume, the nodes that it names
+    # For each term in the node affinity of a volume, the nodes that the term lists
     - name: volumeNodes
       expression: >-
         variables.old.spec.?nodeAffinity.?required.?nodeSelectorTerms.orValue([]).map(term,
@@ -80,8 +100,8 @@ spec:
         variables.old.metadata.?annotations[?'volume.kubernetes.io/storage-provisioner']
           .or(variables.old.metadata.?annotations[?'volume.beta.kubernetes.io/storage-provisioner'])
           .orValue('') == '{{ $driver }}'
-    # The volume was not made for this claim, or `kubectl replace` has taken the claim's annotations. Only the volume
-    # says whose it is, and a policy cannot read it.
+    # The PV was not created for this PVC, or `kubectl replace` has removed the PVC's annotations. Only the PV shows
+    # the driver and the node, and a policy cannot read the PV.
     - name: hasUnknownVolume
       expression: >-
         has(variables.old.spec.volumeName) && (
@@ -97,11 +117,11 @@ spec:
       expression: variables.{{ . }}.metadata.?labels[?'snapshot.storage.kubernetes.io/managed-by'].orValue('')
     {{- end }}
   validations:
-    - message: expected the token of a pod, which names its node
+    - message: expected the token of a pod, which contains the node name
       reason: Forbidden
       expression: variables.node != ''
 
-    - message: a node may only create, expand and delete its own volumes
+    - message: a node may only create, expand and delete its own PVs
       reason: Forbidden
       expression: >-
         variables.resource != 'persistentvolumes' ||
@@ -115,8 +135,8 @@ spec:
             'annotations:volume.alpha.kubernetes.io/pre-resize-capacity',
             'finalizers:external-provisioner.volume.kubernetes.io/finalizer']))
 
-    # A node takes a claim, passes its own on, or gives back that of a node that is gone.
-    - message: a node may only place the waiting claims of its driver, and protect the source of a clone
+    # A node takes a PVC, passes its own PVC to another node, or returns a deleted node's PVC to the scheduler.
+    - message: a node may only select a node for the pending PVCs of its driver, and protect the source of a clone
       reason: Forbidden
       expression: >-
         variables.resource != 'persistentvolumeclaims' || variables.isStatus || variables.changes.all(it,
@@ -129,7 +149,7 @@ spec:
             variables.new.metadata.annotations[?'csi-identity/unplaced-reporter'].orValue(variables.node) == variables.node)
 
     # A request for the status can change the metadata too.
-    - message: a node may only report the expansion of its own claims
+    - message: a node may only report the expansion of its own PVCs
       reason: Forbidden
       expression: >-
         variables.resource != 'persistentvolumeclaims' || !variables.isStatus ||
@@ -145,8 +165,8 @@ spec:
         variables.resource != 'volumesnapshots' ||
         variables.changes.all(it, it == 'finalizers:provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection')
 
-    # Any node may adopt a content without the label, or let it go if there is no snapshot to delete.
-    - message: a node may only change its own snapshot contents
+    # Any node may adopt a VolumeSnapshotContent without the label, or release it if there is no snapshot to delete.
+    - message: a node may only change its own VolumeSnapshotContents
       reason: Forbidden
       expression: >-
         variables.resource != 'volumesnapshotcontents' ||
@@ -180,7 +200,7 @@ spec:
         variables.old.spec.?taints.orValue([]).filter(it, it.key != '{{ .Values.startupTaint | default "" }}') ==
           variables.new.spec.?taints.orValue([])
 
-    # The events of the sidecars do not name a node.
+    # The events of the sidecars do not contain a node name.
     - message: a node may only write events in its own name
       reason: Forbidden
       expression: >-

@@ -1,4 +1,4 @@
-# What is done with claims, volumes and snapshots
+# RBAC permissions for PVCs, PVs and snapshots
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -40,7 +40,7 @@ rules:
     resources: [volumesnapshotcontents/status]
     verbs: [patch]
   {{- if not (include "sidecars" .) }}
-  # To find the node of a copy's source, and claims whose node is gone
+  # To find the source node of a clone or restore, and the PVCs whose node was deleted
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list]
@@ -85,7 +85,7 @@ rules:
   {{- include "sidecars.rules" . | nindent 2 }}
   {{- end }}
   {{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
-  # Without it, OpenShift refuses privileged pods.
+  # Without this permission, OpenShift refuses privileged pods.
   - apiGroups: [security.openshift.io]
     resources: [securitycontextconstraints]
     resourceNames: [privileged]
