@@ -1,5 +1,9 @@
 """Measure csi-identity next to stand-ins for two Go sidecars, and next to a plain tonic server, in four minutes.
 
+Memory outside `RssAnon` is mapped from the binaries, and the kernel can drop it. The agent unmaps its startup code. The
+registration socket is polled every millisecond. The time to report a killed driver is one request; when the kubelet
+restarts a container also depends on the period and threshold of its probe.
+
 Nothing else should keep the machine busy. Exit code: 0 measured, 2 a program is missing or cannot be built.
 """
 
@@ -29,37 +33,23 @@ STARTS = 20
 REST_SECONDS = 10
 LOAD_SECONDS = 2
 PAGE = """\
-# Benchmarks
+## Registration and health
 
-`csi-identity agent`, in the static build of the images and archives, next to **stand-ins** for node-driver-registrar and
-livenessprobe. The stand-ins (`interop/programs/go/sidecars`) are two Go processes that make the same calls with the same
-library, csi-lib-utils. This benchmark does not run the upstream sidecars. The [benchmark of the controllers](#controllers) runs four of them.
+`interop/bench` compares the static `csi-identity agent` with **stand-ins** for node-driver-registrar and livenessprobe, not
+with the upstream binaries. The stand-ins are two Go processes that make the same calls with the same library,
+csi-lib-utils.
 
 | | stand-ins | csi-identity |
 | --- | --- | --- |
 {agent}
-- **At rest** is {rest} s after the start, with one request for `/healthz` a second. Memory is `VmRSS`, summed over the
-  processes. What is not `RssAnon` is mapped from the programs' files; the kernel drops some of it when memory is short.
-  The agent unmaps the code of its start, which then stays only in the page cache.
-- **A plugin that starts late** is noticed by csi-lib-utils at its next attempt, which is about once a second.
-- **`/healthz`** opens a connection to the plugin for each request in the stand-in. The agent keeps its connection, and
-  requests that arrive together share one Probe. A kubelet asks only every few seconds.
-- **A dead plugin** makes the stand-in try to connect for 3 s, the default of livenessprobe's `--probe-timeout`. This is
-  the time of one request. When the kubelet restarts a container also depends on the period and threshold of its probe.
+Idle memory is measured after {rest} s with one `/healthz` request per second. The stand-ins look for a missing driver once
+per second, reconnect for each request, and wait 3 s for a dead driver. The agent keeps its connection open.
 
-The program `csi-identity` has {size:.1f} MB, with all controllers and commands.
+The `csi-identity` binary is {size:.1f} MB. GetPluginInfo takes {latencies[1]:.1f} µs on `csi-identity serve`, and {latencies[0]:.1f} µs on a
+plain tonic server with Cargo's default release settings.
 
-`csi-identity serve`, in the same build, next to a tonic server without it (`interop/programs/stock-tonic`), built with
-cargo's own release settings:
-
-| | tonic | csi-identity |
-| --- | --- | --- |
-{serve}
-The tables are from one run on {machine}, with a load average of {load:.1f} before it. They show medians of
-{rounds} alternating rounds, and of {starts} for the registration socket, which is polled every millisecond.
-
-`interop/bench --write` repeats this in about four minutes and writes this section. It needs Rust with its musl target,
-`musl-gcc`, Go and Python.
+The figures are medians of {rounds} alternating rounds ({starts} for registration) on {machine}, with a prior load
+average of {load:.1f}. The command needs Rust's musl target, `musl-gcc`, Go and Python.
 """
 
 # Starts the sidecars or the agent, given the plugin's socket, the folder of the registry and the address for /healthz
@@ -156,8 +146,8 @@ def measure(ours: Path) -> str:
         agent=lines(compare(ours, load, [start_stand_ins, start_agent])),
         rest=REST_SECONDS,
         size=ours.stat().st_size / 1e6,
-        serve=lines([["GetPluginInfo, median latency", *(f"{it * 1e6:.1f} µs" for it in latencies(ours, stock))]]),
-        machine=f"{os.cpu_count()} processors, Linux {platform.release().split('-')[0]}",
+        latencies=[seconds * 1e6 for seconds in latencies(ours, stock)],
+        machine=f"{os.cpu_count()} cores, Linux {platform.release().split('-')[0]}",
         load=load_average,
         rounds=ROUNDS,
         starts=STARTS,
@@ -182,15 +172,15 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
 
     unmeasured = ["not measured"] * (len(sides) - 1)
     return [
-        ["**memory at rest**", *(f"**{it.rest_mb:.1f} MB**" for it in lives)],
-        ["of that, heap and stacks (`RssAnon`)", *(f"{it.rest_anonymous_mb:.1f} MB" for it in lives)],
+        ["**idle memory**", *(f"**{it.rest_mb:.1f} MB**" for it in lives)],
+        ["idle heap and stacks (`RssAnon`)", *(f"{it.rest_anonymous_mb:.1f} MB" for it in lives)],
         [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
         [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
-        ["start until the registration socket answers, plugin already running", *medians(early)],
-        ["plugin starts late, until the registration socket answers", *medians(late)],
-        ["`/healthz` a second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
-        ["`/healthz` a second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
-        ["plugin killed, until `/healthz` says so", *(f"{it.death_ms:,.0f} ms" for it in lives)],
+        ["registration socket ready, after startup", *medians(early)],
+        ["registration socket ready, after a late driver starts", *medians(late)],
+        ["`/healthz` requests per second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
+        ["`/healthz` requests per second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
+        ["time until `/healthz` reports a killed driver", *(f"{it.death_ms:,.0f} ms" for it in lives)],
     ]
 
 

@@ -1,4 +1,7 @@
-"""The memory of an agent that runs checks, and the time of a probe while other clients hold the health port."""
+"""The memory of an agent that runs checks, and the time of a probe while other clients hold the health port.
+
+The first probe starts when the last other client has connected. The agent closes all but 256 of those connections.
+"""
 
 import http.client
 import json
@@ -24,17 +27,12 @@ CROWDS = {"silent": b"", "idle after one request": b"GET /none HTTP/1.1\r\nhost:
 PAGE = """\
 ## Checks and the health port
 
-The static build of `csi-identity agent`, with registration, health and one check of two addresses. No other program was
-measured.
+`interop/bench --checks` measures only the static agent, with one check of two addresses every 100 ms.
 
 | | measured | limit |
 | --- | --- | --- |
 {rows}
-Memory is `VmRSS` after {rest} s, with one request for `/readyz` a second and a check every 100 ms instead of every 5 s.
-Each probe opens a new connection for `/healthz`, as the kubelet does. The first one starts when the last foreign
-connection is open; the agent closes all but 256 of those.
-
-`interop/bench --checks --write` repeats this in a minute and writes this section. It fails above a limit.
+Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does.
 """
 
 
@@ -55,7 +53,7 @@ def measure(ours: Path) -> str:
     with array(None) as plain, healthy_agent(ours, {"tcp": f"127.0.0.1:{plain}"}) as (pid, port):
         rows.append(("memory with TCP checks", megabytes_at_rest(pid, port), 8, "MB"))
         for name, request in CROWDS.items():
-            what = f"slowest of {PROBES} probes with {CONNECTIONS:,} foreign connections, {name}"
+            what = f"slowest of {PROBES} probes while {CONNECTIONS:,} other clients are {name}"
             rows.append((what, slowest_probe(port, request), 100, "ms"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(CERTIFICATES / "server.crt", CERTIFICATES / "server.key")

@@ -1,4 +1,7 @@
-"""csi-driver-loop next to local-path-provisioner, the default storage of k3s and kind."""
+"""csi-driver-loop next to local-path-provisioner, the default storage of k3s and kind.
+
+local-path-provisioner runs from its own manifest, without `--debug`. Memory is measured after all pods have run.
+"""
 
 import json
 import os
@@ -8,7 +11,7 @@ from statistics import median
 from harness import cluster, loop
 from harness.cluster import kubectl, shell
 from harness.local_path import MODULE, local_path_manifest
-from harness.measure import REST, SHORT_REST, delete_pods, resident_bytes, seconds_until
+from harness.measure import delete_pods, resident_bytes, seconds_until
 from harness.objects import PODS
 from harness.workloads import create, execute, wait_until_ready
 
@@ -27,29 +30,21 @@ PATTERNS = {
 PAGE = """\
 ## csi-driver-loop
 
-Measured against local-path-provisioner {version}, built from its source, in one run on a cluster with one node and
-{cores} cores:
+`interop/cluster/run comparison` compares csi-driver-loop with local-path-provisioner {version}, on one node with {cores} cores.
 
 | | local-path-provisioner | csi-driver-loop |
 | --- | --- | --- |
 {rows}
-local-path-provisioner runs from its own manifest, but without `--debug`, and like csi-driver-loop with 100 workers and no
-limit on requests. Its defaults are 4 workers and 5 requests a second. It starts a helper pod for each volume.
+Runs alternate, and times include the scheduler. Both sides have 100 workers and unlimited API requests, although
+local-path-provisioner defaults to 4 workers and 5 requests per second. Its helper pods are not included in its memory.
 
-Both times include the scheduler, which looks once a second whether a claim is bound. The node has {short_rest} s to clear up before
-each single pod, and {rest} s before many at once. Memory is the `VmRSS` of the one process of each after all these pods, without
-helper pods. The claims of other drivers wait for a class that does not exist.
+The command also runs `fio` in a volume and in a directory on the same disk. These are medians of {rounds} runs with direct I/O:
 
-`fio` in a volume of csi-driver-loop, measured against a directory on the same disk, which is what
-local-path-provisioner gives a pod:
-
-| | host's directory | volume | share |
+| | directory | volume | ratio |
 | --- | --- | --- | --- |
 {disk}
-Medians of {rounds} alternating runs, with direct I/O: 1 MiB at a time for sequential access, 4 KiB for random access. A loop
-device hands each request to another thread of the kernel, which costs most where requests are small and the disk is fast.
-
-`interop/cluster/run comparison --write` repeats this and writes this section.
+Sequential requests are 1 MiB, and random requests are 4 KiB. A loop device passes each request to another kernel thread,
+which slows small requests most.
 """
 ROUNDS = 3
 FOREIGN_CLAIMS = 10_000
@@ -68,10 +63,10 @@ def measure() -> str:
     disk = "".join(f"| {' | '.join(row)} |\n" for row in measure_disk())
     create_foreign_claims()
     for provisioner, column in zip(CLASSES, columns):
-        column[f"the same with {FOREIGN_CLAIMS:,} claims of other drivers"] = memory(provisioner)
+        column[f"memory with {FOREIGN_CLAIMS:,} PVCs of other drivers"] = memory(provisioner)
     rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
     setup = {"version": cluster.release(MODULE), "cores": os.cpu_count()}
-    return PAGE.format(rows=rows, disk=disk, rounds=ROUNDS, rest=REST, short_rest=SHORT_REST, **setup)
+    return PAGE.format(rows=rows, disk=disk, rounds=ROUNDS, **setup)
 
 
 def medians(names: list[str], rounds: int) -> list[float]:
@@ -90,9 +85,9 @@ def describe(provisioner: str, alone: float, at_once: float) -> dict[str, str]:
     used = memory(provisioner)
     delete_pods()
     return {
-        f"claim created until its pod runs, median of {COUNT} alternating runs": f"{alone:.2f} s",
-        f"the same for the last of {COUNT} at once, median of {ROUNDS} alternating runs": f"{at_once:.1f} s",
-        "a pod writes 200 MB to a claim of 50 MiB": "no space left" if "No space left" in message else "succeeds",
+        f"time from a new PVC to its running pod, median of {COUNT}": f"{alone:.2f} s",
+        f"time until {COUNT} concurrent pods run, median of {ROUNDS}": f"{at_once:.1f} s",
+        "a pod writes 200 MB to a 50 MiB PVC": "no space left" if "No space left" in message else "succeeds",
         "memory": used,
     }
 

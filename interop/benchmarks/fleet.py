@@ -1,4 +1,9 @@
-"""The requests that many nodes with csi-driver-loop and all its controllers send to the API server."""
+"""The requests that many nodes with csi-driver-loop and all its controllers send to the API server.
+
+Only the API server runs, without kubelets. It closes each watch after 5 or 10 minutes, and a restart is one request. The
+controllers' watches share one HTTP/2 connection, which one request checks each minute. The estimate keeps the cost of a
+PVC constant, and scales the other rows linearly.
+"""
 
 import subprocess
 import time
@@ -22,22 +27,17 @@ OF_CLAIMS = r"persistentvolume\w*|storageclasses|nodes|events"
 PAGE = """\
 ## Many nodes
 
-Requests of csi-driver-loop with all its controllers and `--publish-identity`, from all nodes together, as the API
-server counts them. No other program was measured.
+`interop/cluster/run fleet` counts the API requests of all nodes together, with no comparison. Each simulated node runs
+csi-driver-loop and an agent with controllers and `--publish-identity`.
 
 | | {sizes} | {large:,} nodes (estimate) |
 | --- | --- | --- | --- |
 {rows}
-Each node is a driver and an agent, without a kubelet; only the API server runs. Claims are the mean of {rounds}, without the two
-requests that update a capacity. Each node also receives every change of a claim. The idle figures are means of {minutes} minutes.
-The server ends each watch after 5 or 10 minutes, and starting it again is one request. The watches of the controllers share one
-HTTP/2 connection, which one request checks each minute; its pings are not requests. No resync falls into this time.
+The figures are means over {rounds} PVCs and over {minutes} idle minutes without a resync. Each PVC causes two more requests that
+update the capacity, and every node receives every PVC change.
 
-The last column is not measured. It takes the cost of a claim as constant, and multiplies the rest of the column
-before it. Above 300 nodes, `--node-deployment-max-delay` brings the turns of nodes closer together, so several can try to
-take one claim, at two requests each; the estimate assumes that the flag is raised to 200 ms for each node.
-
-`interop/cluster/run fleet --write` repeats this and writes this section.
+The last column is extrapolated. Above 300 nodes, it assumes that you raise `--node-deployment-max-delay` to 200 ms per
+node. Otherwise, several nodes can compete for one PVC, with two requests each.
 """
 
 
@@ -64,8 +64,8 @@ def measure() -> str:
     for process in processes:
         process.kill()
     columns.append([*columns[-1][:2], *(round(it * LARGE / SIZES[-1], -2) for it in columns[-1][2:])])
-    titles = ["a claim whose node the scheduler has chosen", "a claim with Immediate binding", "an idle minute"]
-    titles += ["of those, watches that restart", "open watches", "open connections"]
+    titles = ["requests per scheduled PVC", "requests per PVC with immediate binding", "requests per idle minute"]
+    titles += ["watch restarts per idle minute", "open watches", "open connections"]
     rows = "".join(f"| {title} | {' | '.join(f'{it:,.0f}' for it in row)} |\n" for title, *row in zip(titles, *columns))
     return PAGE.format(
         sizes=" | ".join(f"{size} nodes" for size in SIZES), large=LARGE, rows=rows, rounds=ROUNDS, minutes=IDLE_MINUTES

@@ -18,21 +18,15 @@ LIMITS = [1.05, 1.1, 0.6, 0.2]
 PAGE = """\
 ## {count:,} volumes from creation to deletion
 
-Each cell has the value of {versions}, the value of csi-identity, and their ratio.
+`interop/cluster/run lifecycle` compares our controllers with {versions}.
+Each cell shows upstream / ours, as means of two runs.
 
-| step | seconds | requests | CPU seconds | peak memory, MB |
+| step | seconds | API requests | CPU seconds | peak memory (`VmHWM`), MB |
 | --- | --- | --- | --- | --- |
-{rows}| limit of the ratio | {limits} |
-
-These are means of two turns for each, in the order upstream, ours, ours, upstream. Deleting needs the provisioner and the
-attacher, and has their sum.
-
-The objects wait before the controllers start. The time is from the first call to the driver until the API server has the last
-result; requests and CPU seconds include the start. Both have {workers} workers and no limit on requests, and both drop events
-that they cannot write in time. They share {cores} cores with the API server and etcd. The driver responds at once, and the rest of
-Kubernetes is stopped. Memory is `VmHWM`.
-
-`interop/cluster/run lifecycle --write` repeats this and writes this section.
+{rows}
+Time runs from the first driver call to the last saved result. Requests and CPU seconds include startup. The delete step
+sums the provisioner and the attacher. Both sides have {workers} workers and unlimited API requests, and drop events under
+load. They share {cores} cores with only the API server, etcd and a driver that responds immediately.
 """
 
 
@@ -50,18 +44,17 @@ def measure() -> str:
         theirs, own = (average([turn[number] for turn in results[ours]]) for ours in (False, True))
         cells: list[str] = []
         for digits, limit, their_value, own_value in zip((1, 0, 1, 0), LIMITS, theirs, own):
-            cells.append(f"{their_value:,.{digits}f} / {own_value:,.{digits}f} = {own_value / their_value:.2f}")
+            cells.append(f"{their_value:,.{digits}f} / {own_value:,.{digits}f}")
             is_within_limits &= own_value <= limit * their_value
         rows += f"| {step} | {' | '.join(cells)} |\n"
     section = PAGE.format(
         count=COUNT,
-        versions=sidecar_versions("provisioner", "attacher").replace(", ", " or "),
+        versions=sidecar_versions("provisioner", "attacher").replace(", ", " and "),
         rows=rows,
-        limits=" | ".join(map(str, LIMITS)),
         workers=WORKERS,
         cores=os.cpu_count(),
     )
-    expect(is_within_limits, f"a ratio is above its limit\n\n{section}")
+    expect(is_within_limits, f"expected ratios to upstream of at most {LIMITS}, got:\n\n{section}")
     return section
 
 

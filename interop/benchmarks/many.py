@@ -1,4 +1,8 @@
-"""Many volumes with all controllers in one process, and with the four sidecars of Kubernetes."""
+"""Many volumes with all controllers in one process, and with the four sidecars of Kubernetes.
+
+With either, a pod can start up to 10 s after its volume is attached, because the kubelet must first report that it uses
+the volume. For the memory figures, both run at once with separate Leases, and see the same volumes.
+"""
 
 import itertools
 import os
@@ -11,7 +15,7 @@ from harness import cluster, loop
 from harness.cluster import api, kubectl
 from harness.measure import resident_bytes, seconds_until, sidecar_versions
 from harness.objects import ATTACHMENTS, CLAIMS, VOLUMES
-from harness.processes import BUILT, Failure, wait_for
+from harness.processes import Failure, wait_for
 from harness.scripted import SIDECARS, NetworkDriver
 
 PROGRAMS = {False: [f"csi-{name}" for name in SIDECARS], True: ["csi-identity"]}
@@ -25,19 +29,15 @@ PAUSE = 150
 PAGE = """\
 ## Controllers
 
-`csi-identity agent` with all controllers, for a driver that attaches its volumes to nodes. Measured in one run on {cores} cores
-against the originals, built from their source:
+`interop/cluster/run many`, on {cores} cores, compares `csi-identity agent` with
 {versions}.
 
-| | sidecars | csi-identity |
+| | upstream sidecars | csi-identity |
 | --- | --- | --- |
 {rows}
-A pod can start up to 10 s after its volume is attached, with either: the kubelet first has to report that it uses the volume.
-The times include the scheduler, the controller manager and the kubelet, which share the cores. Both have their defaults,
-except for `--strict-topology` and that neither has a limit on requests. Memory is the `VmRSS` of all processes at rest,
-{pause} s after their start. For that, both run at once, each with its own Leases, and see the same bound volumes, none attached.
-
-`interop/cluster/run many --write` repeats this and writes this section.
+Times are medians from {rounds} alternating runs, and include the scheduler, controller manager and kubelet. Both sides use
+their defaults, except for `--strict-topology` and unlimited API requests. Memory is measured {pause} s after startup, with
+volumes that are bound but not attached.
 """
 
 
@@ -58,11 +58,11 @@ def measure() -> str:
         add_volumes(first, count)
         first = count
         for used, column in zip(memory(), columns):
-            column[f"memory at rest with {count:,} volumes"] = f"{used:.0f} MB"
-    for ours, column in zip(PROGRAMS, columns):
-        column["programs, stripped"] = f"{sum((BUILT / name).stat().st_size for name in PROGRAMS[ours]) / 1e6:.0f} MB"
+            column[f"idle memory with {count:,} volumes"] = f"{used:.0f} MB"
     rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
-    return PAGE.format(rows=rows, pause=PAUSE, cores=os.cpu_count(), versions=sidecar_versions(*SIDECARS))
+    return PAGE.format(
+        rows=rows, rounds=ROUNDS, pause=PAUSE, cores=os.cpu_count(), versions=sidecar_versions(*SIDECARS)
+    )
 
 
 def start(ours: bool) -> NetworkDriver:
@@ -86,8 +86,8 @@ def measure_times(ours: bool) -> tuple[list[float], float]:
 def summarize(times: Iterable[tuple[list[float], float]]) -> dict[str, str]:
     alone, at_once = zip(*times)
     return {
-        f"claim created until its volume is attached, median of {ROUNDS * ALONE} in {ROUNDS} alternating runs": f"{median(itertools.chain(*alone)):.1f} s",
-        f"the same for the last of {AT_ONCE} at once, median of {ROUNDS} alternating runs": f"{median(at_once):.1f} s",
+        f"time from a new PVC to its attached volume, {ROUNDS * ALONE} samples": f"{median(itertools.chain(*alone)):.1f} s",
+        f"time until {AT_ONCE} concurrent PVCs are attached": f"{median(at_once):.1f} s",
     }
 
 

@@ -29,26 +29,22 @@ ORIGINAL, OURS, WRITER = (
     "a Python script that only writes the same PersistentVolumes",
 )
 PAGE = """\
-## Thousands of objects at once
+## 1,000 waiting PVCs
 
-Measured in one run against the originals, built from their source: {versions}.
+`interop/cluster/run throughput` compares our provisioner with {versions}. The figures are means of {races}
+alternating runs. The seconds also show the standard error.
 
-Volumes for 1,000 waiting claims, as means of {races} alternating runs with their standard error:
-
-| | seconds | requests | CPU seconds | CPU seconds of API server and etcd | peak memory, MB |
+| | seconds | API requests | CPU seconds | CPU seconds of API server and etcd | peak memory (`VmHWM`), MB |
 | --- | --- | --- | --- | --- | --- |
 {race}
-All share {cores} cores with the API server and etcd. The script shows how fast those two can be: it has 16 connections, as
-csi-identity has, but reads no claims and calls no driver.
+The script shows how fast the API server and etcd can be. Like csi-identity, it has 16 connections, but it reads no PVCs and
+calls no driver.
 
 {sizes}
 
-The objects wait before the programs start. The time is from the first call to the driver until the API server has the last
-result; requests and CPU seconds include the start.
-Both have {workers} workers and no limit on requests, and both drop events that they cannot write in time. The driver
-answers at once, and the rest of Kubernetes is stopped. Memory is `VmHWM`, the peak under this load, not memory at rest.
-
-`interop/cluster/run throughput --write` repeats this and writes this section.
+Time runs from the first driver call to the last saved result. Requests and CPU seconds include startup. Both provisioners
+have {workers} workers and unlimited API requests, and drop events under load. They share {cores} cores with only the API
+server, etcd and a driver that responds immediately.
 """
 
 
@@ -120,7 +116,7 @@ def growth() -> str:
         remove_volumes()
     few, many = map(mean, seconds.values())
     runs = " and ".join(str(len(it)) for it in seconds.values())
-    return f"When the sizes alternate, csi-identity takes {few:.2f} s for 1,000 claims and {many:.1f} s for 10,000 (means of {runs} runs;\nthe original was not run this way)."
+    return f"When the sizes alternate, csi-identity takes {few:.2f} s for 1,000 PVCs and {many:.1f} s for 10,000 (means of {runs} runs;\nexternal-provisioner was not run this way)."
 
 
 def remove_volumes() -> dict[str, Any]:
