@@ -1,4 +1,8 @@
-"""Builds the programs for the local tests, checks for leftovers, and saves the logs of a failure."""
+"""Builds the programs for the local tests, checks for leftovers, and saves the logs of a failure.
+
+After a failure, the run's directory has a directory with the test's name. It holds the error, the servers' logs and the
+test's small files. `report.xml` is the JUnit report of the run.
+"""
 
 import os
 import re

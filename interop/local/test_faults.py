@@ -1,4 +1,8 @@
-"""Disks and tools that fail while a volume is staged, with csi-node and with k8s.io/mount-utils."""
+"""Disks and tools that fail while a volume is staged, with csi-node and with k8s.io/mount-utils.
+
+After each failure, the test compares the file hashes and the UUID. The zeros come from a second device, so formatting
+that device does not destroy the data.
+"""
 
 import os
 import shutil

@@ -1,4 +1,8 @@
-"""An older kubelet's code for plugins finds, refuses and forgets a plugin that the agent registers."""
+"""An older kubelet's code for plugins finds, refuses and forgets a plugin that the agent registers.
+
+That kubelet does not retry a refused plugin until there is a new socket. `interop/cluster/run registration` repeats
+these cases with a complete, current kubelet.
+"""
 
 import json
 import time

@@ -1,4 +1,7 @@
-"""Gives generated in-tree volumes and classes to our translation and to Kubernetes' library, and compares."""
+"""Gives generated in-tree volumes and classes to our translation and to Kubernetes' library, and compares.
+
+Many of the objects are invalid. We reject a class with both `zone` and `zones`, because the library picks one at random.
+"""
 
 import json
 import re

@@ -1,4 +1,7 @@
-"""`verify --volumes` finds each fault of a faulty driver, and none in our drivers."""
+"""`verify --volumes` finds each fault of a faulty driver, and none in our drivers.
+
+These tests need root. They also check that Ctrl-C leaves nothing behind. `ROUNDS=10` repeats each test.
+"""
 
 import json
 import os
