@@ -23,7 +23,7 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use self::latest::{Known, Latest};
+use self::latest::{CachedState, Latest};
 use self::node_ids::NodeIds;
 use self::target::{Disk, Target};
 pub(crate) use self::unconfirmed::Unconfirmed;
@@ -177,8 +177,8 @@ impl Attachments {
     async fn advance(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let known = self.latest.lock().take(&id.key.name);
         let attachment = match known {
-            Known::Needs(attachment) => *attachment,
-            Known::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
+            CachedState::Needs(attachment) => *attachment,
+            CachedState::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
             _ => self.attachments().get_opt(&id.key.name).await?.ok_or_else(|| {
                 self.latest.lock().forget_unknown(&id.key.name);
                 Error::Gone

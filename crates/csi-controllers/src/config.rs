@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use csi_identity::AgentOptions;
 
 pub(crate) use self::features::Features;
+use crate::settings::{SNAPSHOT_PREFIX, VOLUME_PREFIX};
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
 /// As in external-attacher and external-resizer.
@@ -110,16 +111,23 @@ pub(crate) struct Names {
 }
 
 impl Config {
-    pub(crate) fn new(agent: &AgentOptions, options: Options, settings: Settings) -> Self {
+    pub(crate) fn new(agent: &AgentOptions, options: Options, mut settings: Settings) -> Self {
         let deployment = match &options.cluster {
             None => Deployment::Node,
             Some(_) if settings.node_deployment => Deployment::Node,
             Some(cluster) if cluster.leader_election => Deployment::Replicas,
             Some(_) => Deployment::Single,
         };
+        let flag_warnings = warnings::about(deployment, &options, &settings);
+        if let Some(cluster) = &options.cluster {
+            cluster.copy_to(&mut settings);
+        }
         let (mut features, mut warnings) = Features::parse(&settings.feature_gates);
         features.group_snapshots &= settings.enable_volume_group_snapshots;
-        warnings.extend(warnings::about(deployment, &options, &settings, features));
+        warnings.extend(flag_warnings);
+        if deployment == Deployment::Node && !features.topology {
+            warnings.push("Topology=false has no effect on a node".to_owned());
+        }
 
         // Two of a kind would both hold the Lease.
         let mut controllers = options.controllers;
@@ -176,15 +184,15 @@ impl Config {
             leader_election_labels: settings.leader_election_labels,
 
             volume_names: Names {
-                prefix: settings.volume_name_prefix.unwrap_or(cluster.volume_name_prefix),
-                digits: settings.volume_name_uuid_length.map_or(cluster.volume_name_digits, digits),
+                prefix: settings.volume_name_prefix.unwrap_or_else(|| VOLUME_PREFIX.to_owned()),
+                digits: settings.volume_name_uuid_length.and_then(digits),
             },
-            default_fstype: given(Some(settings.default_fstype)).unwrap_or(cluster.default_fstype),
-            extra_create_metadata: settings.extra_create_metadata || cluster.extra_create_metadata,
+            default_fstype: settings.default_fstype,
+            extra_create_metadata: settings.extra_create_metadata,
             controller_publish_readonly: cluster.controller_publish_readonly,
-            ignore_topology: cluster.ignore_topology || !features.topology,
+            ignore_topology: !features.topology,
             strict_topology: cluster.strict_topology,
-            immediate_topology: settings.immediate_topology.unwrap_or(cluster.immediate_topology),
+            immediate_topology: settings.immediate_topology.unwrap_or(true),
             prevent_volume_mode_conversion: settings.prevent_volume_mode_conversion,
             cloning_protection_threads: settings.cloning_protection_threads,
             snapshot_orphan_sweep_interval: settings.snapshot_orphan_sweep_interval,
@@ -193,7 +201,7 @@ impl Config {
             node_deployment_max_delay: settings.node_deployment_max_delay,
 
             enable_capacity,
-            capacity_owner: owner_level.map_or(cluster.capacity_owner, |it| it.try_into().ok()),
+            capacity_owner: owner_level.and_then(|level| level.try_into().ok()),
             capacity_namespace: settings.capacity_namespace,
             capacity_poll_interval: settings.capacity_poll_interval,
             capacity_threads: settings.capacity_threads,
@@ -210,10 +218,8 @@ impl Config {
             extra_modify_metadata: cluster.extra_modify_metadata,
 
             snapshot_names: Names {
-                prefix: settings.snapshot_name_prefix.unwrap_or(cluster.snapshot_name_prefix),
-                digits: settings
-                    .snapshot_name_uuid_length
-                    .map_or(cluster.snapshot_name_digits, digits),
+                prefix: settings.snapshot_name_prefix.unwrap_or_else(|| SNAPSHOT_PREFIX.to_owned()),
+                digits: settings.snapshot_name_uuid_length.and_then(digits),
             },
             group_snapshot_names: Names {
                 prefix: settings.groupsnapshot_name_prefix,
@@ -357,6 +363,35 @@ mod tests {
             assert_eq!(config.warnings.concat(), expected);
         }
         assert!(config("--controllers=attacher").warnings[0].contains("without --leader-election"));
+    }
+
+    #[test]
+    #[expect(deprecated, reason = "existing drivers set these fields")]
+    fn deprecated_options_apply_unless_their_successor_is_set() {
+        let cluster = ClusterOptions {
+            ignore_topology: true,
+            immediate_topology: false,
+            default_fstype: "xfs".to_owned(),
+            capacity_owner: Some(2),
+            extra_create_metadata: true,
+            volume_name_prefix: "old".to_owned(),
+            volume_name_digits: Some(8),
+            snapshot_name_prefix: "old".to_owned(),
+            snapshot_name_digits: Some(9),
+            ..ClusterOptions::default()
+        };
+        let options = Options { cluster: Some(cluster), ..Options::default() };
+        let settings =
+            Settings { volume_name_prefix: Some("new".to_owned()), ..Settings::default() };
+        let config = Config::new(&AgentOptions::default(), options, settings);
+        assert!(config.ignore_topology && !config.immediate_topology);
+        assert!(config.extra_create_metadata && config.warnings.is_empty());
+        assert_eq!((&*config.default_fstype, config.capacity_owner), ("xfs", Some(2)));
+        assert_eq!((&*config.volume_names.prefix, config.volume_names.digits), ("new", Some(8)));
+        assert_eq!(
+            (&*config.snapshot_names.prefix, config.snapshot_names.digits),
+            ("old", Some(9))
+        );
     }
 
     #[test]

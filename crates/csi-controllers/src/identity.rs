@@ -22,8 +22,8 @@ use self::taint::StartupTaint;
 
 const HEADING: &str = "Identity in the cluster";
 
-/// What the cluster learns about the driver on this node. Nothing by default, because it needs RBAC
-/// rules.
+/// Publishes the driver's state on this node, and removes a startup taint. Both are off by default,
+/// because they need RBAC permissions.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(about = None, long_about = None)]
 #[group(id = "identity-options")]

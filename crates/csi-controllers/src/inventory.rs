@@ -11,7 +11,7 @@ use crate::api::snapshots::{Content, Kind};
 /// A PersistentVolume or a VolumeSnapshotContent of a CSI driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Known {
+pub struct ClusterObject {
     /// Name of its driver.
     pub driver: String,
     /// The driver's ID of the volume or snapshot. Empty for a snapshot that is still being taken.
@@ -20,12 +20,17 @@ pub struct Known {
     pub name: String,
     /// Whether it is a VolumeSnapshotContent.
     pub is_snapshot: bool,
-    /// Its claim or VolumeSnapshot, as `namespace/name`. None for a volume that is not bound.
+    /// Its PVC or VolumeSnapshot, as `namespace/name`. None for a PV that is not bound.
     pub user: Option<String>,
 }
 
-/// Goes through the volumes and snapshots of all drivers, with nothing but `list` requests.
-pub async fn inventory(client: Client, mut handle: impl FnMut(Known)) -> kube::Result<()> {
+/// Calls `handle` for each PersistentVolume and VolumeSnapshotContent of all CSI drivers. It makes only
+/// `list` requests.
+///
+/// # Errors
+///
+/// Fails if a request fails or an object cannot be parsed. Missing snapshot CRDs are not an error.
+pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) -> kube::Result<()> {
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let add = |volume| of_volume(volume).into_iter().for_each(&mut handle);
     for_each(&volumes, add).await?;
@@ -49,17 +54,23 @@ async fn for_each<K: Object>(objects: &Api<K>, mut handle: impl FnMut(K)) -> kub
     Ok(())
 }
 
-fn of_volume(volume: PersistentVolume) -> Option<Known> {
+fn of_volume(volume: PersistentVolume) -> Option<ClusterObject> {
     let name = volume.name_any();
     let is_bound = volume.status.is_some_and(|it| it.phase.as_deref() == Some("Bound"));
     let spec = volume.spec?;
     let (csi, user) = (spec.csi?, spec.claim_ref.filter(|_| is_bound).and_then(full_name));
-    Some(Known { driver: csi.driver, handle: csi.volume_handle, name, is_snapshot: false, user })
+    Some(ClusterObject {
+        driver: csi.driver,
+        handle: csi.volume_handle,
+        name,
+        is_snapshot: false,
+        user,
+    })
 }
 
-fn of_content(Content { metadata, spec, status }: Content) -> Known {
+fn of_content(Content { metadata, spec, status }: Content) -> ClusterObject {
     let handle = status.and_then(|it| it.snapshot_handle).or(spec.source.snapshot_handle);
-    Known {
+    ClusterObject {
         driver: spec.driver,
         handle: handle.unwrap_or_default(),
         name: metadata.name.unwrap_or_default(),

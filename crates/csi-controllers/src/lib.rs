@@ -1,9 +1,10 @@
-//! Turns Kubernetes claims into volumes of a CSI driver, inside the driver's process.
+//! Runs the provisioner, attacher, resizer and snapshotter of a CSI driver inside the driver's process.
 //!
-//! Kubernetes does this with a container for each job next to the driver: external-provisioner,
-//! external-attacher, external-resizer and csi-snapshotter. These controllers use the same names,
-//! annotations, finalizers and fields, so a cluster can switch from those containers to this crate
-//! and back.
+//! These controllers replace the upstream sidecars external-provisioner, external-attacher,
+//! external-resizer and csi-snapshotter. They use the same names, annotations, finalizers and fields,
+//! so a cluster can switch from the sidecars to this crate and back.
+//!
+//! To start the controllers, flatten [`Args`] into your arguments and call [`Args::serve`]:
 //!
 //! ```no_run
 //! use clap::Parser;
@@ -23,36 +24,47 @@
 //! # }
 //! ```
 //!
-//! The type says where volumes can be used, and `--controllers` which controllers this process runs:
+//! The type parameter says where volumes can be used. `--controllers` selects the controllers that this
+//! process runs:
 //!
 //! | volumes | who manages them | flags |
 //! |---|---|---|
 //! | [`Shared`] | the replica that holds a Lease | `--controllers=provisioner,attacher` |
 //! | [`Local`] | the driver on each node | `--controllers=provisioner --state-dir=DIR` |
 //!
-//! The directory has to outlive the container: it records the volumes that are being created, so that a
-//! restart leaves none behind.
+//! The state directory must outlive the container. It records the volumes that are being created, so
+//! that a restart leaks no volume.
 //!
-//! The controllers call the driver over its socket, as the containers do, and run in a separate
-//! thread: if the API server is away, or after a panic here, volumes are still mounted.
+//! The controllers call the driver over its socket, and run in a separate thread. So the driver keeps
+//! mounting volumes while the API server is unreachable, and after a panic in a controller.
 //!
-//! [`IdentityOptions`] publishes the driver's version and readiness in the cluster, and [`status`]
-//! reads what `csi-identity status` shows.
+//! # Other tasks
 //!
-//! [`start_with`] and [`run_with`] are the lower level, for controllers without a plugin in the process.
+//! | task | use |
+//! |---|---|
+//! | change a setting in code | the fields of [`Args`], such as [`Settings`] |
+//! | publish the driver's version and readiness | [`IdentityOptions`] |
+//! | run controllers for a driver in another process | [`start_with`] |
+//! | read what `csi-identity status` shows | [`connect`] and [`status::read`] |
+//! | list the PVs and snapshots in the cluster | [`connect`] and [`inventory()`] |
+//!
+//! Some signatures contain types of [`kube`] and [`k8s_openapi`]. Use these re-exports to get the
+//! matching versions. The [front page of `csi-identity`](csi_identity) explains how a new major version
+//! of these crates affects compatibility.
 //!
 //! # Features
 //!
-//! Both are on by default. Turn them off with `default-features = false`, and name the one that you keep.
+//! Both features are on by default. To turn one off, set `default-features = false` and list the other.
 //!
 //! | feature | what it does | without it |
 //! |---|---|---|
-//! | `ring` | installs ring as the crypto provider of rustls, unless the process has one | your build has a provider |
-//! | `v1_33` | chooses this version feature of `k8s-openapi` | your build chooses one from `v1_33` to `v1_37` |
+//! | `ring` | installs ring as the crypto provider of rustls, unless the process has one | your build must install a provider |
+//! | `v1_33` | chooses this version feature of `k8s-openapi` | your build must choose one from `v1_33` to `v1_37` |
 
 mod api;
 mod attacher;
 mod config;
+mod flags;
 mod identity;
 mod inventory;
 mod options;
@@ -67,12 +79,27 @@ mod start;
 pub mod status;
 mod volumes;
 
-pub use api::client::{ConnectError, connect, find_cluster, log_in};
+pub use api::client::{ConnectError, connect};
 pub use identity::IdentityOptions;
-pub use inventory::{Known, inventory};
+pub use inventory::{ClusterObject, inventory};
+pub use k8s_openapi;
+pub use kube;
 pub use options::{ClusterOptions, Controller, Options};
-#[doc(hidden)]
-pub use provisioner::PROVISIONER_STATE_DIR;
-pub use serve::{Args, Local, Reach, ServeError, Shared};
+pub use serve::{Args, Local, ServeError, Shared, VolumeScope};
 pub use settings::Settings;
-pub use start::{Controllers, StartError, run, run_with, start, start_with};
+pub use start::{Controllers, StartError, start_with};
+#[expect(deprecated, reason = "existing drivers call them")]
+pub use start::{run, start};
+
+// For the binaries and tests of this project.
+#[doc(hidden)]
+pub use {
+    api::client::{find_cluster, log_in},
+    flags::ClusterFlags,
+    provisioner::PROVISIONER_STATE_DIR,
+    start::run_with,
+};
+
+// Earlier names. Rust cannot deprecate a re-export.
+#[doc(hidden)]
+pub use {inventory::ClusterObject as Known, serve::VolumeScope as Reach};

@@ -1,106 +1,114 @@
-//! What can be set on the command line.
+//! Which controllers run, and whether they manage one node or the whole cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use csi_identity::parse_duration;
 use kube::Config;
 
-use crate::settings::{ATTACHER, CAPACITY, PLACEMENT, PROVISIONER, RESIZER, SNAPSHOTTER};
+use crate::Settings;
+use crate::settings::{SNAPSHOT_PREFIX, Topic, VOLUME_PREFIX};
 
-/// Which controllers run, and where the API server is. None run by default. Part of
-/// [`Args`](crate::Args).
-#[derive(Clone, Debug, Default, clap::Args)]
-// Without this, the text above would become the description of the driver's program.
-#[command(about = None, long_about = None)]
-// The plugin's options have the default name.
-#[group(id = "controller-options")]
+/// Selects the controllers and the API server. It is a part of [`Args`](crate::Args).
+#[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Controllers to run in this process [default: none]
-    #[arg(long, value_name = "NAME", value_enum, value_delimiter = ',')]
+    /// The controllers to run in this process. None run by default.
     pub controllers: Vec<Controller>,
-    /// Directory of the provisioner, so that a restart leaves no volume behind
-    #[arg(long, value_name = "DIR")]
+    /// The directory where the provisioner records unfinished volumes, so that a restart leaks none.
     pub state_dir: Option<PathBuf>,
-    /// Name of the Node object, if it is not the node ID
-    #[arg(long, env = "NODE_NAME", value_name = "NAME")]
+    /// The name of the Node object, if it differs from the node ID.
     pub node_name: Option<String>,
-    /// Name of the driver's pod, with which its CSIStorageCapacities go
-    #[arg(long, env = "POD_NAME", value_name = "NAME")]
+    /// The name of the driver's pod, which owns the CSIStorageCapacity objects.
     pub pod_name: Option<String>,
-    /// UID of the driver's pod
-    #[arg(long, env = "POD_UID", value_name = "UID")]
+    /// The UID of the driver's pod.
     pub pod_uid: Option<String>,
-    /// The API server, if it is another than that of the pod.
-    #[arg(skip)]
+    /// The API server. By default, the controllers use the pod's service account.
     pub api_server: Option<Config>,
-    /// To work for the whole cluster instead of one node.
-    #[arg(skip)]
+    /// If this is set, the controllers manage the volumes of the whole cluster and not of one node.
     pub cluster: Option<ClusterOptions>,
 }
 
-/// How controllers work that take care of all volumes of a driver, and not only of those on a node.
-#[derive(Clone, Debug, clap::Args)]
-#[command(about = None, long_about = None)]
-#[group(id = "cluster-options")]
+/// Options for controllers that manage all volumes of a driver, and not only the volumes of one node.
+///
+/// The deprecated fields still work. Their successors in [`Settings`] take precedence.
+#[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Take care of the volumes of all nodes, in one replica at a time
-    // What a replica had begun, another one may have finished long ago.
-    #[arg(long, conflicts_with = "state_dir")]
+    /// Whether the replicas elect one leader that does the work.
     pub leader_election: bool,
-    /// Namespace of the Leases [default: the pod's]
-    #[arg(long, value_name = "NAME", requires = "leader_election")]
+    /// The namespace of the Leases. The default is the pod's namespace.
     pub leader_election_namespace: Option<String>,
-    /// Create volumes only where the chosen node is
-    #[arg(long, requires = "leader_election")]
+    /// Whether a volume is created only in the topology of the selected node.
     pub strict_topology: bool,
-    /// Whether volumes can be used everywhere, whatever the driver says.
-    #[arg(skip)]
+    /// Whether the provisioner ignores the driver's topology.
+    #[deprecated(note = "add `Topology=false` to `Settings::feature_gates`")]
     pub ignore_topology: bool,
-    /// For claims without a node, tell the driver where the nodes are.
-    #[arg(skip = true)]
+    /// Whether the driver gets the topology of the cluster for a PVC without a selected node.
+    #[deprecated(note = "use `Settings::immediate_topology`")]
     pub immediate_topology: bool,
-    /// File system of volumes whose StorageClass has none
-    #[arg(
-        long,
-        value_name = "TYPE",
-        default_value = "",
-        hide_default_value = true,
-        requires = "leader_election"
-    )]
+    /// The filesystem of a volume whose StorageClass sets none.
+    #[deprecated(note = "use `Settings::default_fstype`")]
     pub default_fstype: String,
-    /// Publish the free capacity of each topology segment
-    #[arg(long, requires = "leader_election")]
+    /// Whether the provisioner publishes the free capacity of each topology segment.
     pub enable_capacity: bool,
-    /// What CSIStorageCapacities go with: 0 for this replica's pod, 1 for what controls the pod, and so on.
-    #[arg(skip)]
+    /// The owner of the CSIStorageCapacity objects: 0 for the pod, 1 for the pod's owner, and so on.
+    #[deprecated(note = "use `Settings::capacity_ownerref_level`")]
     pub capacity_owner: Option<u32>,
-    /// Let the node mount a volume read-only if its claim asks for nothing but ReadOnlyMany
-    #[arg(long, requires = "leader_election")]
+    /// Whether a PV is read-only if the only access mode of its PVC is ReadOnlyMany.
     pub controller_publish_readonly: bool,
-    /// Tell the driver the names of claims, volumes and snapshots
-    #[arg(long, requires = "leader_election")]
+    /// Whether the driver gets the names of PVCs, PVs and snapshots.
+    #[deprecated(note = "use `Settings::extra_create_metadata`")]
     pub extra_create_metadata: bool,
-    /// Tell the driver the names of claims and volumes whose attributes change
-    #[arg(long, requires = "leader_election")]
+    /// Whether ControllerModifyVolume gets the names of the PVC and the PV.
     pub extra_modify_metadata: bool,
-    /// How often to compare the attached volumes with what the driver says
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration, requires = "leader_election")]
+    /// How often the attacher compares the VolumeAttachments with the driver's list of volumes.
     pub reconcile_sync: Duration,
-    /// What names of volumes begin with.
-    #[arg(skip = "pvc")]
+    /// The prefix of volume names.
+    #[deprecated(note = "use `Settings::volume_name_prefix`")]
     pub volume_name_prefix: String,
-    /// How many digits of the claim's UID the name of a volume has. None for all, with dashes.
-    #[arg(skip)]
+    /// How many digits of the PVC's UID a volume name has. None means all digits, with dashes.
+    #[deprecated(note = "use `Settings::volume_name_uuid_length`")]
     pub volume_name_digits: Option<usize>,
-    /// What names of snapshots begin with.
-    #[arg(skip = "snapshot")]
+    /// The prefix of snapshot names.
+    #[deprecated(note = "use `Settings::snapshot_name_prefix`")]
     pub snapshot_name_prefix: String,
-    /// How many digits of the VolumeSnapshot's UID the name of a snapshot has. None for all, with dashes.
-    #[arg(skip)]
+    /// How many digits of the VolumeSnapshot's UID a snapshot name has. None means all, with dashes.
+    #[deprecated(note = "use `Settings::snapshot_name_uuid_length`")]
     pub snapshot_name_digits: Option<usize>,
 }
 
+#[expect(deprecated, reason = "this is where the old fields reach their successors")]
+impl ClusterOptions {
+    /// Copies each deprecated field to its successor, unless the successor is set.
+    pub(crate) fn copy_to(&self, settings: &mut Settings) {
+        let default = Self::default();
+        if settings.default_fstype.is_empty() {
+            settings.default_fstype.clone_from(&self.default_fstype);
+        }
+        settings.extra_create_metadata |= self.extra_create_metadata;
+        if self.ignore_topology {
+            settings.feature_gates.push("Topology=false".to_owned());
+        }
+        if !self.immediate_topology {
+            settings.immediate_topology.get_or_insert(false);
+        }
+        if let Some(level) = self.capacity_owner {
+            settings.capacity_ownerref_level.get_or_insert(level.try_into().unwrap_or(i32::MAX));
+        }
+        if self.volume_name_prefix != default.volume_name_prefix {
+            settings.volume_name_prefix.get_or_insert_with(|| self.volume_name_prefix.clone());
+        }
+        if let Some(digits) = self.volume_name_digits {
+            settings.volume_name_uuid_length.get_or_insert(digits.try_into().unwrap_or(i64::MAX));
+        }
+        if self.snapshot_name_prefix != default.snapshot_name_prefix {
+            settings.snapshot_name_prefix.get_or_insert_with(|| self.snapshot_name_prefix.clone());
+        }
+        if let Some(digits) = self.snapshot_name_digits {
+            settings.snapshot_name_uuid_length.get_or_insert(digits.try_into().unwrap_or(i64::MAX));
+        }
+    }
+}
+
+#[expect(deprecated, reason = "each field needs a value")]
 impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
@@ -116,41 +124,39 @@ impl Default for ClusterOptions {
             extra_create_metadata: false,
             extra_modify_metadata: false,
             reconcile_sync: Duration::from_secs(60),
-            volume_name_prefix: "pvc".to_owned(),
+            volume_name_prefix: VOLUME_PREFIX.to_owned(),
             volume_name_digits: None,
-            snapshot_name_prefix: "snapshot".to_owned(),
+            snapshot_name_prefix: SNAPSHOT_PREFIX.to_owned(),
             snapshot_name_digits: None,
         }
     }
 }
 
-/// A job around a driver, named as in Kubernetes' own plan for one program (KEP-4958).
+/// A controller, which does the work of one upstream sidecar. The names come from KEP-4958.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Controller {
     /// Attach volumes to nodes and detach them
     Attacher,
-    /// Create and delete volumes, and tell the scheduler about free space
+    /// Create and delete volumes, and publish the free capacity
     Provisioner,
-    /// Expand volumes
+    /// Expand and modify volumes
     Resizer,
     /// Create and delete snapshots
     Snapshotter,
 }
 
 impl Controller {
-    /// Whether a flag of [`ClusterOptions`] or [`Settings`](crate::Settings) is for this controller,
-    /// for a program that runs only one. True for all other flags.
+    /// Whether a binary that runs only this controller has the flag. True for unknown flags.
+    #[doc(hidden)]
     pub fn has_flag(self, flag: &clap::Arg) -> bool {
         use Controller::*;
-        let controllers: &[_] = match flag.get_help_heading().unwrap_or(flag.get_id().as_str()) {
-            PROVISIONER | PLACEMENT | CAPACITY => &[Provisioner],
+        let controllers: &[_] = match flag.get_id().as_str() {
             "strict_topology" | "enable_capacity" | "controller_publish_readonly" => &[Provisioner],
-            ATTACHER | "reconcile_sync" => &[Attacher],
-            RESIZER | "extra_modify_metadata" => &[Resizer],
-            SNAPSHOTTER => &[Snapshotter],
+            "reconcile_sync" => &[Attacher],
+            "extra_modify_metadata" => &[Resizer],
             "default_fstype" => &[Provisioner, Attacher],
             "extra_create_metadata" => &[Provisioner, Snapshotter],
-            _ => return true,
+            id => return Topic::of(id).and_then(Topic::controller).is_none_or(|own| own == self),
         };
         controllers.contains(&self)
     }

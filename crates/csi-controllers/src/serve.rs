@@ -1,66 +1,63 @@
-//! The entrance for a driver: one type of arguments, and one call that runs everything.
+//! The entry point for a driver: one type of arguments, and one call that runs everything.
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
 
-use clap::builder::Resettable::Reset;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, FromArgMatches, ValueEnum};
+use clap::{Arg, ArgMatches, Command, FromArgMatches};
 use csi_identity::Plugin;
 
-use crate::settings::{ALL, ATTACHER, ELECTION, PLACEMENT};
+use crate::flags::{self, Binary};
+use crate::settings::{ScopedFlags, Topic};
 use crate::{
-    ClusterOptions, ConnectError, Controller, Options, Settings, StartError, find_cluster,
-    start_with,
+    ClusterOptions, ConnectError, Controller, IdentityOptions, Options, Settings, StartError,
+    find_cluster, start_with,
 };
 
-/// The flags of [`ClusterOptions`] that work on a node too.
-const ON_NODES_TOO: [&str; 2] = ["extra_create_metadata", "default_fstype"];
-
 /// Where the volumes of a driver can be used: [`Local`] or [`Shared`].
-pub trait Reach: sealed::Reach {}
+pub trait VolumeScope: sealed::VolumeScope {}
 
-/// A volume can only be used on the node that has created it. The driver on each node manages its own.
+/// A volume can be used only on the node that created it. The driver on each node manages the
+/// volumes of that node.
 #[derive(Clone, Copy, Debug)]
 pub enum Local {}
 
-/// Volumes are in the network. The replica that holds a Lease manages all of them.
+/// Volumes are on network storage. The replica that holds a Lease manages all volumes.
 #[derive(Clone, Copy, Debug)]
 pub enum Shared {}
 
-impl Reach for Local {}
-impl Reach for Shared {}
+impl VolumeScope for Local {}
+impl VolumeScope for Shared {}
 
 mod sealed {
-    pub trait Reach {
+    pub trait VolumeScope {
         const IS_LOCAL: bool;
     }
 
-    impl Reach for super::Local {
+    impl VolumeScope for super::Local {
         const IS_LOCAL: bool = true;
     }
 
-    impl Reach for super::Shared {
+    impl VolumeScope for super::Shared {
         const IS_LOCAL: bool = false;
     }
 }
 
-/// All arguments that a driver needs besides its own. Its help has only the flags that apply to
+/// The command-line arguments of a driver. `--help` shows only the flags that apply to
 /// [`Local`] or to [`Shared`] volumes.
 ///
 /// See the [crate's front page](crate) for an example.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Args<R: Reach> {
+pub struct Args<R: VolumeScope> {
     /// The socket, the node ID, registration and health.
     pub plugin: csi_identity::Options,
-    /// Which controllers run, and the directory of the provisioner.
+    /// Which controllers run, and the provisioner's state directory.
     pub controllers: Options,
     /// Limits, intervals and feature gates.
     pub settings: Settings,
     kubeconfig: Option<PathBuf>,
-    reach: PhantomData<R>,
+    scope: PhantomData<R>,
 }
 
 /// Error returned by [`Args::serve`].
@@ -81,11 +78,17 @@ pub enum ServeError {
     Plugin(#[from] csi_identity::Error),
 }
 
-impl<R: Reach> Args<R> {
-    /// Serves the plugin, registers it, and runs its controllers, as far as the arguments ask for that.
+impl<R: VolumeScope> Args<R> {
+    /// Serves the driver. If the arguments ask for it, also registers the driver and runs its controllers.
     ///
     /// At SIGTERM or SIGINT, and after an error, it lets calls finish, stops the controllers and
     /// releases their Leases. With [`Local`], it calls [`Plugin::local_volumes`].
+    ///
+    /// # Errors
+    ///
+    /// Fails at the start if a flag contradicts [`Local`] or [`Shared`], if the kubeconfig is invalid,
+    /// or if the controllers cannot start. Fails later only if [`Plugin::run`] fails. An API server
+    /// that is unreachable is not an error, because the controllers retry.
     pub async fn serve(mut self, plugin: Plugin) -> Result<(), ServeError> {
         if let Some(contradiction) = self.contradiction(&plugin) {
             return Err(ServeError::Contradiction(contradiction));
@@ -115,47 +118,37 @@ impl<R: Reach> Args<R> {
             (cluster.is_some(), "local volumes are managed on their node; leave `cluster` unset"),
         ];
         let shared = [
-            (state_dir.is_some(), "shared volumes need no directory; remove --state-dir"),
+            (state_dir.is_some(), "shared volumes need no state directory; remove --state-dir"),
             (self.settings.node_deployment, "volumes are shared; remove --node-deployment"),
-            (plugin.has_local_volumes(), "the plugin has local volumes; use Args<Local>"),
+            (plugin.has_local_volumes(), "the driver has local volumes; use Args<Local>"),
         ];
         let all = if R::IS_LOCAL { &local[..] } else { &shared };
         all.iter().find(|(is_there, _)| *is_there).map(|(_, text)| *text)
     }
+}
 
-    /// Flags that do not apply are hidden and not removed, so that existing manifests keep working.
-    fn flags() -> Vec<Arg> {
-        let mut cluster = flags_of::<ClusterOptions>();
-        cluster.retain(|flag| !R::IS_LOCAL || ON_NODES_TOO.contains(&flag.get_id().as_str()));
+impl<R: VolumeScope> clap::Args for Args<R> {
+    fn augment_args(command: Command) -> Command {
+        let binary = if R::IS_LOCAL { Binary::Local } else { Binary::Shared };
         let kubeconfig = Arg::new("kubeconfig")
             .long("kubeconfig")
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
-            .help("How to reach the API server; by default with the pod's service account");
-        let all = [flags_of::<Options>(), cluster, vec![kubeconfig], flags_of::<Settings>()];
-        all.into_iter().flatten().map(Self::adapt).collect()
-    }
-
-    fn adapt(flag: Arg) -> Arg {
-        let heading = flag.get_help_heading().unwrap_or(ALL);
-        let is_hidden = match (flag.get_id().as_str(), heading) {
-            ("leader_election", _) => true,
-            ("state_dir" | "node_deployment", _) | (_, PLACEMENT) => !R::IS_LOCAL,
-            ("immediate_topology", _) | (_, ELECTION | ATTACHER) => R::IS_LOCAL,
-            _ => false,
+            .help("Use this kubeconfig [default: the pod's service account]");
+        let controllers = |part: Command| {
+            let part = part.next_help_heading(Topic::General.heading());
+            part.args(flags::general(binary)).args(flags::cluster(binary)).arg(kubeconfig)
         };
-        let flag = match flag.get_id().as_str() {
-            "controllers" if R::IS_LOCAL => flag.value_parser(without_attacher()),
-            _ => flag,
+        let settings = if R::IS_LOCAL {
+            ScopedFlags::<true>::augment_args
+        } else {
+            ScopedFlags::<false>::augment_args
         };
-        let flag = if flag.get_help_heading().is_none() { flag.help_heading(ALL) } else { flag };
-        flag.requires(Reset).conflicts_with(Reset).display_order(Reset).hide(is_hidden)
-    }
-}
-
-impl<R: Reach> clap::Args for Args<R> {
-    fn augment_args(command: Command) -> Command {
-        command.args(flags_of::<csi_identity::Options>()).args(Self::flags())
+        command
+            .args(flags_of(csi_identity::Options::augment_args))
+            .args(flags_of(controllers))
+            .args(flags_of(settings))
+            .args(flags_of(IdentityOptions::augment_args))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -163,24 +156,20 @@ impl<R: Reach> clap::Args for Args<R> {
     }
 }
 
-impl<R: Reach> FromArgMatches for Args<R> {
+impl<R: VolumeScope> FromArgMatches for Args<R> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut controllers = Options::from_arg_matches(matches)?;
         let mut settings = Settings::from_arg_matches(matches)?;
-        if R::IS_LOCAL {
-            let [metadata, fs_type] = ON_NODES_TOO;
-            settings.extra_create_metadata = matches.get_flag(metadata);
-            settings.default_fstype = matches.get_one(fs_type).cloned().unwrap_or_default();
-        } else {
-            controllers.cluster = Some(ClusterOptions::from_arg_matches(matches)?);
-        }
+        let cluster = ClusterOptions::from_arg_matches(matches)?;
+        cluster.copy_to(&mut settings);
+        controllers.cluster = (!R::IS_LOCAL).then_some(cluster);
         let plugin = csi_identity::Options::from_arg_matches(matches)?;
         // Some controllers have another default, so `--timeout=10s` is a change.
         if matches.value_source("timeout") == Some(ValueSource::CommandLine) {
             settings.timeout = Some(plugin.agent.timeout);
         }
         let kubeconfig = matches.get_one("kubeconfig").cloned();
-        Ok(Self { plugin, controllers, settings, kubeconfig, reach: PhantomData })
+        Ok(Self { plugin, controllers, settings, kubeconfig, scope: PhantomData })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -188,18 +177,10 @@ impl<R: Reach> FromArgMatches for Args<R> {
     }
 }
 
-/// Without their groups, whose names could be those of the driver's own types.
-fn flags_of<A: clap::Args>() -> Vec<Arg> {
-    let command = A::augment_args(Command::new(""));
-    command.get_arguments().map(|flag| flag.clone().display_order(Reset)).collect()
-}
-
-/// The attacher is still read, for an error that says why it cannot run.
-fn without_attacher() -> impl TypedValueParser<Value = Controller> {
-    let values = Controller::value_variants().iter().filter_map(|controller| {
-        Some(controller.to_possible_value()?.hide(*controller == Controller::Attacher))
-    });
-    PossibleValuesParser::new(values).try_map(|name| Controller::from_str(&name, false))
+/// The flags that `add` declares, without its groups and headings. A group could have the name of one
+/// of the driver's own types, and a heading would also apply to the driver's later flags.
+fn flags_of(add: impl FnOnce(Command) -> Command) -> Vec<Arg> {
+    add(Command::new("").next_display_order(None)).get_arguments().cloned().collect()
 }
 
 #[cfg(test)]
@@ -211,14 +192,14 @@ mod tests {
 
     #[derive(Parser)]
     #[command(no_binary_name = true)]
-    struct Driver<R: Reach> {
+    struct Driver<R: VolumeScope> {
         #[command(flatten)]
         csi: Args<R>,
         #[arg(long)]
         data_dir: Option<PathBuf>,
     }
 
-    fn parse<R: Reach>(flags: &str) -> Args<R> {
+    fn parse<R: VolumeScope>(flags: &str) -> Args<R> {
         Driver::try_parse_from(flags.split_whitespace()).unwrap().csi
     }
 
@@ -250,7 +231,7 @@ mod tests {
 
     #[test]
     fn metadata_and_file_system_need_no_other_flag() {
-        fn read<R: Reach>() -> (bool, String, usize) {
+        fn read<R: VolumeScope>() -> (bool, String, usize) {
             let flags = "--controllers=provisioner --extra-create-metadata --default-fstype=xfs";
             let args = parse::<R>(flags);
             let config = Config::new(&args.plugin.agent, args.controllers, args.settings);

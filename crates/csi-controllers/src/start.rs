@@ -30,22 +30,22 @@ use crate::{Controller, Options, Settings, identity};
 /// After a panic or another failure of all controllers.
 const BACKOFF: Duration = Duration::from_secs(5);
 
-/// Error returned by [`start`] and [`run`].
+/// Error returned by [`start_with`].
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Not running in a pod, or the pod has no service account.
+    /// The process does not run in a pod, or the pod has no service account.
     #[error("controllers need the service account of a pod")]
     InCluster(#[from] kube::config::InClusterError),
     /// The address or the certificate of the API server cannot be used.
     #[error("cannot prepare the connection to the API server: {}", with_causes(.0))]
     Client(kube::Error),
-    /// The provisioner has no directory.
+    /// The provisioner of local volumes has no state directory.
     #[error("the provisioner needs a directory that outlives its container; set --state-dir")]
     NoStateDir,
-    /// Volumes are attached to nodes from outside.
+    /// The attacher was selected for local volumes.
     #[error("the attacher works for the whole cluster; set --leader-election")]
     AttacherOnNode,
-    /// There is no thread left, or no way to write to the directory.
+    /// The thread cannot be created, or the state directory is not writable.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -57,7 +57,7 @@ impl From<kube::Error> for StartError {
     }
 }
 
-/// Controllers that run in a thread of their own, until the process ends.
+/// A handle to the controllers, which run in their own thread. Dropping the handle does not stop them.
 #[derive(Debug)]
 pub struct Controllers {
     stop: watch::Sender<bool>,
@@ -65,8 +65,8 @@ pub struct Controllers {
 }
 
 impl Controllers {
-    /// Stops them, so that another replica can take over at once. A leader first waits for its running
-    /// calls, for 10 seconds at most.
+    /// Stops the controllers, so that another replica can take over at once. A leader first waits up to
+    /// 10 seconds for its running calls.
     pub async fn stop(self) {
         self.stop.send_replace(true);
         if let Some(thread) = self.thread {
@@ -77,6 +77,12 @@ impl Controllers {
 }
 
 /// Like [`start_with`], with the default [`Settings`].
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+#[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
 pub async fn start(
     metrics: Metrics,
     plugin: &csi_identity::Options,
@@ -85,10 +91,16 @@ pub async fn start(
     start_with(monitor(metrics, plugin), plugin, options, Settings::default()).await
 }
 
-/// Starts the controllers that were asked for, in a separate thread. They wait until the plugin is
-/// ready. The same thread does what [`Settings::identity`] asks for.
+/// Starts the controllers for a driver that runs in another process. A driver in Rust calls
+/// [`Args::serve`](crate::Args::serve) instead.
 ///
-/// This is the level below [`Args::serve`](crate::Args::serve).
+/// The controllers run in a separate thread, and wait until the driver is ready. The same thread
+/// does what [`Settings::identity`] asks for.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
 pub async fn start_with(
     monitor: Monitor,
     plugin: &csi_identity::Options,
@@ -141,7 +153,13 @@ pub async fn start_with(
     Ok(Controllers { stop, thread: Some(thread) })
 }
 
-/// Like [`run_with`], with the default [`Settings`].
+/// Runs the controllers with the default [`Settings`], until the future is dropped.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+#[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
 pub async fn run(
     metrics: Metrics,
     plugin: &csi_identity::Options,
@@ -150,8 +168,14 @@ pub async fn run(
     run_with(monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
 }
 
-/// Runs the controllers that were asked for, until it is dropped. For programs that do nothing else,
-/// and for tests.
+/// Runs the controllers in the caller's task, until the future is dropped. Tests use this to simulate
+/// a crash.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+#[doc(hidden)]
 pub async fn run_with(
     monitor: Monitor,
     plugin: &csi_identity::Options,

@@ -1,4 +1,4 @@
-//! How the CSI drivers of a cluster are doing: what `csi-identity status` shows.
+//! Reads the state of a cluster's CSI drivers, as `csi-identity status` shows it.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -63,7 +63,7 @@ pub struct Report {
     pub unchecked: Vec<String>,
 }
 
-/// A driver in the whole cluster. None means that the objects could not be read.
+/// The state of a driver in the whole cluster. A count or list is None if its objects could not be read.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Driver {
@@ -79,7 +79,7 @@ pub struct Driver {
     pub storage_classes: Vec<String>,
     /// One for each controller that has a Lease.
     pub leaders: Option<Vec<Leader>>,
-    /// Claims that wait, oldest first.
+    /// PVCs that wait, oldest first.
     pub claims: Option<Vec<Waiting>>,
     /// VolumeAttachments that wait, oldest first.
     pub attachments: Option<Vec<Waiting>>,
@@ -91,15 +91,20 @@ pub struct Driver {
     pub snapshots: Option<Vec<Waiting>>,
     /// The nodes where it is registered, or tries to register.
     pub nodes: Vec<Node>,
-    /// The other nodes. Only filled if this driver was asked for by name.
+    /// The other nodes. This list is filled only if [`read`] got the name of the driver.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub absent_from: Vec<String>,
 }
 
-/// Reads the state of one driver or of all, with nothing but `list` requests. Each may take `limit`.
+/// Reads the state of one driver or of all drivers. It makes only `list` requests, each with the
+/// timeout `limit`.
 ///
-/// What RBAC forbids is left out and named in [`Report::unchecked`]. So is an API that the cluster is
-/// too old for, if the client is from [`connect`](crate::connect) or [`log_in`](crate::log_in).
+/// Lists that RBAC forbids are skipped and recorded in [`Report::unchecked`]. If the client comes from
+/// [`connect`](crate::connect), the same applies to APIs that the cluster is too old for.
+///
+/// # Errors
+///
+/// Fails if the API server is unreachable, returns an error, or forbids all lists.
 pub async fn read(
     client: Client,
     driver: Option<&PluginName>,

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::builder::Resettable::Reset;
-use csi_controllers::{ClusterOptions, Options, Settings};
+use csi_controllers::{ClusterFlags, Options, Settings};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
 use tonic::codegen::http::Uri;
@@ -16,18 +15,15 @@ use crate::config;
 /// Which controllers run, and for which volumes.
 #[derive(Debug, Default, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "Controllers")]
-// These work on a node too.
-#[command(mut_arg("extra_create_metadata", |flag| flag.requires(Reset)))]
-#[command(mut_arg("default_fstype", |flag| flag.requires(Reset)))]
 pub(crate) struct Controllers {
     #[command(flatten)]
     pub(crate) options: Options,
     #[command(flatten)]
-    pub(crate) cluster: ClusterOptions,
-    /// How to reach the API server; by default with the pod's service account
+    pub(crate) cluster: ClusterFlags<false>,
+    /// Use this kubeconfig [default: the pod's service account]
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
-    /// Address of the API server, instead of that in the kubeconfig
+    /// Use this address of the API server, and not the address in the kubeconfig
     #[arg(long, value_name = "URL")]
     pub(crate) master: Option<String>,
     #[command(flatten)]
@@ -89,12 +85,11 @@ impl Controllers {
 
     /// For the whole cluster with `--leader-election`, and otherwise for this node.
     fn for_mode(&self) -> (Options, Settings) {
-        let (mut options, mut settings) = (self.options.clone(), self.settings.clone());
-        if self.cluster.leader_election {
-            options.cluster = Some(self.cluster.clone());
-        } else {
-            settings.extra_create_metadata = self.cluster.extra_create_metadata;
-            settings.default_fstype = self.cluster.default_fstype.clone();
+        let mut options = self.options.clone();
+        let mut settings = self.settings.clone();
+        let cluster = self.cluster.apply(&mut settings);
+        if cluster.leader_election {
+            options.cluster = Some(cluster);
         }
         (options, settings)
     }

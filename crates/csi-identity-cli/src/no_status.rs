@@ -16,7 +16,7 @@ pub(crate) struct Status {
 
 impl Status {
     pub(crate) async fn run(self, _: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        bail!("status needs a build with --features kubernetes; the releases and images have it")
+        bail!("status needs a build with --features kubernetes")
     }
 }
 

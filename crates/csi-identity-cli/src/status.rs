@@ -18,28 +18,28 @@ use crate::output::{Format, printable, write_json};
 
 /// Show the drivers in a cluster: versions, readiness, and what is stuck
 ///
-/// Finds the cluster as kubectl does, and only reads. Versions and readiness come from drivers that
-/// run with --publish-identity. Nodes, leaders, and the pods, volumes and snapshots that wait are shown
-/// for every driver.
+/// Finds the cluster as kubectl does, and changes nothing. For every driver, it shows the nodes, the
+/// leaders, and the pods, volumes and snapshots that wait. It shows versions and readiness only for
+/// drivers that run with --publish-identity.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Exit codes:
   0  no problem found
   1  a driver has a problem
-  2  wrong arguments, or the cluster cannot be read")]
+  2  the arguments are invalid, or the cluster cannot be read")]
 pub(crate) struct Status {
     /// Show the details of this driver, such as disk.acme.io [default: one line for each driver]
     driver: Option<PluginName>,
     /// Use this kubeconfig [default: $KUBECONFIG, ~/.kube/config, or the pod's service account]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Use this context of the kubeconfig [default: the current one]
+    /// Use this context of the kubeconfig [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
     /// Give up if a request or the login takes longer than this
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Format of the result
+    /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: Format,
 }

@@ -48,16 +48,24 @@ pub(crate) const MANY_REQUESTS: usize = 16;
 const RETRIES: u32 = 5;
 const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
 
-/// Prepares the connection to an API server that the controllers use.
+/// Creates a client for the API server, of the same kind that the controllers use.
 ///
-/// It asks as often as there is work, and less often if the server wants it. It obeys the proxy and
-/// the impersonation of a kubeconfig, and `HTTPS_PROXY` and `NO_PROXY`. A login plugin runs at the
-/// first request. A response, or one event of a watch, can have up to 64 MiB.
+/// The client has no rate limit of its own, and slows down if the server asks for that. It obeys the
+/// proxy and the impersonation of a kubeconfig, and `HTTPS_PROXY` and `NO_PROXY`. A login plugin runs
+/// at the first request. A response, or one event of a watch, can have up to 64 MiB.
+///
+/// # Errors
+///
+/// Fails if the address, the proxy, a certificate or a key is invalid. It sends no request.
 pub fn connect(config: Config) -> kube::Result<Client> {
     Server::new(config)?.client(FEW_REQUESTS, None)
 }
 
 /// Like [`connect`], but runs the login plugin now, if there is one, and kills it after `limit`.
+///
+/// # Errors
+///
+/// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
 pub async fn log_in(config: Config, limit: Duration) -> Result<Client, ConnectError> {
     let server = Server::new(config)?;
     server.login.credentials(Some(limit)).await?;

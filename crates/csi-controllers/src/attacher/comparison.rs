@@ -26,7 +26,7 @@ use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
 
 /// What the watches show, so that a comparison costs no request.
-struct Known {
+struct WatchedObjects {
     attachments: Index<Arc<Expected>>,
     /// By the name of the PV.
     handles: Index<String>,
@@ -53,7 +53,7 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
     {
         return;
     }
-    let known = Known::watch(&attachments.context, watches);
+    let known = WatchedObjects::watch(&attachments.context, watches);
     watches.spawn(async move {
         let context = &attachments.context;
         loop {
@@ -75,7 +75,7 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
     });
 }
 
-impl Known {
+impl WatchedObjects {
     fn watch(context: &Context, watches: &mut Watches) -> Self {
         let (attachments, node_ids) = (Index::default(), Index::default());
         let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));

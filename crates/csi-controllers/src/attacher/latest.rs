@@ -26,7 +26,7 @@ enum State {
 }
 
 /// What is known about an attachment.
-pub(super) enum Known {
+pub(super) enum CachedState {
     NeedsNothing,
     Needs(Box<VolumeAttachment>),
     Unknown,
@@ -83,15 +83,15 @@ impl Latest {
     }
 
     /// Gives each version only once. Later attempts ask the API server.
-    pub(super) fn take(&mut self, name: &str) -> Known {
+    pub(super) fn take(&mut self, name: &str) -> CachedState {
         match self.states.get_mut(name) {
-            None | Some((_, State::Done)) => Known::NeedsNothing,
+            None | Some((_, State::Done)) => CachedState::NeedsNothing,
             Some((_, state)) => match std::mem::replace(state, State::Unknown) {
                 State::Waiting(text) => serde_json::from_slice::<VolumeAttachment>(&text)
                     .ok()
                     .filter(|it| !self.detached.contains_key(&Id::of(it)))
-                    .map_or(Known::Unknown, |it| Known::Needs(Box::new(it))),
-                _ => Known::Unknown,
+                    .map_or(CachedState::Unknown, |it| CachedState::Needs(Box::new(it))),
+                _ => CachedState::Unknown,
             },
         }
     }
@@ -130,12 +130,12 @@ mod tests {
     fn a_late_version_does_not_detach_again() {
         let mut latest = Latest::default();
         latest.see(&at(1), true);
-        assert!(matches!(latest.take("a"), Known::Needs(_)));
+        assert!(matches!(latest.take("a"), CachedState::Needs(_)));
         latest.begin_detach(&at(1));
         latest.finish(&at(1));
         latest.end_list();
         latest.see(&at(2), true);
-        assert!(matches!(latest.take("a"), Known::Unknown));
+        assert!(matches!(latest.take("a"), CachedState::Unknown));
         latest.forget(&Id::of(&at(2)));
         assert!(latest.states.is_empty() && latest.detached.is_empty());
     }
@@ -148,17 +148,20 @@ mod tests {
             for version in 1..=4 {
                 latest.see(&at(version), version != 3);
                 if version == 1 {
-                    assert!(matches!(latest.take("a"), Known::Needs(_)));
-                    assert!(matches!(latest.take("a"), Known::Unknown));
+                    assert!(matches!(latest.take("a"), CachedState::Needs(_)));
+                    assert!(matches!(latest.take("a"), CachedState::Unknown));
                 }
                 if version == answered_after {
                     latest.finish(&at(3));
                 }
                 if (answered_after..4).contains(&version) {
-                    assert!(matches!(latest.take("a"), Known::NeedsNothing), "{answered_after}");
+                    assert!(
+                        matches!(latest.take("a"), CachedState::NeedsNothing),
+                        "{answered_after}"
+                    );
                 }
             }
-            assert!(matches!(latest.take("a"), Known::Needs(it) if *it == at(4)));
+            assert!(matches!(latest.take("a"), CachedState::Needs(it) if *it == at(4)));
         }
     }
 }

@@ -27,14 +27,14 @@ const STARTING: &str = "not_ready";
 pub struct Identity {
     /// The vendor version from GetPluginInfo.
     pub version: String,
-    /// The answer to GetPluginCapabilities, unless that call failed.
+    /// The result of GetPluginCapabilities, unless that call failed.
     pub capabilities: Option<Vec<String>>,
     /// The latest Probe: `ready`, `not_ready` for `ready=false`, or `broken` for an error.
     pub readiness: Condition,
-    /// The parts of its storage that do not work, as the latest Probe has named them.
+    /// The parts of its storage that do not work, as reported by the latest Probe.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub faults: Option<String>,
-    /// A [`State`] of the registration, unless another program registers the driver.
+    /// A [`State`] of the registration, unless another process registers the driver.
     pub registration: Option<Condition>,
     /// The pod that wrote this, as `namespace/name`.
     pub pod: Option<String>,

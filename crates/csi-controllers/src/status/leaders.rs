@@ -35,7 +35,7 @@ pub struct Leader {
     pub holder: Option<String>,
     /// Whether the holder says that its driver is not ready. It does so with `--gate-on-readiness`.
     pub not_ready: bool,
-    /// Whether it has no holder and is not just changing hands, which may take a minute.
+    /// Whether the Lease has no holder, and no handover is in progress. A handover may take a minute.
     pub abandoned: bool,
     /// Whether the pod whose driver is not ready has started or stopped in the last minute, as in a
     /// rolling update. That is not a problem.

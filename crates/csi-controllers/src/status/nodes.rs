@@ -22,7 +22,7 @@ pub struct Node {
     pub registered: bool,
     /// The conclusion from all objects.
     pub state: NodeState,
-    /// Why it is not [`NodeState::Ready`].
+    /// Why the state is not [`NodeState::Ready`].
     pub reason: String,
     /// Whether the state is a normal step of a rolling update, and has not lasted too long. It is not
     /// a problem then.
@@ -36,17 +36,17 @@ pub struct Node {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum NodeState {
-    /// Probe says that it is not ready, or fails.
+    /// Probe fails, or reports that the driver is not ready.
     NotReady,
-    /// The kubelet has not accepted it.
+    /// The kubelet has not accepted the driver.
     NotRegistered,
-    /// The process that wrote the annotation has ended.
+    /// The process that wrote the annotation has terminated.
     Stale,
-    /// The Node is not ready, or gone.
+    /// The Node is not ready, or is deleted.
     NodeDown,
-    /// It publishes nothing, or nothing confirms that it still runs.
+    /// The driver publishes no identity, or nothing confirms that the driver still runs.
     Unknown,
-    /// Registered and ready, and both its container and its node are running.
+    /// The driver is registered and ready, and both its container and its node are running.
     Ready,
 }
 

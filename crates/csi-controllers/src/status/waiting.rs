@@ -28,7 +28,7 @@ const TRANSIENT_TEXTS: [&str; 6] = [
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Waiting {
-    /// `namespace/name` of a claim or snapshot, or the name of a PersistentVolume or inline volume.
+    /// `namespace/name` of a PVC or snapshot, or the name of a PersistentVolume or inline volume.
     pub name: String,
     /// What it waits for.
     pub operation: Operation,
@@ -57,7 +57,7 @@ pub enum Operation {
     Attach,
     /// ControllerUnpublishVolume.
     Detach,
-    /// A node for the claim's pod. A driver that reports no free capacity is one of many causes.
+    /// A node for the PVC's pod. A driver that reports no free capacity is one of many causes.
     Schedule,
     /// A volume populator, which is not part of the driver.
     Populate,
@@ -69,7 +69,7 @@ pub enum Operation {
     Unmount,
     /// DeleteVolume, or a finalizer of the driver's controllers.
     Delete,
-    /// The only node that can reach the volume, which is gone or not ready.
+    /// The only node that can reach the volume, which is deleted or not ready.
     Node,
     /// A snapshot or group snapshot that is ready to use.
     Snapshot,
@@ -198,6 +198,7 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
 }
 
 /// The cause of an error that has only a text. See [`TRANSIENT_TEXTS`] for who writes those.
+/// These texts are frozen: released versions wrote them, and newer versions set a [`Cause`].
 fn guess_cause(error: &str) -> Cause {
     let words: Vec<_> = error.rsplitn(6, ' ').collect();
     match words[..] {

@@ -1,14 +1,13 @@
-//! The command lines of the sidecars that turn claims into volumes.
+//! The command lines of the provisioner, attacher, resizer and snapshotter sidecars.
 //!
 //! The flags are those of the library. This file has only what the sidecars do differently.
 
 use std::env;
 use std::time::Duration;
 
-use clap::builder::Resettable::Reset;
 use clap::{CommandFactory, Parser, ValueEnum};
 use csi_controllers::Controller::{self, Attacher, Provisioner, Resizer, Snapshotter};
-use csi_controllers::{ClusterOptions, Options, Settings};
+use csi_controllers::{ClusterFlags, Options, Settings};
 use csi_identity::{Endpoint, parse_duration};
 
 use super::go::Notes;
@@ -19,20 +18,20 @@ use crate::controllers::Controllers;
 #[derive(Debug, Parser)]
 #[command(version, args_override_self = true)]
 struct Sidecar {
-    /// Socket of the plugin
+    /// Connect to the driver's socket at this path
     #[arg(long, default_value = "/run/csi/socket")]
     csi_address: Endpoint,
-    /// How to reach the API server; by default with the pod's service account
+    /// Use this kubeconfig [default: the pod's service account]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<String>,
-    /// Address of the API server, instead of that in the kubeconfig
+    /// Use this address of the API server, and not the address in the kubeconfig
     #[arg(long, value_name = "URL")]
     master: Option<String>,
-    /// Time limit for a call to the plugin [default: 10s, 15s for the attacher, 1m for the snapshotter]
+    /// Set the timeout of calls to the driver [default: 10s, 15s for the attacher, 1m for the snapshotter]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
-    cluster: ClusterOptions,
+    cluster: ClusterFlags<true>,
     #[command(flatten)]
     http: Http,
     #[command(flatten)]
@@ -52,23 +51,25 @@ pub(super) fn parse(program: &str, args: Vec<String>, notes: &mut Notes) -> Opti
     .into_iter()
     .find(|(name, _)| *name == program)?;
     let about = controller.to_possible_value()?.get_help()?.clone();
+    // The flags of the other sidecars stay known, so that `go::translate` can skip them.
     let command = Sidecar::command().name(name).about(about).mut_args(|flag| {
         let is_hidden = !controller.has_flag(&flag);
-        flag.requires(Reset).conflicts_with(Reset).hide(is_hidden)
+        flag.hide(is_hidden)
     });
     Some(parse_as::<Sidecar>(command, args, notes).into_agent(controller, notes))
 }
 
 impl Sidecar {
     fn into_agent(self, controller: Controller, notes: &mut Notes) -> (Agent, Log) {
-        let Self { mut settings, mut cluster, timeout, .. } = self;
+        let Self { mut settings, timeout, .. } = self;
+        let cluster = self.cluster.apply(&mut settings);
         let given = |text: Option<String>| text.filter(|it| !it.is_empty());
         let variable = |name| given(env::var(name).ok());
         let mut kubeconfig = given(self.kubeconfig);
         if controller == Provisioner {
             kubeconfig = kubeconfig.or(variable("KUBECONFIG"));
-            cluster.capacity_owner = Some(1);
             if cluster.enable_capacity {
+                settings.capacity_ownerref_level.get_or_insert(1);
                 settings.capacity_namespace = settings.capacity_namespace.or(variable("NAMESPACE"));
             }
         }
@@ -90,19 +91,16 @@ impl Sidecar {
             ..Options::default()
         };
         let (kubeconfig, master) = (kubeconfig.map(Into::into), given(self.master));
-        let controllers = Controllers {
-            options,
-            settings,
-            kubeconfig,
-            master,
-            cluster: ClusterOptions::default(),
-        };
+        let controllers =
+            Controllers { options, settings, kubeconfig, master, cluster: ClusterFlags::default() };
         (Agent { controllers, ..agent(self.csi_address, self.http.options(0)) }, self.log)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use csi_controllers::ClusterOptions;
+
     use super::*;
 
     fn read(command: &str) -> (ClusterOptions, Settings, Notes) {
@@ -120,7 +118,7 @@ mod tests {
              --worker-threads=1 --immediate-topology --capacity-ownerref-level -1",
         );
         assert!(
-            cluster.leader_election && cluster.extra_create_metadata && !cluster.strict_topology
+            cluster.leader_election && settings.extra_create_metadata && !cluster.strict_topology
         );
         assert_eq!(settings.timeout, Some(Duration::from_secs(60)));
         assert_eq!(settings.feature_gates, ["Topology=true", "A=1"]);
@@ -149,9 +147,9 @@ mod tests {
     #[test]
     fn only_the_provisioner_reads_flags_after_a_word() {
         for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
-            let (cluster, _, notes) =
+            let (_, settings, notes) =
                 read(&format!("{name} --leader-election true --default-fstype=xfs"));
-            assert_eq!((&*cluster.default_fstype, notes.warnings.len()), (expected, 1));
+            assert_eq!((&*settings.default_fstype, notes.warnings.len()), (expected, 1));
         }
     }
 }

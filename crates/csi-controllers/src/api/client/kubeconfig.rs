@@ -21,6 +21,10 @@ use super::tls::certificates;
 /// It reads `file`, or the files in `$KUBECONFIG` that exist, or `~/.kube/config`. If nothing names a
 /// cluster, it takes the service account of the pod. Pass the result to [`log_in`](crate::log_in) or
 /// [`connect`](crate::connect), which also obey the proxy of the environment.
+///
+/// # Errors
+///
+/// Fails if a kubeconfig cannot be read, lacks the context, or if nothing names a cluster.
 pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config, ConnectError> {
     let variable = env::var_os("KUBECONFIG").filter(|it| !it.is_empty());
     let files: Vec<PathBuf> = match (file, &variable) {

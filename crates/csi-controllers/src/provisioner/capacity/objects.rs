@@ -22,12 +22,12 @@ pub(super) struct Objects<'a> {
     api: &'a Api<CSIStorageCapacity>,
     driver: &'a Driver,
     owner: Option<&'a OwnerReference>,
-    known: BTreeMap<Subject, Known>,
+    known: BTreeMap<Subject, CapacityObject>,
     /// Names of objects that have to go.
     stale: Vec<String>,
 }
 
-struct Known {
+struct CapacityObject {
     name: String,
     version: Option<String>,
     /// Capacity and largest volume. The API server may write the same size in another way.
@@ -83,7 +83,7 @@ impl<'a> Objects<'a> {
         let mut object = match self.known.get(subject) {
             Some(known) if known.bytes == bytes && known.has_owner => return Ok(()),
             // Charts allow to list them, but not all allow to get one.
-            Some(Known { name, .. }) => {
+            Some(CapacityObject { name, .. }) => {
                 let query = ListParams::default().fields(&format!("metadata.name={name}"));
                 let mut found = self.api.list(&query).await?.items.into_iter();
                 found.find(|it| it.name_any() == *name).ok_or(Error::Conflict)?
@@ -117,8 +117,8 @@ impl<'a> Objects<'a> {
     }
 
     /// Returns what was known about the same subject.
-    fn remember(&mut self, object: CSIStorageCapacity) -> Option<Known> {
-        let known = Known {
+    fn remember(&mut self, object: CSIStorageCapacity) -> Option<CapacityObject> {
+        let known = CapacityObject {
             name: object.name_any(),
             version: object.resource_version(),
             bytes: [&object.capacity, &object.maximum_volume_size].map(|it| to_bytes(it.as_ref()?)),
