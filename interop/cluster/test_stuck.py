@@ -40,7 +40,7 @@ def test_released_volume_is_never_deleted():
     with pod_with_lost_volume("released", "gone", "Delete"):
         kubectl("delete pod,pvc released --timeout=60s")
         found = wait_until_stuck("volumes", "delete")
-        assert found["name"] == "released" and "node is gone" in found["reason"], found
+        assert found["name"] == "released" and "node was deleted" in found["reason"], found
         print(problem("volume released"))
 
 

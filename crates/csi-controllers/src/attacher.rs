@@ -228,7 +228,9 @@ impl Attachments {
         }
         if target::is_replaced(attachment, &volume) {
             let advice = "delete this VolumeAttachment";
-            return Err(format!("PersistentVolume {name} has another disk now; {advice}").into());
+            return Err(
+                format!("PersistentVolume {name} now refers to another disk; {advice}").into()
+            );
         }
         let (spec, csi) = access::csi_volume(&volume)?;
         let node_id = self.node_ids.get(&self.context, node).await?;

@@ -105,7 +105,7 @@ impl Replica {
             let drained = async {
                 let reason = tokio::select! {
                     () = self.stopped() => "stopping",
-                    () = presence.gone(&driver.name) => "the driver is gone",
+                    () = presence.gone(&driver.name) => "the driver is unreachable",
                     () = self.can_hand_over(&successor, &busy) => "the driver is not ready",
                     () = is_stuck.notified() => IS_STUCK,
                 };
@@ -160,7 +160,9 @@ impl Replica {
     }
 
     async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
-        tracing::info!("some volumes are unfinished; this replica finishes those whose claim goes");
+        tracing::info!(
+            "some CreateVolume calls are unfinished; this replica cleans up their volumes if the PVCs are deleted"
+        );
         let mut watches = self.watches(driver);
         let events = self.events(driver);
         let context = self.context(Controller::Provisioner, driver, events, Busy::default());

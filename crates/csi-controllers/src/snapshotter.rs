@@ -22,7 +22,7 @@ use crate::api::error::Error;
 use crate::api::names::MANAGED_BY;
 use crate::api::objects::Api;
 use crate::api::snapshots::{Content, Kind};
-use crate::api::watch::{Start, Vitals, Watch};
+use crate::api::watch::{Start, Watch, WatchHealth};
 use crate::runtime::context::Context;
 use crate::runtime::peers::Peers;
 use crate::runtime::queue::Queue;
@@ -44,7 +44,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     }
     if config.node_deployment {
         tracing::info!(
-            "managing only contents with the label {MANAGED_BY}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
+            "managing only VolumeSnapshotContents with the label {MANAGED_BY}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
         );
     }
     if !config.features.group_snapshots {
@@ -101,7 +101,7 @@ async fn wait_for_crds(
     context: &Context,
     versions: &[Kind],
     peers: Option<Peers>,
-    vitals: Arc<Vitals>,
+    vitals: Arc<WatchHealth>,
 ) -> Kind {
     loop {
         let (start, mut problem) = (Instant::now(), None);

@@ -144,7 +144,7 @@ pub async fn start_with(
                 Ok(Err(error)) => format!("controllers failed: {}", with_causes(&error)),
                 Err(_) => "controllers panicked".to_owned(),
             };
-            tracing::error!("{reason}; starting them again");
+            tracing::error!("{reason}; restarting them");
             config.controllers.iter().for_each(|it| stats.set_stuck(it.name(), true));
             monitor.set_controller_problem(Some(reason));
             thread::sleep(BACKOFF);

@@ -10,6 +10,81 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! The documentation of each [`Operation`] says when its wait starts and when it is stuck. This page has the
+//! other rules in full.
+//!
+//! # Errors that are transient
+//!
+//! Some errors also happen with healthy drivers, so they make a wait stuck only after a minute:
+//!
+//! - `DEADLINE_EXCEEDED` and `ABORTED`;
+//! - a conflict between two writers;
+//! - a StorageClass or data source that does not exist or is not bound yet;
+//! - a volume that is still attached or in use when it should be deleted.
+//!
+//! The warning events of our controllers have the annotation `csi-identity/cause`, with the value
+//! `DependencyMissing`, `SnapshotNotReady` or `Other`. Such an event is judged by that value and by the
+//! name of its gRPC code. Events of the upstream sidecars and of older releases are recognized by their text.
+//!
+//! # Finding the driver
+//!
+//! A StorageClass does not say whether its provisioner is a CSI driver. The provisioner is considered one
+//! if its name is valid for CSI and has a dot, and if it has created no volumes of another kind.
+//!
+//! The driver of a PVC comes from the PVC's annotations, its StorageClass, or a PV that references the PVC.
+//! The driver of a snapshot comes from its class, its source PVC, or a PVC that restores it. A stuck object
+//! without a known driver is listed in [`Report::unchecked`].
+//!
+//! # Rolling updates
+//!
+//! Each phase of a rolling update may take a minute. Meanwhile, [`Node::updating`] or [`Leader::updating`]
+//! is true, or [`Driver::updating_daemon_set`] is set.
+//!
+//! | phase | the minute starts when |
+//! |---|---|
+//! | the old pod terminates | its deletion began |
+//! | the node has no pod | the old pod had its event `Killing` |
+//! | the new pod is pending | the new pod was created |
+//! | the new pod is not registered or not ready yet | its containers started for the first time |
+//! | the driver is on no node at all | its DaemonSet last deleted or created a pod. The pod template must contain the driver's name |
+//! | a leader's driver is not ready | the leader's pod started, or its deletion began |
+//! | a Lease is handed over | the Lease was released or expired |
+//!
+//! A failure of the new pod on a node is a problem at once: Probe returns an error, the kubelet refuses the
+//! driver, the container crashes, or the driver stops being ready after its registration.
+//!
+//! # Leases
+//!
+//! Any user can create a Lease with the name of a driver's Lease. So only the Leases in these namespaces
+//! are used, and the others are listed in [`Report::unchecked`]:
+//!
+//! - `kube-system`;
+//! - the namespaces of the pods that publish the driver's identity;
+//! - the namespaces of the CSI node plugins on one of the driver's nodes;
+//! - the namespaces in the CSIDriver's annotations `meta.helm.sh/release-namespace` and
+//!   `csi-identity/namespace`.
+//!
+//! If no namespace of the driver is found, the oldest Lease is used.
+//!
+//! # Nodes
+//!
+//! The annotation on the CSINode has no heartbeat, and a killed process cannot remove it. So the annotation
+//! is compared with the Node and with the pod that wrote it. In that pod, the container with
+//! `--publish-identity` in its arguments is checked. If there is no such container, all are checked.
+//!
+//! - A crashed container shows after the kubelet's next report. A dead node shows after the
+//!   `--node-monitor-grace-period` of the kube-controller-manager.
+//! - A Node that is not ready in the first minute of its CSINode is [`NodeState::Unknown`].
+//! - Kubernetes records times in whole seconds. So a restart is missed if the container crashes in the
+//!   second of its last report and is back within two seconds.
+//! - If a running driver loses access to the API server, its last report stays until it can write again.
+//!
+//! # Cost
+//!
+//! Each list is read in pages, and only objects that wait are kept. Besides the drivers' pods, [`read`]
+//! reads the pods that do not run. It reads a running pod only if the pod fails to mount, or may use a
+//! volume that waits. It always reads the warnings of pods, and other events only if something waits.
 
 mod claims;
 mod events;

@@ -296,7 +296,7 @@ async fn a_response_has_a_size_limit() {
     let server = Server::start("server", HTTP2).await;
     let request = Request::get("/secrets").body(Vec::new()).unwrap();
     let error = server.client(json!({})).await.request_text(request).await.unwrap_err();
-    assert!(error.to_string().ends_with("more than 64 MiB"), "{error}");
+    assert!(error.to_string().ends_with("larger than 64 MiB"), "{error}");
 }
 
 #[tokio::test]
@@ -308,7 +308,7 @@ async fn without_http2_watches_are_short() {
     assert!(error.is_none() && took < NOTICED, "{error:?} {took:?}");
     let (error, took) = fast(watch(&client).await).await;
     assert!(server.last().uri.ends_with("watch=true&timeoutSeconds=35"));
-    assert!(error.unwrap().ends_with("the answer stopped for 40s") && took < NOTICED);
+    assert!(error.unwrap().ends_with("the response stalled for 40s") && took < NOTICED);
 }
 
 #[tokio::test]

@@ -61,7 +61,7 @@ async fn the_life_of_an_ebs_volume() {
 async fn other_kinds_get_an_event_and_no_call() {
     let (driver, plugin) = ("cinder.csi.openstack.org", "kubernetes.io/cinder");
     let cluster = start(driver, plugin).await;
-    cluster.wait_for_event("ProvisioningFailed", "keep the original").await;
+    cluster.wait_for_event("ProvisioningFailed", "keep the upstream").await;
     let volume = json!({
         "metadata": {"name": "old", "annotations": {"pv.kubernetes.io/provisioned-by": plugin}},
         "spec": {
@@ -73,11 +73,11 @@ async fn other_kinds_get_an_event_and_no_call() {
     });
     cluster.api.put("persistentvolumes", volume);
     attach_and_expand(&cluster, driver).await;
-    cluster.wait_for_event("AttachmentFailed", "keep the original").await;
-    cluster.wait_for_event("VolumeResizeFailed", "keep the original").await;
+    cluster.wait_for_event("AttachmentFailed", "keep the upstream").await;
+    cluster.wait_for_event("VolumeResizeFailed", "keep the upstream").await;
     cluster.api.delete("volumeattachments", "a");
     cluster.delete_claim("data");
-    cluster.wait_for_event("VolumeFailedDelete", "keep the original").await;
+    cluster.wait_for_event("VolumeFailedDelete", "keep the upstream").await;
     for call in
         ["CreateVolume", "ControllerPublishVolume", "ControllerExpandVolume", "DeleteVolume"]
     {

@@ -36,7 +36,8 @@ async fn missing_apis_are_logged_once_and_stop_nothing_else() {
     let capacity = "cannot publish the free capacity: the API server does not serve \
                     csistoragecapacities in storage.k8s.io/v1; this API needs Kubernetes 1.24 or later";
     let snapshots = "install the CRD volumesnapshotcontents.snapshot.storage.k8s.io";
-    let counts = [capacity, "cannot watch csistoragecapacities", snapshots, "is gone"].map(count);
+    let counts =
+        [capacity, "cannot watch csistoragecapacities", snapshots, "was deleted"].map(count);
     assert_eq!(counts, [1, 1, 1, 0], "{}", read_to_string(&log).unwrap());
 
     cluster.api.heal();

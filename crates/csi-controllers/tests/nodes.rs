@@ -197,7 +197,7 @@ async fn a_claim_learns_why_no_node_has_room_for_its_class() {
         cluster.api.put("persistentvolumeclaims", claim);
     }
     cluster.run_controllers();
-    let expected = "no node has room for StorageClass fast; on node node-1: no such pool";
+    let expected = "no node has capacity for StorageClass fast; on node node-1: no such pool";
     cluster.wait_for_event("ProvisioningFailed", expected).await;
     assert_eq!(cluster.events("ProvisioningFailed").len(), 1);
 }

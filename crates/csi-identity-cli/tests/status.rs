@@ -264,7 +264,7 @@ disk.acme.io  1.2.3 (2 nodes), 1.3.0 (1 node)  3/3    ctl-0   1 claim
 nfs.io        ?                                ?/1    -       -
 
 Unknown:
-- nfs.io: version and readiness on 1 node: it runs without --publish-identity
+- nfs.io: version and readiness on 1 node: the driver runs without --publish-identity
 ";
     expect_exactly(&cluster.status(""), 0, expected);
 }
@@ -420,17 +420,17 @@ fn what_waits_has_its_reason() {
             json!({"metadata": metadata, "spec": spec, "status": status}),
         );
     }
-    let expected = "4 claims, 2 attachments
+    let expected = "4 PVCs, 2 attachments
 
 Problems:
-- claim shop/failed waits for a volume since 2020-01-02T12:00:00Z: pool is full
-- claim shop/old waits for a volume since 2020-01-02T10:00:00Z: waiting
-- claim shop/small waits for expansion since 2020-01-02T12:00:00Z: too large
+- PVC shop/failed waits for a volume since 2020-01-02T12:00:00Z: pool is full
+- PVC shop/old waits for a volume since 2020-01-02T10:00:00Z: waiting
+- PVC shop/small waits for expansion since 2020-01-02T12:00:00Z: too large
 - volume in on a waits for attachment: no slot
 - volume out on a waits for detachment since 2020-01-02T12:00:00Z: busy
 
 Good to know:
-- claim shop/used waits for a node since 2020-01-02T12:00:00Z: pod
+- PVC shop/used waits for a node since 2020-01-02T12:00:00Z: pod
 ";
     expect_exactly(&cluster.status(DRIVER), 1, expected);
 }
@@ -483,7 +483,7 @@ fn creation_counts_from_when_the_driver_is_asked() {
             "shop/new of pod shop/web on a waits for a volume since 2020-01-02T12",
         ),
         (|it| select(it, "a", EARLIER), 1, "waits for a volume since 2020-01-02T10"),
-        (|it| select(it, "b", EARLIER), 1, ": the Node is gone"),
+        (|it| select(it, "b", EARLIER), 1, ": the Node was deleted"),
         (
             |it| refuse(it, "Insufficient cpu"),
             0,
@@ -505,7 +505,7 @@ fn creation_counts_from_when_the_driver_is_asked() {
                 it.last(CLAIMS)["spec"]["dataSourceRef"] = source;
             },
             0,
-            "another program fills it from Image large",
+            "a volume populator fills it from Image large",
         ),
     ];
     check(prepare, &cases);
@@ -531,14 +531,18 @@ fn changes_count_from_the_request() {
             1,
             "shop/data of pod shop/web on a waits for expansion",
         ),
-        (|it| grow(it, EARLIER, json!([pending()])), 1, "the kubelet has not finished it"),
+        (
+            |it| grow(it, EARLIER, json!([pending()])),
+            1,
+            "the kubelet has not finished the expansion",
+        ),
         (
             |it| {
                 grow(it, EARLIER, json!([pending()]));
                 it.last("pods")["metadata"]["creationTimestamp"] = json!(NOW);
             },
             0,
-            "the kubelet finishes it",
+            "the kubelet finishes the expansion",
         ),
         (
             |it| {
@@ -546,7 +550,7 @@ fn changes_count_from_the_request() {
                 it.objects.get_mut("pods").unwrap().pop();
             },
             0,
-            "the kubelet finishes it",
+            "the kubelet finishes the expansion",
         ),
         (
             |it| grow(it, NOW, json!([pending(), {"type": "NodeResizeError", "message": "EIO"}])),
@@ -730,7 +734,7 @@ fn a_pod_that_finds_no_node_with_the_driver_is_stuck() {
         (
             |it| refuse(it, "1 disk.acme.io CSI driver is not installed on the node"),
             1,
-            "claim shop/data of pod shop/web waits for a node",
+            "PVC shop/data of pod shop/web waits for a node",
         ),
         (|it| refuse(it, "1 my.disk.acme.io CSI driver is not installed on the node"), 0, NOTHING),
         (
@@ -760,7 +764,7 @@ fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
             0,
             "10:00:00Z: no node has host=b",
         ),
-        (|_| {}, 0, "volume pv-data waits for a node: its node is gone: no node has host=b"),
+        (|_| {}, 0, "volume pv-data waits for a node: its node was deleted: no node has host=b"),
         (
             |it| _ = it.add_pod("data", None),
             1,
@@ -770,7 +774,7 @@ fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
         (
             |it| it.last(VOLUMES)["status"]["phase"] = json!("Released"),
             1,
-            "deletion since 2020-01-02T10:00:00Z: its node is gone",
+            "deletion since 2020-01-02T10:00:00Z: its node was deleted",
         ),
     ];
     check(prepare, &cases);
@@ -839,7 +843,11 @@ fn a_snapshot_may_take_long_after_it_is_cut() {
         ),
         (|_| {}, 1, "snapshot shop/monday waits for completion since 2020-01-02T10"),
         (|it| it.last(CONTENTS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
-        (|it| it.last(CONTENTS)["status"] = json!({"creationTime": 1}), 0, "it is cut"),
+        (
+            |it| it.last(CONTENTS)["status"] = json!({"creationTime": 1}),
+            0,
+            "the snapshot was taken",
+        ),
         (
             |it| {
                 it.last(CONTENTS)["status"] =
@@ -866,7 +874,11 @@ fn a_group_snapshot_waits_like_a_single_one() {
     let cases: [Case; 6] = [
         (|_| {}, 0, "snapshot shop/all waits for completion"),
         (|it| it.last(GROUPS)["metadata"]["creationTimestamp"] = json!(EARLIER), 1, "shop/all"),
-        (|it| it.last(GROUPS)["status"] = json!({"creationTime": EARLIER}), 0, "it is cut"),
+        (
+            |it| it.last(GROUPS)["status"] = json!({"creationTime": EARLIER}),
+            0,
+            "the snapshot was taken",
+        ),
         (|it| it.last(GROUPS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
         (
             |it| _ = it.add_event("all", ["Warning", "GroupSnapshotCreationFailed", "full"], NOW),
@@ -925,12 +937,12 @@ fn few_rights_show_what_they_may() {
     for (forbidden, code, texts) in [
         ("/pods", 0, ["1.2.3 ?/1", "pods in namespace storage: not allowed"]),
         ("/nodes", 0, ["1.2.3 ?/1", "the Node cannot be read"]),
-        ("/csinodes", 0, ["?/?", "1 claim"]),
-        ("/volumeattachments", 0, ["1/1", "1 claim, ? attachments"]),
-        ("/pods", 0, ["1 claim, ? mounts", "- pods: not allowed"]),
-        ("/persistentvolumes", 0, ["1 claim, ? volumes", "persistentvolumes: not allowed"]),
-        ("contents", 0, ["1 claim, ? snapshots", "volumesnapshotcontents: not allowed"]),
-        ("v1/persistentvolumeclaims", 0, ["1 claim", "claims outside namespace shop"]),
+        ("/csinodes", 0, ["?/?", "1 PVC"]),
+        ("/volumeattachments", 0, ["1/1", "1 PVC, ? attachments"]),
+        ("/pods", 0, ["1 PVC, ? mounts", "- pods: not allowed"]),
+        ("/persistentvolumes", 0, ["1 PVC, ? volumes", "persistentvolumes: not allowed"]),
+        ("contents", 0, ["1 PVC, ? snapshots", "volumesnapshotcontents: not allowed"]),
+        ("v1/persistentvolumeclaims", 0, ["1 PVC", "claims outside namespace shop"]),
         ("", 2, ["API server", "RBAC forbids all lists"]),
     ] {
         cluster.forbidden = vec![forbidden];

@@ -17,7 +17,7 @@ use crate::api::text::one_line;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// The object is gone, and the work with it.
-    #[error("the object is gone")]
+    #[error("the object was deleted")]
     Gone,
     /// Somebody else changed the object. Look at it again at once.
     #[error("the object has changed")]

@@ -17,7 +17,7 @@ use kube::runtime::watcher::Event;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::changes::Changes;
-pub(crate) use self::session::{Pace, Problem, Session, Vitals};
+pub(crate) use self::session::{Pace, Problem, Session, WatchHealth};
 use crate::api::error::Error;
 use crate::api::objects::{Api, Object};
 use crate::api::pages::Pages;
@@ -84,7 +84,7 @@ impl<K: Object> Watch<K> {
 struct Watcher<K> {
     watch: Watch<K>,
     session: Session,
-    vitals: Arc<Vitals>,
+    vitals: Arc<WatchHealth>,
     listener: Listener<K>,
     /// Where the next request resumes. None if all objects have to be read.
     version: Option<String>,
@@ -199,7 +199,7 @@ impl<K: Object> Watcher<K> {
                 Err(_) => {
                     // The silence was normal until the watch should have ended.
                     self.heard = Instant::now() - GRACE;
-                    return Err(Error::Unreachable("the watch has not ended in time".to_owned()));
+                    return Err(Error::Unreachable("the watch did not end in time".to_owned()));
                 }
             };
             self.succeed();
@@ -217,7 +217,7 @@ impl<K: Object> Watcher<K> {
         if start.elapsed() >= Duration::from_secs(1) {
             self.succeed();
         } else if self.heard <= start {
-            return Err(Error::Unreachable("the watch has ended at once".to_owned()));
+            return Err(Error::Unreachable("the watch ended immediately".to_owned()));
         }
         // A rolling restart of the API servers ends the watches of all nodes together.
         sleep(FIRST_BACKOFF.mul_f64(fastrand::f64())).await;

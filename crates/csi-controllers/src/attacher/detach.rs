@@ -76,7 +76,7 @@ impl Attachments {
             None => tracing::warn!(
                 attachment,
                 volume,
-                "detached a volume whose attachment has vanished"
+                "detached a volume whose VolumeAttachment was deleted"
             ),
             Some(error) if attempts.age() < TIME_FOR_VANISHED_ATTACHMENTS => return Err(error),
             Some(error) => {
@@ -96,7 +96,7 @@ impl Attachments {
     async fn target(&self, attachment: &VolumeAttachment) -> Result<Option<Target>, Error> {
         let Some(disk) = self.disk(attachment).await? else {
             let reason = format!(
-                "the PV has another disk now, and the attachment has no annotation {HANDLE}; detach \
+                "the PV now refers to another disk, and the attachment has no annotation {HANDLE}; detach \
                  the earlier disk by hand"
             );
             tracing::warn!(attachment = attachment.name_any(), "{reason}");
@@ -110,7 +110,7 @@ impl Attachments {
         match self.node_ids.get(&self.context, node).await? {
             Some(node_id) => target.add(node_id),
             None if target.node_ids.is_empty() => {
-                return Err(format!("node {node} is gone, and its ID is not known").into());
+                return Err(format!("node {node} was deleted, and its node ID is unknown").into());
             }
             None => {}
         }

@@ -59,7 +59,7 @@ impl Unconfirmed {
                 attachment,
                 volume,
                 ?node_ids,
-                "the outcome of an attach is unknown; if its VolumeAttachment is gone, check the disk"
+                "the outcome of ControllerPublishVolume is unknown; if the VolumeAttachment was deleted, check whether the disk is attached"
             );
         }
     }

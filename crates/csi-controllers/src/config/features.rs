@@ -31,7 +31,7 @@ impl Features {
         };
         let warnings = gates.iter().filter(|gate| !gate.trim().is_empty()).filter_map(|gate| {
             let problem = features.set(gate).err()?;
-            Some(format!("feature gate {gate} is not obeyed: {problem}"))
+            Some(format!("feature gate {gate} is ignored: {problem}"))
         });
         let warnings = warnings.collect();
         (features, warnings)
@@ -51,10 +51,10 @@ impl Features {
             ("CrossNamespaceVolumeDataSource" | "AllAlpha", false)
             | ("RecoverVolumeExpansionFailure" | "AllBeta", true) => {}
             ("CrossNamespaceVolumeDataSource", true) => {
-                return Err("for sources in other namespaces, keep the original csi-provisioner");
+                return Err("for sources in other namespaces, keep the upstream csi-provisioner");
             }
             ("RecoverVolumeExpansionFailure", false) => return Err("it is always on"),
-            ("AllAlpha" | "AllBeta", _) => return Err("name each gate"),
+            ("AllAlpha" | "AllBeta", _) => return Err("set each gate by its name"),
             _ => return Err("the controllers have no such feature"),
         }
         Ok(())

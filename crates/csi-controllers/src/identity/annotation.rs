@@ -2,6 +2,10 @@
 //!
 //! It has a line `name: value` for each fact, because `kubectl describe` prints lines as they are and
 //! cuts long ones. An indented line continues the one before. Readers skip names they do not know.
+//!
+//! An indented line continues the line before it, and later versions may add lines. `capabilities` is `none`
+//! if the driver has none, and is missing if the call failed. The namespace in `pod` comes from the service
+//! account, or from the context of `--kubeconfig`.
 
 use std::collections::BTreeMap;
 use std::fmt;

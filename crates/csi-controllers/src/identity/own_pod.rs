@@ -2,6 +2,8 @@
 //!
 //! A chart in which only the images can change gives the registrar neither POD_NAME nor NODE_NAME.
 //! The token names the pod since Kubernetes 1.21, and the node since 1.30.
+//!
+//! Between these versions, the process needs the RBAC permission to `get` its pod.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

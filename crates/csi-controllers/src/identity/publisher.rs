@@ -1,4 +1,8 @@
 //! Keeps the annotation on the CSINode up to date, and removes it at the end.
+//!
+//! The annotation is written when something changes, and when the CSINode is created again. An idle node
+//! keeps one watch open and writes nothing. A failed request causes one warning, and is retried with a
+//! backoff of up to 15 s.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -61,7 +65,7 @@ impl Publisher {
             }
         };
         let result = timeout(REMOVE_LIMIT, attempts).await;
-        if let Err(error) = result.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        if let Err(error) = result.unwrap_or_else(|_| Err("no response in time".to_owned())) {
             tracing::info!("cannot remove the identity from the CSINode: {error}");
         }
     }

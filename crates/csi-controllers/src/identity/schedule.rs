@@ -1,4 +1,7 @@
 //! Decides when the annotation is written, as a state machine without I/O.
+//!
+//! A driver that flaps gets ten writes, and then one write in 30 s on average. A change from ready to not
+//! ready is never delayed.
 
 use std::time::Duration;
 

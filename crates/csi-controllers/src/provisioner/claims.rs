@@ -242,7 +242,8 @@ impl Claims {
         match next_step(&claim, &class) {
             Step::WaitForScheduler => Ok(false),
             Step::WaitForPopulator(kind) => {
-                let note = format!("Waiting for another program to fill the volume from a {kind}");
+                let note =
+                    format!("Waiting for a volume populator to fill the volume from a {kind}");
                 self.context.events.normal(claim.object_ref(&()), "Provisioning", &note);
                 Ok(false)
             }
@@ -289,7 +290,7 @@ impl Claims {
             tracing::info!(
                 volume = order.name,
                 earlier_node = order.node,
-                "asking for a volume with another node or StorageClass; the earlier outcome is unknown"
+                "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call is unknown"
             );
             let is_new = order.is_new;
             earlier.truncate(MAX_EARLIER_CALLS - 1);

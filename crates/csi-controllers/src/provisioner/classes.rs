@@ -44,7 +44,10 @@ impl Classes {
         // The watch may be late.
         match self.api.get_opt(name).await? {
             Some(class) if self.driver.owns_class(&class) => Ok(class),
-            Some(class) => Err(format!("StorageClass {name} is for {}", class.provisioner).into()),
+            Some(class) => {
+                Err(format!("StorageClass {name} belongs to the provisioner {}", class.provisioner)
+                    .into())
+            }
             None => Err(Error::Blocked(
                 Cause::DependencyMissing,
                 format!("StorageClass {name} does not exist"),

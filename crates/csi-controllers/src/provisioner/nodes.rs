@@ -60,6 +60,8 @@ pub(super) async fn reschedule(client: &Client, claim: &Id, node: &str, reason: 
     match select(client, claim, Some(node), None).await {
         Ok(true) => format!("{reason} (asking the scheduler for another node)").into(),
         Ok(false) => reason.into(),
-        Err(error) => format!("{reason} (cannot ask for another node: {error})").into(),
+        Err(error) => {
+            format!("{reason} (cannot ask the scheduler for another node: {error})").into()
+        }
     }
 }

@@ -137,7 +137,7 @@ impl Order {
     ) -> Result<CreateVolumeRequest, String> {
         let spec = &self.spec;
         if spec.selector.is_some() {
-            return Err("a new volume cannot match a selector".to_owned());
+            return Err("a PVC with a selector cannot be provisioned".to_owned());
         }
         let fs_type = self.fs_type(config)?;
         let mut parameters = for_driver(self.class.parameters.iter().flatten());
@@ -255,7 +255,7 @@ impl Order {
         match found.next() {
             None => Ok(fs_type),
             Some(_) => {
-                Err(format!("the StorageClass sets the file system twice, in fstype and {FS_TYPE}"))
+                Err(format!("the StorageClass sets the filesystem twice, in fstype and {FS_TYPE}"))
             }
         }
     }
@@ -468,14 +468,14 @@ mod tests {
             (
                 json!({"selector": {"matchLabels": {"a": "b"}}}),
                 json!({}),
-                "a new volume cannot match a selector",
+                "a PVC with a selector cannot be provisioned",
             ),
             (json!({"resources": {"requests": {"storage": "x"}}}), json!({}), "invalid size \"x\""),
             (json!({}), allowed(other), "the StorageClass does not allow volumes on this node"),
             (
                 json!({}),
                 json!({"parameters": {"csi.storage.k8s.io/fstype": "xfs", "FSType": "ext4"}}),
-                "the StorageClass sets the file system twice, in fstype and csi.storage.k8s.io/fstype",
+                "the StorageClass sets the filesystem twice, in fstype and csi.storage.k8s.io/fstype",
             ),
         ] {
             assert_eq!(request(spec, class).unwrap_err(), expected);

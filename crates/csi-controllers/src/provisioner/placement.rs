@@ -152,9 +152,9 @@ impl Placement {
         attempts.delay(turn + round)?;
         attempts.retry_within(POLL_INTERVAL);
         if !self.is_reporter(id, claim).await? {
-            return Err(Error::Pending("waiting for room, or for another node"));
+            return Err(Error::Pending("waiting for free capacity, or for another node"));
         }
-        Err(format!("no node has taken the claim; on node {node}: {reason}").into())
+        Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
     }
 
     /// Makes this node the one that reports on a claim, unless another does.

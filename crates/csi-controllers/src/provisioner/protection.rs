@@ -136,7 +136,7 @@ impl Protection {
     pub(super) async fn begin(&self, order: &Order) -> Result<(), Error> {
         let is_first = !self.unfinished.has(&order.id());
         let added = self.unfinished.add(order).await;
-        added.map_err(|error| format!("cannot write to the directory of the driver: {error}"))?;
+        added.map_err(|error| format!("cannot write to the state directory: {error}"))?;
         let Some(source) = order.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
         let lock = self.lock(&source.key).await;
         let result = self.set(source.kind, &source.id(), true).await;

@@ -128,7 +128,8 @@ impl Shortage {
             }
         };
         let node = &self.node;
-        let reason = format!("no node has room for StorageClass {name}; on node {node}: {refusal}");
+        let reason =
+            format!("no node has capacity for StorageClass {name}; on node {node}: {refusal}");
         Ok(rank.map(|rank| (rank, reason)))
     }
 

@@ -55,7 +55,7 @@ impl DataSource {
             (Some(source), _) => (&source.api_group, &source.kind, &source.name),
             (None, Some(source)) if source.namespace.as_ref().is_some_and(|it| !it.is_empty()) => {
                 return Err(
-                    "sources in another namespace need the original csi-provisioner".to_owned()
+                    "sources in another namespace need the upstream csi-provisioner".to_owned()
                 );
             }
             (None, Some(source)) => (&source.api_group, &source.kind, &source.name),
@@ -104,7 +104,7 @@ impl Source {
                 let claims =
                     Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
                 let Some(claim) = claims.get_opt(name).await? else {
-                    return Err(missing(format!("claim {name} does not exist")));
+                    return Err(missing(format!("PVC {name} does not exist")));
                 };
                 let volume = volume_of(client, &claim).await?;
                 let is_here =
@@ -166,7 +166,7 @@ fn check_snapshot(
     let name = snapshot.name_any();
     let Target { driver, size, mode, .. } = target;
     if !driver.can(ControllerCapability::CreateDeleteSnapshot) {
-        return Err("the driver has no snapshots".into());
+        return Err("the driver does not support snapshots".into());
     }
     if is_leaving(snapshot, RESTORE_FINALIZER) {
         return Err(format!("VolumeSnapshot {name} is being deleted").into());
@@ -195,7 +195,7 @@ fn check_snapshot(
         content.annotations().get(ALLOW_MODE_CHANGE).and_then(|it| parse_bool(it)) == Some(true);
     if has_other_mode && !may_change && !target.may_convert {
         return Err(format!(
-            "VolumeSnapshot {name} has another volume mode, and its content no annotation {ALLOW_MODE_CHANGE}: \"true\""
+            "VolumeSnapshot {name} has another volume mode, and its VolumeSnapshotContent lacks the annotation {ALLOW_MODE_CHANGE}: \"true\""
         ).into());
     }
     Ok(handle)
@@ -213,7 +213,7 @@ fn check_claim(
         return Err("the driver cannot clone volumes".into());
     }
     if is_leaving(claim, CLONE_FINALIZER) {
-        return Err(format!("claim {name} is being deleted").into());
+        return Err(format!("PVC {name} is being deleted").into());
     }
     let owner = volume.map(|it| driver.owner_of_volume(it));
     let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
@@ -221,24 +221,24 @@ fn check_claim(
     });
     let is_bound = claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound"));
     let Some(volume) = volume.filter(|_| is_bound) else {
-        return Err(missing(format!("claim {name} has no volume yet")));
+        return Err(missing(format!("PVC {name} has no volume yet")));
     };
     if InTree::of_volume(volume).is_some() {
-        return Err(format!("claim {name} has an in-tree volume, which cannot be cloned").into());
+        return Err(format!("PVC {name} has an in-tree volume, which cannot be cloned").into());
     }
     let csi = volume.csi.as_ref().filter(|_| owner != Some(Owner::OtherDriver));
     let Some(csi) = csi else {
-        return Err(format!("the volume of claim {name} belongs to another driver").into());
+        return Err(format!("the volume of PVC {name} belongs to another driver").into());
     };
     if volume.volume_mode.as_deref().unwrap_or("Filesystem") != mode {
-        return Err(format!("claim {name} has another volume mode").into());
+        return Err(format!("PVC {name} has another volume mode").into());
     }
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let min_size =
         requests.and_then(|it| quantity::to_bytes(it.get("storage")?)).unwrap_or_default();
     if size < min_size {
         let min_size = quantity::from_bytes(min_size).0;
-        return Err(format!("claim {name} needs a copy of at least {min_size}").into());
+        return Err(format!("a clone of PVC {name} needs at least {min_size}").into());
     }
     Ok(csi.volume_handle.clone())
 }
@@ -292,7 +292,7 @@ mod tests {
             ),
             (
                 json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c", "namespace": "other"}}),
-                Err("sources in another namespace need the original csi-provisioner".into()),
+                Err("sources in another namespace need the upstream csi-provisioner".into()),
             ),
         ] {
             assert_eq!(DataSource::of(&from_value(spec).unwrap()), expected);
@@ -420,32 +420,32 @@ mod tests {
         };
         assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));
         let cases: [Case; 7] = [
-            (1, "Filesystem", NOTHING, "claim c needs a copy of at least 2Gi"),
-            (2, "Block", NOTHING, "claim c has another volume mode"),
-            (2, "Filesystem", |it| it["volume"] = Value::Null, "claim c has no volume yet"),
+            (1, "Filesystem", NOTHING, "a clone of PVC c needs at least 2Gi"),
+            (2, "Block", NOTHING, "PVC c has another volume mode"),
+            (2, "Filesystem", |it| it["volume"] = Value::Null, "PVC c has no volume yet"),
             (
                 2,
                 "Filesystem",
                 |it| it["claim"]["status"]["phase"] = json!("Pending"),
-                "claim c has no volume yet",
+                "PVC c has no volume yet",
             ),
             (
                 2,
                 "Filesystem",
                 |it| it["volume"]["spec"]["claimRef"]["uid"] = json!("2"),
-                "claim c has no volume yet",
+                "PVC c has no volume yet",
             ),
             (
                 2,
                 "Filesystem",
                 |it| it["volume"]["spec"]["csi"]["driver"] = json!("other"),
-                "the volume of claim c belongs to another driver",
+                "the volume of PVC c belongs to another driver",
             ),
             (
                 2,
                 "Filesystem",
                 |it| it["claim"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z"),
-                "claim c is being deleted",
+                "PVC c is being deleted",
             ),
         ];
         for (size, mode, change, expected) in cases {

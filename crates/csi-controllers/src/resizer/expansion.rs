@@ -161,7 +161,7 @@ impl Expansion {
             // Then the driver has to say it again.
             Err(error @ Error::Forbidden(_)) => {
                 self.refused.call_once(|| {
-                    tracing::warn!("cannot obey --handle-volume-inuse-error: {error}");
+                    tracing::warn!("cannot apply --handle-volume-inuse-error: {error}");
                 });
             }
             result => result?,
@@ -197,7 +197,7 @@ impl Expansion {
             events.normal(claim.object_ref(&()), "FileSystemResizeRequired", note);
         } else {
             self.save(job, Progress::Finished).await?;
-            let note = format!("Volume {} has {} now", volume.name_any(), size.0);
+            let note = format!("Expanded volume {} to {}", volume.name_any(), size.0);
             events.normal(claim.object_ref(&()), "VolumeResizeSuccessful", &note);
             self.has_grown(volume, size);
         }

@@ -82,7 +82,7 @@ impl<'a> Candidate<'a> {
             let state = match result {
                 Ok(Ok(_) | Err(Error::Conflict)) => Ok(self.holder.clone()),
                 Ok(Err(error)) => Err(error.to_string()),
-                Err(_) => Err("no answer in time".to_owned()),
+                Err(_) => Err("no response in time".to_owned()),
             };
             let is_long = |since: Instant| since.elapsed() >= STUCK_AFTER;
             match &state {

@@ -84,13 +84,13 @@ impl Interceptor for Deadline {
 }
 
 /// The answer to GetCapacity.
-pub(crate) struct Room {
+pub(crate) struct CapacityReport {
     pub(crate) free: GetCapacityResponse,
     /// Why the class can have no volumes in this place, if the driver says so.
     pub(crate) refusal: Option<String>,
 }
 
-impl Room {
+impl CapacityReport {
     pub(crate) fn largest_volume(&self) -> i64 {
         self.free.maximum_volume_size.unwrap_or(self.free.available_capacity)
     }
@@ -161,7 +161,7 @@ impl Plugin {
                 && matches!(ask(&new).await, Ok(Ok(_)))
                 && ask(&old).await.is_err()
             {
-                tracing::warn!("the connection to the driver does not answer; using a new one");
+                tracing::warn!("the connection to the driver does not respond; reconnecting");
                 if self.socket.lock().take().is_some_and(|it| self.current_socket() != Some(it)) {
                     self.is_abandoned.notify_waiters();
                 }
@@ -185,7 +185,7 @@ impl Plugin {
                 biased;
                 answer = &mut answer => break answer,
                 () = &mut is_abandoned => {
-                    let message = "no answer, and another process has the socket now";
+                    let message = "no response, and another process now owns the socket";
                     return Err(Error::Driver(Code::Unavailable, message.to_owned()));
                 }
                 () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
@@ -194,7 +194,7 @@ impl Plugin {
         let method = type_name::<T>().rsplit(':').next().map(|it| it.trim_end_matches("Response"));
         let (code, message) = match answer {
             Ok(Ok(Ok(answer))) => {
-                tracing::debug!(method, took = ?start.elapsed(), "driver answered");
+                tracing::debug!(method, took = ?start.elapsed(), "driver responded");
                 return Ok(answer.into_inner());
             }
             // Many drivers answer INTERNAL when their deadline passes, while their storage goes on.
@@ -204,7 +204,7 @@ impl Plugin {
             ),
             Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),
             Ok(Err(_)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
-            Err(_) => (Code::DeadlineExceeded, format!("no answer within {limit:?}")),
+            Err(_) => (Code::DeadlineExceeded, format!("no response within {limit:?}")),
         };
         Err(Error::Driver(code, message))
     }
@@ -214,7 +214,7 @@ impl Plugin {
         &self,
         class: &StorageClass,
         segment: Option<&Topology>,
-    ) -> Result<Room, Error> {
+    ) -> Result<CapacityReport, Error> {
         // A wrong parameter is reported on the claim, which needs a node with capacity for that.
         self.capacity_for(for_driver(class.parameters.iter().flatten()), segment).await
     }
@@ -224,7 +224,7 @@ impl Plugin {
         &self,
         parameters: HashMap<String, String>,
         segment: Option<&Topology>,
-    ) -> Result<Room, Error> {
+    ) -> Result<CapacityReport, Error> {
         let request = GetCapacityRequest {
             parameters,
             accessible_topology: segment.cloned(),
@@ -237,7 +237,10 @@ impl Plugin {
             Ok(answer)
         };
         let free = self.call(answer).await?;
-        Ok(Room { free, refusal: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()) })
+        Ok(CapacityReport {
+            free,
+            refusal: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()),
+        })
     }
 
     /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.

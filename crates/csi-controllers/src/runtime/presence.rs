@@ -131,7 +131,7 @@ async fn wait_for_driver(plugin: &Plugin, config: &Config) -> Driver {
             Ok(driver) => return driver,
             Err(problem) if problem == last_problem => {}
             Err(problem) => {
-                tracing::info!("controllers wait for the plugin: {problem}");
+                tracing::info!("controllers wait for the driver: {problem}");
                 last_problem = problem;
             }
         }

@@ -66,7 +66,7 @@ impl Stats {
         registry.register("csi_controller_stuck", text, stuck.clone());
         let text = "Objects that are being worked on, or wait for their next attempt";
         registry.register("csi_controller_queue_length", text, queues.clone());
-        let text = "How long a watch has not been current; 0 while it works";
+        let text = "Time since a watch stopped working; 0 while it works";
         registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
         let stats = Self {
             created: Outcomes::new(&mut registry, "persistentvolumeclaim_provision", "provisioned"),

@@ -139,6 +139,6 @@ impl Adoption {
         {
             return Err(Error::Gone);
         }
-        Err(format!("no node has its source; if one has, name it in the label {MANAGED_BY}").into())
+        Err(format!("no node has the source of the snapshot; if you know the node, put its name in the label {MANAGED_BY}").into())
     }
 }

@@ -97,7 +97,8 @@ pub(super) async fn create(
         }
     };
     let answer = answer.filter(|it| !it.snapshot.snapshot_id.is_empty());
-    answer.ok_or_else(|| Error::Driver(Code::Internal, "the answer has no ID".to_owned()))
+    answer
+        .ok_or_else(|| Error::Driver(Code::Internal, "the driver's response has no ID".to_owned()))
 }
 
 /// Looks for something that exists already. The answer may spell its ID in another way.

@@ -150,10 +150,11 @@ impl Content {
         config: &Config,
     ) -> Result<(String, HashMap<String, String>), String> {
         if let Some(key) = find_unknown(class, &[], &SECRETS) {
-            return Err(format!("the class has an unknown parameter {key}"));
+            return Err(format!("the snapshot class has an unknown parameter {key}"));
         }
         let object = self.names().object;
-        let uid = self.user_uid().ok_or_else(|| format!("no {object} belongs to it"))?;
+        let uid =
+            self.user_uid().ok_or_else(|| format!("the content is not bound to a {object}"))?;
         let mut parameters = for_driver(class);
         if config.extra_create_metadata {
             let ObjectReference { name, namespace, .. } = self.spec.user.clone();
@@ -407,7 +408,7 @@ mod tests {
             assert_eq!(request(&format!("csi.storage.k8s.io/{secret}-secret-name")), Ok(expected));
         }
         let key = "csi.storage.k8s.io/snapshoter-secret-name";
-        assert_eq!(request(key), Err(format!("the class has an unknown parameter {key}")));
+        assert_eq!(request(key), Err(format!("the snapshot class has an unknown parameter {key}")));
     }
 
     #[test]

@@ -54,7 +54,11 @@ impl Worker for Snapshots {
                 let saved = self.patch_status(id, content.status_for(&answer)).await;
                 if let Err(Error::Gone) = saved {
                     let (content, snapshot) = (&id.key.name, &answer.snapshot.snapshot_id);
-                    tracing::warn!(content, snapshot, "left a snapshot whose content has vanished");
+                    tracing::warn!(
+                        content,
+                        snapshot,
+                        "a snapshot may leak: its VolumeSnapshotContent was deleted during the call"
+                    );
                 }
                 saved?;
                 let is_ready = answer.snapshot.ready_to_use;
@@ -211,9 +215,11 @@ impl Snapshots {
         let Context { driver, presence, .. } = &self.context;
         match self.kind() {
             Kind::Single if !driver.can(ControllerCapability::CreateDeleteSnapshot) => {
-                Err("the driver has no snapshots".into())
+                Err("the driver does not support snapshots".into())
             }
-            Kind::Group(_) if !driver.has_groups => Err("the driver has no group snapshots".into()),
+            Kind::Group(_) if !driver.has_groups => {
+                Err("the driver does not support group snapshots".into())
+            }
             _ => presence.check_ready(),
         }
     }

@@ -118,7 +118,7 @@ impl Claim {
         if let since @ Some(_) = self.metadata.deletion_timestamp.0 {
             let finalizer = self.metadata.finalizers.iter().find(|it| *it == CLONE_FINALIZER)?;
             let reason =
-                format!("its claim keeps the finalizer {finalizer} until all clones are done");
+                format!("its PVC keeps the finalizer {finalizer} until all clones are done");
             return Some(
                 new(Operation::Delete).since(since).because(Limit::AfterPatience, &reason),
             );
@@ -167,7 +167,7 @@ impl Claim {
                 }
                 Some(Stage::Mounting) if needs_node => wait.because(
                     Limit::AfterPatience,
-                    "its pod has a nodeName, so no scheduler selects one",
+                    "its pod has a nodeName, so the scheduler selects no node for the PVC",
                 ),
                 _ => wait.because(Limit::Never, ""),
             };
@@ -180,7 +180,7 @@ impl Claim {
         };
         match self.spec.data_source_ref.as_ref().filter(is_foreign) {
             Some(DataSource { kind, name, .. }) => {
-                let reason = format!("another program fills it from {kind} {name}");
+                let reason = format!("a volume populator fills it from {kind} {name}");
                 new(Operation::Populate).since(asked).because(Limit::Never, &reason)
             }
             None => new(Operation::Provision).since(asked),
@@ -194,9 +194,10 @@ impl Claim {
         }
         let began = |name| self.condition(name)?.last_transition_time.0;
         let wait = match self.condition("FileSystemResizePending") {
-            Some(it) => new(Operation::Expand)
-                .since(it.last_transition_time.0)
-                .because(Limit::WhileInUse, "the kubelet finishes it when a pod uses the claim"),
+            Some(it) => new(Operation::Expand).since(it.last_transition_time.0).because(
+                Limit::WhileInUse,
+                "the kubelet finishes the expansion when a pod uses the PVC",
+            ),
             None => new(Operation::Expand)
                 .since(self.written(Owned::has_size).or_else(|| began("Resizing"))),
         };

@@ -376,7 +376,7 @@ fn with_lost_node(wait: Wait, topology: &Topology) -> Wait {
     let is_current = !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
     let node = wait.waiting.node.as_deref().filter(|_| is_silent && is_current);
     match node.map(|it| topology.health(it)) {
-        Some(Health::Gone) => wait.because(Limit::AfterPatience, "the Node is gone"),
+        Some(Health::Gone) => wait.because(Limit::AfterPatience, "the Node was deleted"),
         Some(Health::NotReady) => wait.because(Limit::AfterPatience, "the Node is not ready"),
         _ => wait,
     }

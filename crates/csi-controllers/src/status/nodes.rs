@@ -181,15 +181,17 @@ impl Entry {
             (Health::Gone | Health::NotReady, ..) if self.is_new => {
                 return (Unknown, "the Node is new and not ready yet".to_owned());
             }
-            (Health::Gone, ..) => return (NodeDown, "the Node is gone".to_owned()),
+            (Health::Gone, ..) => return (NodeDown, "the Node was deleted".to_owned()),
             (Health::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
             (_, Some(Ok(identity)), Some(writer)) => (identity, writer),
             (_, Some(Err(error)), _) => return (Unknown, format!("invalid annotation: {error}")),
-            _ => return (Unknown, "it runs without --publish-identity".to_owned()),
+            _ => return (Unknown, "the driver runs without --publish-identity".to_owned()),
         };
         let unconfirmed = |why| (Unknown, format!("its last report is unconfirmed: {why}"));
         match (writer, &identity.registration) {
-            (Writer::PodGone, _) => (Stale, "the pod that published it is gone".to_owned()),
+            (Writer::PodGone, _) => {
+                (Stale, "the pod that published the identity was deleted".to_owned())
+            }
             (Writer::Ended(reason), _) => (Stale, reason),
             _ if !identity.is_ready() => (NotReady, identity.readiness.reason.clone()),
             (_, Some(it)) if !identity.registration_is(State::Registered) => {
@@ -198,7 +200,9 @@ impl Entry {
             }
             // The registrar sees a driver die before the next Probe does.
             (_, Some(it)) if !it.reason.is_empty() => (NotReady, it.reason.clone()),
-            _ if !self.is_listed => (NotRegistered, "the CSINode does not list it".to_owned()),
+            _ if !self.is_listed => {
+                (NotRegistered, "the CSINode does not list the driver".to_owned())
+            }
             (Writer::Unready, _) => (NotReady, "its container is not ready".to_owned()),
             (Writer::Unknown(why), _) => unconfirmed(why),
             _ if health == Health::Unknown => unconfirmed("the Node cannot be read"),

@@ -46,14 +46,14 @@ pub(super) struct Pods(BTreeMap<String, Namespace>);
 pub(super) type Wanted<'a> = (&'a str, bool);
 
 struct Namespace {
-    pods: BTreeMap<String, Seen>,
+    pods: BTreeMap<String, PodState>,
     /// The pods that the kubelet has begun to stop in the last minute. Only read if a pod is gone.
     stopped: BTreeSet<String>,
     /// The name without its random suffix, and the node, of each pod that is less than a minute old.
     new: BTreeSet<(String, String)>,
 }
 
-enum Seen {
+enum PodState {
     /// All its containers are ready, and none was ever restarted.
     Undisturbed,
     Unreadable,
@@ -135,13 +135,15 @@ impl Pods {
     /// Judges a process that ran in `pod` at the time `ran_at`.
     pub(super) fn writer(&self, pod: Option<&str>, ran_at: Timestamp) -> Writer {
         let Some((namespace, name)) = pod.and_then(split) else {
-            return Writer::Unknown("it names no pod; set POD_NAME in its container");
+            return Writer::Unknown(
+                "the annotation has no pod; set POD_NAME in the driver's container",
+            );
         };
         match self.0.get(namespace).map(|it| it.pods.get(name)) {
-            None | Some(Some(Seen::Unreadable)) => Writer::Unknown("its pod cannot be read"),
+            None | Some(Some(PodState::Unreadable)) => Writer::Unknown("its pod cannot be read"),
             Some(None) => Writer::PodGone,
-            Some(Some(Seen::Undisturbed)) => Writer::Running,
-            Some(Some(Seen::Details { containers: all, .. })) => {
+            Some(Some(PodState::Undisturbed)) => Writer::Running,
+            Some(Some(PodState::Details { containers: all, .. })) => {
                 match all.iter().find_map(|it| it.end(ran_at)) {
                     Some(end) => Writer::Ended(end),
                     None if all.is_empty() => Writer::Ended("its pod is not running".to_owned()),
@@ -162,14 +164,14 @@ impl Pods {
         let (namespace, name) = split(pod)?;
         let Namespace { pods, stopped, new } = self.0.get(namespace)?;
         match pods.get(name) {
-            Some(Seen::Undisturbed | Seen::Unreadable) => None,
+            Some(PodState::Undisturbed | PodState::Unreadable) => None,
             // The process ran in an earlier pod with the same name.
-            Some(Seen::Details { change: Some(_), created, .. })
+            Some(PodState::Details { change: Some(_), created, .. })
                 if created.zip(ran_at).is_some_and(|(created, ran_at)| created > ran_at) =>
             {
                 Some(Change::Replaced)
             }
-            Some(Seen::Details { change, .. }) => *change,
+            Some(PodState::Details { change, .. }) => *change,
             None => {
                 let has_successor = node
                     .is_some_and(|node| new.contains(&(stem(name).to_owned(), node.to_owned())));
@@ -182,7 +184,7 @@ impl Pods {
 impl Pod {
     /// Keeps the containers that have the flag. A configuration file turns the option on in the
     /// container that registers the driver. Keeps all if the driver sets the option in its code.
-    fn into_entry(self, now: Timestamp) -> (String, Seen) {
+    fn into_entry(self, now: Timestamp) -> (String, PodState) {
         let change = self.change(now);
         let with_flag = |flag: &str| -> Vec<_> {
             let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
@@ -202,7 +204,7 @@ impl Pod {
         }
         statuses.shrink_to_fit();
         let created = self.metadata.creation_timestamp.0;
-        (self.metadata.name, Seen::Details { containers: statuses, created, change })
+        (self.metadata.name, PodState::Details { containers: statuses, created, change })
     }
 
     fn change(&self, now: Timestamp) -> Option<Change> {
@@ -258,7 +260,7 @@ async fn read_namespace(
             && restarts == "0"
             && is_generated(name)
         {
-            pods.insert(name.to_owned(), Seen::Undisturbed);
+            pods.insert(name.to_owned(), PodState::Undisturbed);
         } else {
             doubtful.insert(name.to_owned());
         }
@@ -284,7 +286,7 @@ async fn read_namespace(
     pods.extend(lists.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?);
     for name in doubtful {
         if reader.is_unreadable("pods", &format!("{namespace}/{name}")) {
-            pods.insert(name.clone(), Seen::Unreadable);
+            pods.insert(name.clone(), PodState::Unreadable);
         }
     }
     let stopped = match pods.len() < names.len() {

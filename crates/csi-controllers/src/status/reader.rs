@@ -267,7 +267,7 @@ impl Reader {
     /// Returns what could not be read, or an error if RBAC forbids everything.
     pub(super) fn finish(self) -> Result<Vec<String>, ReadError> {
         if self.server_time.get().is_none() {
-            let message = "RBAC forbids all lists; at least csinodes or claims are needed";
+            let message = "RBAC forbids all lists; expected permission to list at least csinodes or persistentvolumeclaims";
             return Err(ReadError(message.to_owned()));
         }
         let mut lines = self.unchecked.into_inner();
@@ -315,7 +315,7 @@ impl Reader {
                 Ok(Ok(Ok(body))) => body,
                 Ok(Ok(Err(access))) => return Ok(access),
                 Ok(Err(error)) => return Err(failed(with_causes(&*error))),
-                Err(_) => return Err(failed(format!("no answer within {:?}", self.limit))),
+                Err(_) => return Err(failed(format!("no response within {:?}", self.limit))),
             };
             // The parser's messages quote the response, so they are not shown.
             let page: Page = serde_json::from_slice(&body)

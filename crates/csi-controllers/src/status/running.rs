@@ -87,7 +87,7 @@ pub(super) async fn add_to_changes(reader: &Reader, claims: &mut [Wait]) -> Resu
             (waiting.pod, waiting.node) = (Some(pod.name.clone()), pod.node.clone());
             if *limit == Limit::WhileInUse && is_old(pod.since) {
                 *limit = Limit::Now;
-                "the kubelet has not finished it; see the pod's events"
+                "the kubelet has not finished the expansion; see the pod's events"
                     .clone_into(&mut waiting.reason);
             }
         }

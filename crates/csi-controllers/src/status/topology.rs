@@ -137,7 +137,7 @@ impl Topology {
             Some(true) => return None,
             Some(false) => (Health::NotReady, format!("no node with {} is ready", wanted())),
             None if is_one_node => {
-                (Health::Gone, format!("its node is gone: no node has {}", wanted()))
+                (Health::Gone, format!("its node was deleted: no node has {}", wanted()))
             }
             None => (Health::Gone, format!("no node has {}", wanted())),
         };

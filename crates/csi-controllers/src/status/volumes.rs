@@ -212,7 +212,8 @@ impl Content {
         let mut wait = new(Operation::Snapshot).since(metadata.creation_timestamp.0);
         if status.creation_time.is_some() {
             // An upload can take hours, and the errors before the cut are over.
-            wait = wait.because(Limit::Never, "it is cut, but not yet ready to use");
+            wait =
+                wait.because(Limit::Never, "the snapshot was taken, but is not ready to use yet");
             wait.uid.clear();
         }
         Some(wait.with_error(status.error.as_ref().map(|it| it.message.as_str())))

@@ -45,37 +45,82 @@ pub struct Waiting {
 }
 
 /// What an object waits for.
+///
+/// Unless a variant says otherwise, a wait is stuck if it has an error, or has lasted for over a
+/// minute by the clock of the API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Operation {
-    /// A new volume.
+    /// CreateVolume, since the PVC got its node and provisioner.
+    ///
+    /// A restore is never stuck while its VolumeSnapshot is not ready; the snapshot is judged instead.
+    /// Otherwise, a clone or restore that takes over a minute is stuck.
     Provision,
-    /// A larger volume.
+    /// A larger volume, since the size was changed.
+    ///
+    /// The kubelet's part is stuck only with an error, or after five minutes with a running pod.
     Expand,
-    /// ControllerPublishVolume.
+    /// ControllerPublishVolume, since the VolumeAttachment was created. An attached VolumeAttachment
+    /// with an `attachError` is stuck at once, because the storage has lost the attachment.
+    ///
+    /// In [`Driver::mounts`](super::Driver::mounts), the volume stays attached to another node, or only the
+    /// pod's events show the attachment. That wait starts when the pod got its node, or at the first event
+    /// `FailedAttachVolume`. It is never stuck while a pod on the other node uses the volume.
+    ///
+    /// A failing NodeUnstageVolume causes no event, and shows only as this wait. If the new pod has already
+    /// waited a minute for the previous pod, the seconds until the detachment begins are reported as stuck.
     Attach,
-    /// ControllerUnpublishVolume.
+    /// ControllerUnpublishVolume, since the VolumeAttachment was deleted.
     Detach,
-    /// A node for the PVC's pod. A driver that reports no free capacity is one of many causes.
+    /// A node for the PVC's pod, since the scheduler first refused the pod.
+    ///
+    /// It is stuck after a minute only if the scheduler reports too little storage, or only a missing
+    /// driver, or if Kubernetes will not request a volume, as for a pod with a `nodeName`.
     Schedule,
-    /// A volume populator, which is not part of the driver.
+    /// A volume populator. It is never stuck, because the populator is not part of the driver.
     Populate,
-    /// The attributes of another VolumeAttributesClass.
+    /// New attributes, since the PVC's VolumeAttributesClass was changed.
     Modify,
-    /// NodeStageVolume or NodePublishVolume.
+    /// NodeStageVolume or NodePublishVolume, since the first event `FailedMount` or `FailedMapVolume`.
+    /// This includes inline volumes, and mounts after a reboot.
+    ///
+    /// Within the first minute, it is stuck only from the driver's third error. It is not stuck if its
+    /// errors ended five minutes before the errors of another volume.
     Mount,
-    /// NodeUnpublishVolume, for a pod that is deleted.
+    /// NodeUnpublishVolume for a deleted pod whose containers have terminated, since the end of the
+    /// grace period. It is listed only when it is stuck, and for all CSI volumes of the pod.
     Unmount,
-    /// DeleteVolume, or a finalizer of the driver's controllers.
+    /// DeleteVolume or a finalizer of the driver's controllers, since the PV was released or deleted.
+    /// A deleted PVC waits until its clones are created.
     Delete,
-    /// The only node that can reach the volume, which is deleted or not ready.
+    /// A node that the PV's `nodeAffinity` needs, and that is deleted or not ready.
+    ///
+    /// It is stuck at once if a pod waits and the PV needs one particular node. It is never stuck if the
+    /// PV needs an area such as a zone, because an autoscaler can add a node there.
+    ///
+    /// A topology key identifies one node if it is `kubernetes.io/hostname`. Any other key must have a
+    /// different value on each node. In addition, more than six nodes must have the key, or on some node
+    /// its value must be the node's name, host name or CSI node ID.
     Node,
-    /// A snapshot or group snapshot that is ready to use.
+    /// A snapshot or group snapshot that is ready to use, since its content was created. After the
+    /// storage has taken the snapshot, it is stuck only with an error.
+    ///
+    /// It is also stuck if the snapshot-controller has not processed the VolumeSnapshot or
+    /// VolumeGroupSnapshot for a minute. The reason mentions any CRD that is missing.
     Snapshot,
-    /// DeleteSnapshot or DeleteVolumeGroupSnapshot.
+    /// DeleteSnapshot or DeleteVolumeGroupSnapshot, since the content was deleted.
     DeleteSnapshot,
-    /// A PVC that its pod can use. The PVC is lost, terminating, missing, or belongs to another pod.
+    /// A PVC that its pod can use, since the pod began to wait or the PVC was created or deleted.
+    ///
+    /// | state of the PVC | stuck |
+    /// |---|---|
+    /// | `Lost`: its PV is deleted, or bound to another PVC | at once if a pod waits |
+    /// | terminating, while a new pod waits | after a minute |
+    /// | `Pending`, although it references a PV | after a minute |
+    /// | missing | after a minute |
+    /// | it has the name of an ephemeral volume, but the pod does not own it | after a minute |
+    /// | `ReadWriteOncePod`, and another pod uses it | never |
     Use,
 }
 
@@ -197,8 +242,8 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
     }
 }
 
-/// The cause of an error that has only a text. See [`TRANSIENT_TEXTS`] for who writes those.
-/// These texts are frozen: released versions wrote them, and newer versions set a [`Cause`].
+/// The cause of an error that has only a text. Our own texts here are frozen: older releases wrote
+/// them, and the controllers now set a [`Cause`], so their wording is free.
 fn guess_cause(error: &str) -> Cause {
     let words: Vec<_> = error.rsplitn(6, ' ').collect();
     match words[..] {

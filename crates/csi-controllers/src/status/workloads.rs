@@ -271,8 +271,7 @@ impl Workload {
     pub(super) fn wait(&self, name: &str, volume: &Volume, events: &[Event]) -> Option<Wait> {
         let wait = |operation| self.new_wait(&volume.driver, operation, name);
         if self.stage == Stage::Unmounting {
-            let reason =
-                "the pod has ended, but the kubelet has not let it go; see the kubelet's log";
+            let reason = "the pod's containers have terminated, but the kubelet has not removed the pod; see the kubelet's log";
             return Some(
                 wait(Operation::Unmount).since(self.since).because(Limit::AfterPatience, reason),
             );

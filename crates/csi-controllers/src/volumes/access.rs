@@ -20,7 +20,7 @@ pub(crate) fn csi_volume(
         None => volume.spec.clone(),
     };
     let spec = spec.unwrap_or_default();
-    let csi = spec.csi.clone().ok_or("the volume is not one of a CSI driver")?;
+    let csi = spec.csi.clone().ok_or("the PV is not a CSI volume")?;
     Ok((spec, csi))
 }
 

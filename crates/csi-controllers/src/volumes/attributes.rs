@@ -18,7 +18,7 @@ pub(crate) async fn parameters(
     name: &str,
 ) -> Result<BTreeMap<String, String>, Error> {
     if !driver.can(ControllerCapability::ModifyVolume) {
-        return Err("the driver knows no VolumeAttributesClasses".into());
+        return Err("the driver does not support VolumeAttributesClasses".into());
     }
     let kind = GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass");
     let kind = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");

@@ -152,7 +152,7 @@ impl InTree {
 
     fn unsupported(self) -> String {
         format!(
-            "in-tree volumes of {} are not supported; keep the original sidecar for them",
+            "in-tree volumes of {} are not supported; keep the upstream sidecar for them",
             self.plugin()
         )
     }
@@ -326,7 +326,7 @@ mod tests {
         let volume = volume(json!({}), json!({"cinder": {"volumeID": "1"}}));
         let kind = InTree::of_driver("cinder.csi.openstack.org").unwrap();
         assert_eq!(InTree::of_volume(volume.spec.as_ref().unwrap()), Some(kind));
-        let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the original sidecar for them";
+        let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the upstream sidecar for them";
         assert_eq!(kind.check().unwrap_err(), message);
         assert_eq!(kind.class_to_csi(StorageClass::default()).unwrap_err(), message);
         assert_eq!(kind.volume_to_csi(volume.clone()).unwrap_err(), message);

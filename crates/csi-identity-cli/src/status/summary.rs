@@ -69,7 +69,7 @@ impl<'a> Summary<'a> {
 /// Each kind of object that can wait. None if they cannot be read.
 pub(super) fn waiting(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5] {
     [
-        ("claim", driver.claims.as_deref()),
+        ("PVC", driver.claims.as_deref()),
         ("attachment", driver.attachments.as_deref()),
         ("mount", driver.mounts.as_deref()),
         ("volume", driver.volumes.as_deref()),
@@ -196,10 +196,10 @@ fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
     let mut sentences = Vec::new();
     for (operation, all) in group(all.filter(|it| it.stuck == stuck), |it| it.operation) {
         let (noun, goal) = match operation {
-            Operation::Schedule => ("claim", "a node"),
-            Operation::Populate => ("claim", "data"),
-            Operation::Expand => ("claim", "expansion"),
-            Operation::Modify => ("claim", "modification"),
+            Operation::Schedule => ("PVC", "a node"),
+            Operation::Populate => ("PVC", "data"),
+            Operation::Expand => ("PVC", "expansion"),
+            Operation::Modify => ("PVC", "modification"),
             Operation::Attach => ("volume", "attachment"),
             Operation::Detach => ("volume", "detachment"),
             Operation::Mount => ("volume", "mounting"),
@@ -208,7 +208,7 @@ fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
             Operation::Node => ("volume", "a node"),
             Operation::Snapshot => ("snapshot", "completion"),
             Operation::DeleteSnapshot => ("snapshot", "deletion"),
-            _ => ("claim", "a volume"),
+            _ => ("PVC", "a volume"),
         };
         let name = |it: &&Waiting| {
             let pod = it.pod.as_ref().map(|pod| format!(" of pod {pod}")).unwrap_or_default();

@@ -90,7 +90,7 @@ fn a_restore_may_wait_only_for_a_snapshot_that_is_on_its_way() {
         );
     };
     let cases: [Case; 4] = [
-        (|it| _ = add_content(it, json!({"creationTime": 1})), 0, "it is cut"),
+        (|it| _ = add_content(it, json!({"creationTime": 1})), 0, "the snapshot was taken"),
         (|_| {}, 1, UNTOUCHED),
         (|it| it.last(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 1, "has not retried"),
         (|it| it.missing = vec![SNAPSHOTS], 1, "the CRD volumesnapshots is not installed"),

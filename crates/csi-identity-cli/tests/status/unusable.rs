@@ -23,7 +23,7 @@ fn a_lost_pvc_is_a_problem_when_a_pod_needs_it() {
         remove(it, VOLUMES);
     };
     let cases: [Case; 3] = [
-        (|_| {}, 0, "claim shop/data cannot be used: the PVC is Lost"),
+        (|_| {}, 0, "PVC shop/data cannot be used: the PVC is Lost"),
         (|it| _ = it.add_pod("data", None), 1, "shop/data of pod shop/web cannot be used since"),
         (
             |it| {

@@ -24,11 +24,11 @@ fn the_old_pod_of_a_node_may_stop() {
         (|_| {}, 1, "stale identity on a"),
         (|it| terminate(it, NOW), 0, "while its pod starts or stops, stale identity on a"),
         (|it| terminate(it, "2020-01-02T11:59:29Z"), 1, "stale identity on a"),
-        (|it| remove(it, NOW), 0, "the pod that published it is gone"),
-        (|it| remove(it, EARLIER), 1, "the pod that published it is gone"),
-        (|it| replace(it, "60s", "a"), 0, "the pod that published it is gone"),
-        (|it| replace(it, "61s", "a"), 1, "the pod that published it is gone"),
-        (|it| replace(it, "5s", "b"), 1, "the pod that published it is gone"),
+        (|it| remove(it, NOW), 0, "the pod that published the identity was deleted"),
+        (|it| remove(it, EARLIER), 1, "the pod that published the identity was deleted"),
+        (|it| replace(it, "60s", "a"), 0, "the pod that published the identity was deleted"),
+        (|it| replace(it, "61s", "a"), 1, "the pod that published the identity was deleted"),
+        (|it| replace(it, "5s", "b"), 1, "the pod that published the identity was deleted"),
     ];
     check(|it| it.container(0)["state"] = json!({"terminated": {}}), &cases);
 }
@@ -49,7 +49,7 @@ fn the_new_pod_of_a_node_may_start_but_not_fail() {
             0,
             "not registered on a",
         ),
-        (|it| it.last("csinodes")["spec"] = json!({}), 0, "the CSINode does not list it"),
+        (|it| it.last("csinodes")["spec"] = json!({}), 0, "the CSINode does not list the driver"),
         (|it| it.publish(&format!("readiness: broken since {NOW}: no iscsid")), 1, "no iscsid"),
         (
             |it| it.publish(&format!("readiness: not_ready since {LATER}: array lost")),

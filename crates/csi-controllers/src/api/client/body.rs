@@ -14,7 +14,7 @@ use crate::api::error::with_causes;
 
 /// The limit of a response, and of one event of a watch.
 const MAX_BYTES: usize = 64 << 20;
-const TOO_LARGE: &str = "the response has more than 64 MiB";
+const TOO_LARGE: &str = "the response is larger than 64 MiB";
 
 /// Whether a request has failed because of the size of its response.
 pub(crate) fn is_too_large(error: &kube::Error) -> bool {
@@ -87,7 +87,7 @@ impl Body for LimitedBody {
                 let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(limit)));
                 ready!(timer.as_mut().poll(context));
                 matches!(self.silence, Silence::Fails(_))
-                    .then(|| Err(ConnectError(format!("the answer stopped for {limit:?}"))))
+                    .then(|| Err(ConnectError(format!("the response stalled for {limit:?}"))))
             }
         };
         self.timer = None;

@@ -82,7 +82,7 @@ fn explain(error: &rustls::Error) -> Option<&'static str> {
             | AlertDescription::UnknownCA,
         ) => "the server expects a valid client certificate",
         AlertReceived(_) => "the server ended the TLS connection with an error",
-        InvalidMessage(_) => "the server does not answer with TLS; check the address",
+        InvalidMessage(_) => "the server does not use TLS; check the address",
         _ => return None,
     })
 }

@@ -2,6 +2,10 @@
 //!
 //! kube parses the files. Its own search fails at a missing file and at an empty entry in `NO_PROXY`,
 //! and it reads files of any size.
+//!
+//! A kubeconfig, each token, key or certificate file that it references, and the output of a login plugin may
+//! each have at most 16 MiB. A user and password in the server's URL are ignored with a warning, and the
+//! password is never printed.
 
 use std::env;
 use std::io::{self, ErrorKind};

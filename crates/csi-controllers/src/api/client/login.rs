@@ -131,7 +131,7 @@ impl Credentials {
         let (chain, key) = (given(&answer.client_certificate_data), given(&answer.client_key_data));
         let certificate = pair(chain, key, provider)?;
         if token.is_none() && certificate.is_none() {
-            return Err(ConnectError("its answer has no token and no certificate".to_owned()));
+            return Err(ConnectError("its output has no token and no certificate".to_owned()));
         }
         let lifetime = answer.lifetime().map(|it| it.saturating_sub(MARGIN));
         Ok(Self { token, certificate, lifetime, ..Self::default() })

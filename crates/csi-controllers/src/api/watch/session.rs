@@ -63,11 +63,11 @@ struct Shared {
     /// Changes when all watches have to read their objects again.
     rewinds: watch::Sender<()>,
     wants_check: Notify,
-    vitals: Mutex<Vec<Weak<Vitals>>>,
+    vitals: Mutex<Vec<Weak<WatchHealth>>>,
 }
 
 /// The state of one watch, or of the connection. The session knows it until it is dropped.
-pub(crate) struct Vitals {
+pub(crate) struct WatchHealth {
     /// The name of the resource.
     pub(crate) subject: String,
     /// Whether the controller cannot work without it.
@@ -109,14 +109,14 @@ impl Session {
         }))
     }
 
-    pub(crate) fn register(&self, subject: &str, is_essential: bool) -> Arc<Vitals> {
+    pub(crate) fn register(&self, subject: &str, is_essential: bool) -> Arc<WatchHealth> {
         let state = Mutex::default();
-        let vitals = Arc::new(Vitals { subject: subject.to_owned(), is_essential, state });
+        let vitals = Arc::new(WatchHealth { subject: subject.to_owned(), is_essential, state });
         self.0.vitals.lock().push(Arc::downgrade(&vitals));
         vitals
     }
 
-    pub(crate) fn vitals(&self) -> Vec<Arc<Vitals>> {
+    pub(crate) fn vitals(&self) -> Vec<Arc<WatchHealth>> {
         self.0.vitals.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
@@ -146,7 +146,7 @@ impl Session {
             match self.check(&client, &path, version).await {
                 Err(error @ Error::Unreachable(_)) => {
                     if own.fail(start, &error) {
-                        tracing::warn!("the watches may be stale, connecting again: {error}");
+                        tracing::warn!("the watches may be stale, reconnecting: {error}");
                     }
                     self.reconnect();
                 }
@@ -169,7 +169,7 @@ impl Session {
     }
 
     /// Asks for an early check, because a watch has failed.
-    pub(super) fn suspect(&self, vitals: &Vitals) {
+    pub(super) fn suspect(&self, vitals: &WatchHealth) {
         if vitals.is_essential {
             self.0.wants_check.notify_one();
         }
@@ -230,7 +230,7 @@ impl Session {
     }
 }
 
-impl Vitals {
+impl WatchHealth {
     pub(crate) fn problem(&self) -> Option<Problem> {
         self.state.lock().problem.clone()
     }

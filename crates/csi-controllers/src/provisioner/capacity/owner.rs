@@ -23,7 +23,7 @@ pub(super) async fn find(
     let (pod, levels) = (pod(config), config.capacity_owner);
     let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
     let Some(pod) = pod else {
-        tracing::warn!("the CSIStorageCapacities get no owner: $POD_NAME is not set");
+        tracing::warn!("the CSIStorageCapacity objects get no owner: $POD_NAME is not set");
         return None;
     };
     loop {
@@ -31,7 +31,7 @@ pub(super) async fn find(
             Ok(owner) => return owner,
             Err(Error::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
             Err(error) => {
-                tracing::warn!("cannot find out what the CSIStorageCapacities belong to: {error}");
+                tracing::warn!("cannot find the owner for the CSIStorageCapacity objects: {error}");
                 return None;
             }
         }

@@ -48,7 +48,7 @@ impl Claims {
         let (id, node) = (order.id(), order.node.as_deref().filter(|_| driver.has_topology()));
         let outcome = Outcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
         if outcome == Outcome::Uncertain {
-            return Err(format!("{error} (asking again)").into());
+            return Err(format!("{error} (retrying)").into());
         }
         self.protection.abandon(order).await?;
         if outcome == Outcome::NoSpace {
@@ -129,7 +129,7 @@ impl Claims {
             Err(error) => {
                 return Err(match Error::of_change(error) {
                     error @ Error::Unreachable(_) => error,
-                    error => format!("cannot save the volume: {error}").into(),
+                    error => format!("cannot create the PV: {error}").into(),
                 });
             }
         }
@@ -151,7 +151,10 @@ impl Claims {
             {
                 return self.discard(order, id).await;
             }
-            tracing::warn!(volume = id, "left a volume whose claim has one on another node");
+            tracing::warn!(
+                volume = id,
+                "not deleting a volume that may be unused: its PV belongs to another node"
+            );
         }
         self.protection.finish(order).await
     }
@@ -176,7 +179,9 @@ fn check(order: &Order, created: &Volume) -> Result<(), String> {
         return Err(format!("the volume has {size} bytes instead of {wanted}"));
     }
     if order.source.is_some() && created.content_source.is_none() {
-        return Err("the driver has created an empty volume instead of a copy".to_owned());
+        return Err(
+            "the driver has created an empty volume instead of a clone or restore".to_owned()
+        );
     }
     Ok(())
 }

@@ -91,7 +91,7 @@ pub(super) async fn run(exec: &ExecConfig, limit: Duration) -> Result<Answer, Co
             }
             _ => format!("cannot run it: {error}"),
         },
-        Err(_) => format!("no answer within {limit:?}"),
+        Err(_) => format!("no response within {limit:?}"),
     }))
 }
 
