@@ -49,8 +49,8 @@
 //! | list the PVs and snapshots in the cluster | [`connect`] and [`inventory()`] |
 //!
 //! Some signatures contain types of [`kube`] and [`k8s_openapi`]. Use these re-exports to get the
-//! matching versions. The [front page of `csi-identity`](csi_identity) explains how a new major version
-//! of these crates affects compatibility.
+//! matching versions. The [front page of `csi-identity`](csi_identity#compatibility) explains how a new
+//! major version of these crates affects compatibility.
 //!
 //! # Features
 //!
