@@ -5,8 +5,8 @@ use std::path::Path;
 
 use clap::Parser;
 use csi_identity::Plugin;
+use csi_identity::tonic::{self, Status};
 use csi_node::{At, Inline, InlineService, InlineVolume};
-use tonic::Status;
 
 struct Files;
 

@@ -5,11 +5,18 @@ use std::path::Path;
 
 use tonic::{Code, Status};
 
-/// Turns errors of the system into gRPC errors: `fs::read(&path).at(&path)?`.
+/// Converts I/O errors to gRPC errors: `fs::read(&path).at(&path)?`.
 ///
-/// Unlike `?` alone, it names the file, and does not report a missing one as a missing volume.
+/// Unlike `?` alone, it puts the path in the message, and does not report a missing file as a
+/// missing volume.
 pub trait At<T> {
-    /// Adds the path or program that the error is about.
+    /// Adds the path or command that the error is about.
+    ///
+    /// # Errors
+    ///
+    /// Returns RESOURCE_EXHAUSTED for a full disk or an exceeded quota, OUT_OF_RANGE for a file
+    /// that is too large, UNAVAILABLE if the machine lacks memory or processes, and INTERNAL for
+    /// other errors.
     fn at(self, what: impl AsRef<Path>) -> Result<T, Status>;
 }
 

@@ -38,28 +38,36 @@ const FULL_VOLUMES: u64 = 64;
 /// The memory that the kernel reckons for an empty file in a tmpfs.
 const INODE_SIZE: u64 = 1024;
 
-/// A driver that makes the content of a volume for each pod, such as certificates or settings.
+/// A driver that generates the content of a volume for each pod, such as certificates or settings.
 #[tonic::async_trait]
 pub trait Inline: Send + Sync + 'static {
-    /// Writes the files of a volume into an empty directory. It may block.
+    /// Writes the files of a volume into an empty directory. The method may block.
     ///
-    /// The pod gets the directory only after this has succeeded, and at another path, so links in it
-    /// have to be relative. Close all files that you write. After a failure or a kill, it is called again with a new directory.
+    /// The pod gets the directory only after this method has succeeded. The pod sees the directory
+    /// at another path, so symbolic links must be relative. Close all files that you write.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_ARGUMENT for a wrong attribute, PERMISSION_DENIED if the pod may not have the
+    /// content, and UNAVAILABLE for a transient error. After any error or a crash, the service
+    /// discards the directory. The kubelet retries, and this method gets a new directory.
     async fn fill(&self, volume: &InlineVolume, dir: &Path) -> Result<(), Status>;
 }
 
-/// A volume that a pod is about to get. `InlineVolume::default()` is one for a unit test.
+/// A volume that a pod is about to get. Use `InlineVolume::default()` in a unit test.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct InlineVolume {
-    /// Chosen by the kubelet for an inline volume, and by CreateVolume for a claim.
+    /// The volume ID. The kubelet chooses it for an inline volume, and CreateVolume chooses it for
+    /// a PVC.
     pub id: String,
-    /// The `volumeAttributes` of the pod, or the context that CreateVolume returned. Everyone who can
-    /// create a pod can choose them.
+    /// The `volumeAttributes` of the pod, or the context that CreateVolume returned. Anyone who can
+    /// create a pod can choose these values.
     pub attributes: HashMap<String, String>,
-    /// The attributes that begin with `csi.storage.k8s.io/`, without that. With `podInfoOnMount: true` in
-    /// the CSIDriver, the kubelet sets `pod.name`, `pod.namespace`, `pod.uid`, `serviceAccount.name` and
-    /// `ephemeral`. A pod can forge each key that the kubelet does not set.
+    /// The attributes that begin with `csi.storage.k8s.io/`, without that prefix. With
+    /// `podInfoOnMount: true` in the CSIDriver, the kubelet sets `pod.name`, `pod.namespace`,
+    /// `pod.uid`, `serviceAccount.name` and `ephemeral`. A pod can forge any key that the kubelet
+    /// does not set.
     pub pod: HashMap<String, String>,
     /// The pod's `nodePublishSecretRef`.
     pub secrets: HashMap<String, String>,
@@ -72,9 +80,17 @@ impl fmt::Debug for InlineVolume {
     }
 }
 
-/// Serves the Node service for an [`Inline`] driver. Give it to [`Plugin::with`].
+/// Serves the Node service for an [`Inline`] driver. Pass the service to [`Plugin::with`].
 ///
-/// A volume is in memory, and ends with its pod. The service removes it, also after a kill.
+/// Each volume is a tmpfs. The service removes the tmpfs when its pod terminates, and also after a
+/// failure or a crash of the driver. Nothing is staged. The service also accepts volumes from PVCs.
+///
+/// - The service fills a volume once, even with `requiresRepublish`, and again after a reboot.
+/// - What [`Inline::fill`] writes is charged to the memory of the driver's container. On Linux 6.4
+///   and later, this memory is not swapped.
+/// - The volume's directory belongs to root and has the mode 0755. With `fsGroupPolicy: File` in
+///   the CSIDriver, the kubelet gives the files to the pod's `fsGroup`, unless the volume is
+///   `readOnly`.
 ///
 /// ```no_run
 #[doc = include_str!("../examples/inline.rs")]
@@ -90,7 +106,7 @@ pub struct InlineService {
 }
 
 impl InlineService {
-    /// A service for the volumes of this driver.
+    /// Creates the service for the volumes of `driver`.
     pub fn new(driver: impl Inline) -> Self {
         let binary = PathBuf::from(env::args_os().next().unwrap_or_default());
         let mut label = OsString::from("csi-node:");
@@ -99,7 +115,7 @@ impl InlineService {
         Self { driver, size_limit: 16 << 20, node_limit: None, label, counting }
     }
 
-    /// Sets how many bytes driver and pod can write to a volume. 16 MiB by default.
+    /// Sets how many bytes the driver and the pod can write to one volume. The default is 16 MiB.
     #[must_use]
     pub fn size_limit(mut self, bytes: u64) -> Self {
         // tmpfs takes 0 as unlimited.
@@ -107,11 +123,20 @@ impl InlineService {
         self
     }
 
-    /// Sets how many bytes all volumes of this driver on a node may hold together. By default, that is
-    /// 64 times the [`size_limit`](Self::size_limit): 1 GiB. `u64::MAX` turns the limit off.
+    /// Sets how many bytes all volumes of this driver on a node may hold together. Keep this limit
+    /// below the memory limit of the driver's container.
     ///
-    /// A new volume that would exceed it is refused with RESOURCE_EXHAUSTED. Volumes from before a
-    /// restart count too, if the driver's binary has the same name.
+    /// The default is 64 times the [`size_limit`](Self::size_limit), so 1 GiB. `u64::MAX` turns the
+    /// limit off. With a limit, publishing a new volume reads the whole mount table.
+    ///
+    /// - A new volume that would exceed the limit gets RESOURCE_EXHAUSTED, and its pod waits.
+    ///   Running pods keep their volumes.
+    /// - The service counts the current content of the volumes, including what pods have written,
+    ///   plus 1 KiB for each file. It checks after `fill`, so volumes that are being filled can
+    ///   briefly exceed the limit.
+    /// - The service finds its volumes in the mount table by the name of the driver's binary, so
+    ///   the limit also holds after a restart. It does not count volumes that a release without
+    ///   this limit has published.
     #[must_use]
     pub fn node_limit(mut self, bytes: u64) -> Self {
         self.node_limit = Some(bytes);
@@ -265,14 +290,14 @@ fn flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
     }
     if !["", "tmpfs"].contains(&&*wanted.fs_type) {
         let (volume, wanted) = (&request.volume_id, &wanted.fs_type);
-        tracing::warn!(volume, wanted, found = "tmpfs", "mounted another fs_type");
+        tracing::warn!(volume, wanted, found = "tmpfs", "mounted a filesystem other than fs_type");
     }
     Ok(options.flags().apply(MountFlags::NODEV | MountFlags::NOSUID))
 }
 
 /// Fails unless the target has a volume as the pod wants it, also for the kubelet.
 fn check(id: &str, target: &Path, flags: MountFlags, caller: Caller) -> Result<(), Status> {
-    let wrong = |what: &str| format!("{} does not show {id}: {what}", target.display());
+    let wrong = |what: &str| format!("cannot publish {id} at {}: {what}", target.display());
     let point = Point::at(target)?;
     let point = point.ok_or_else(|| Status::unavailable(wrong("nothing is mounted there")))?;
     let view =

@@ -1,12 +1,12 @@
 //! The Node service of a CSI driver, from a device to a pod's mount.
 //!
-//! A driver says where its volumes are by implementing [`Storage`]. [`NodeService`] stages,
+//! A driver implements [`Storage`] to report where its volumes are. [`NodeService`] stages,
 //! publishes, expands and unmounts them, and reports their usage and health:
 //!
 //! ```
 //! use csi_identity::Plugin;
+//! use csi_identity::tonic::{self, Status};
 //! use csi_node::{Disk, NodeService, Source, Storage};
-//! use tonic::Status;
 //!
 //! struct Cloud;
 //!
@@ -21,15 +21,20 @@
 //! # Ok::<(), csi_identity::InvalidValue>(())
 //! ```
 //!
-//! Each step reads what is mounted from the kernel, so it can be repeated, also after a kill or a
-//! reboot.
+//! Each call reads the current mounts from the kernel, so the calls are idempotent, also after a
+//! crash or a reboot.
 //!
-//! A disk is formatted only if the driver's [`Record`] allows it, and the disk does not contradict
-//! that. By default, nothing is formatted.
+//! By default, the service formats nothing. It formats a disk only if the driver's [`Record`]
+//! allows that, and the disk really looks blank.
 //!
-//! A driver that makes the content of a volume for each pod implements [`Inline`] instead.
+//! A driver that generates the content of a volume for each pod implements [`Inline`] instead of
+//! `Storage`.
 //!
-//! The driver's image needs `mount` and util-linux, and e2fsprogs for ext4 or xfsprogs for XFS.
+//! The driver's image needs `mount` and util-linux, and e2fsprogs for ext4 or xfsprogs for XFS. The
+//! [reference] lists the other needs of the container. [`NodeService`] describes rare cases and
+//! limits.
+//!
+//! [reference]: https://github.com/csi-identity/csi-identity/blob/main/docs/node.md
 
 mod calls;
 mod disk;
@@ -51,4 +56,8 @@ pub use service::NodeService;
 pub use source::{Disk, Source};
 pub use storage::{Record, Storage};
 pub use tool::{Tool, run};
-pub use volume::Volume;
+pub use volume::NodeVolume;
+
+/// The former name of [`NodeVolume`].
+#[doc(no_inline)]
+pub use self::NodeVolume as Volume;

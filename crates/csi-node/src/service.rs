@@ -16,16 +16,114 @@ use crate::calls::volume_health::volume_health;
 use crate::mount::caller::Caller;
 use crate::storage::Storage;
 use crate::tool::TIME_LIMIT;
-use crate::volume::Volume;
+use crate::volume::NodeVolume;
 
 /// Serves the Node service for a [`Storage`].
 ///
-/// Give it to [`Plugin::with`], which declares its capabilities. It expands volumes if the Controller
-/// service does, or after [`Plugin::volume_expansion`]. A driver that implements `Node` itself can call
-/// individual steps instead.
+/// Pass the service to [`Plugin::with`], which declares its capabilities. The service expands
+/// volumes if the Controller service does, or if the driver calls [`Plugin::volume_expansion`]. A
+/// driver that implements `Node` itself can call individual steps, such as
+/// [`unpublish`](Self::unpublish).
 ///
-/// Steps block their thread, and only one at a time may change a volume. `Plugin::with` and
-/// [`Plugin::node_with`] take care of both, and answer for a step that is stuck in the kernel.
+/// Steps block their thread, and only one step at a time may change a volume. `Plugin::with` and
+/// [`Plugin::node_with`] take care of both. They also respond to the kubelet if a step is stuck in
+/// the kernel.
+///
+/// # Mount options
+///
+/// The options of [`Source::options`](crate::Source::options) come first, and the options of the
+/// volume follow. Of two opposite options, the later one wins. A read-only access mode, or
+/// `readOnly` in the pod, adds `ro` at the end. The service sets flags such as `ro` and `noexec`
+/// for each pod before the mount propagates to the host.
+///
+/// The service mounts ext4 with `errors=remount-ro`, so that a foreign superblock cannot make the
+/// node panic. An `errors=` option of the driver or the volume overrides this.
+///
+/// | situation | result |
+/// |---|---|
+/// | An option of ext4 or XFS is unknown, has a wrong value, or makes the mount fail | INVALID_ARGUMENT, with the name of the option |
+/// | A quote is not closed | INVALID_ARGUMENT, because `mount` would drop all later options |
+/// | A mount helper repeats an option in its error | Values and secrets are replaced by `***` |
+/// | A volume is staged read-only, and a pod wants to write | FAILED_PRECONDITION |
+/// | A disk is write-protected, and the volume is not read-only | FAILED_PRECONDITION. Add `ro` to the volume's `mountOptions` |
+/// | A volume has `context`, and the node has no SELinux | A warning |
+///
+/// # Growing a filesystem
+///
+/// Staging grows a writable filesystem that is smaller than its disk, such as a clone of a smaller
+/// volume. The service first tries an online resize, which is safe to interrupt.
+///
+/// The kernel refuses an online resize of ext4 if the driver lacks `CAP_SYS_RESOURCE`. Staging then
+/// unmounts the filesystem, runs `resize2fs`, and mounts the filesystem again. An offline resize
+/// has no journal, so all of these conditions must hold:
+///
+/// - Nothing else on the node has the filesystem mounted.
+/// - A full, read-only `e2fsck` finds no error.
+/// - No data has to move. With the defaults of `mkfs.ext4`, this allows about 1,000 times the
+///   initial size, up to 8 TiB. Filesystems with `bigalloc` or `sparse_super2` are excluded.
+/// - The first KiB of the disk, which ext4 does not use, contains only zeros. During the resize,
+///   the service keeps a marker and a copy of the superblock there.
+///
+/// After a crash or a power cut, the next writable staging finds the marker. The service repairs
+/// the allocation metadata with `e2fsck -f -y`, and grows the filesystem again. If other software
+/// or an older release mounts the disk next, run that command yourself.
+///
+/// The service still mounts a filesystem that cannot grow, and logs the reason. NodeGetVolumeHealth
+/// then reports the volume as degraded, with the reason `FileSystemTooSmall`. This reason also
+/// appears between the expansion of a disk and NodeExpandVolume. The service ignores a remainder of
+/// the disk that is too small for the filesystem to use.
+///
+/// # Failures
+///
+/// Publishing succeeds only if the target path then has this volume with the right flags. A call
+/// that fails either undoes its work, or returns a code after which the kubelet cleans up.
+///
+/// | situation | result |
+/// |---|---|
+/// | The staging path is empty after a reboot, or has another mount (for `mount -t`: a mount of another type) | Publishing stages the volume again |
+/// | The kernel has shut the filesystem down, made it read-only or aborted its journal | New pods wait, and their event has the mount path of an old pod. After the old pods have terminated, the service checks the filesystem and mounts it again |
+/// | The disk cannot be read | New pods wait |
+/// | An ext4 has errors | `e2fsck -p` repairs them before a writable mount. If it cannot, the call returns DATA_LOSS |
+/// | The source has a filesystem other than `fsType` | The service mounts the filesystem as it is, and logs a warning. For a disk, only the first 4 KiB decide the type, because no file can reach them |
+/// | The disk has a partition table, LUKS, Btrfs or no filesystem | FAILED_PRECONDITION |
+/// | A disk is write-protected or ReadOnlyMany and has a journal to replay, as a snapshot of a mounted disk does | The service mounts the disk without the changes in the journal, and logs a warning. Mount the disk once for writing to recover the changes |
+/// | A filesystem cannot grow, or the disk is a partition that is too small | NodeExpandVolume returns FAILED_PRECONDITION. Pods start, and the kubelet retries only for the next pod |
+/// | An unrelated container has a copy of the host's mounts | Unstaging removes the copy of this volume's mount |
+/// | A process has mounted the disk elsewhere, or has a file on it open | Unstaging fails, reports the process, and does not call `release`. New pods on this node can still use the volume |
+/// | Something is mounted inside the volume | Unpublishing and unstaging report that mount, and leave it in place |
+/// | The filesystem is frozen | Pods can start, unless the volume is a directory on ext4. Unstaging thaws the filesystem with a warning, because nothing could thaw it afterwards |
+/// | `find` no longer returns the disk that is mounted | The service unmounts the disk, and remembers it in the link `STAGING_PATH.csi-node-disk` until it is released. While the disk is in use, the volume is neither released nor staged from another device |
+/// | The server of a mount has died | The next pod gets a new mount |
+/// | A mount does not respond | Stats and publishing fail after the [time limit](Self::time_limit), and one thread keeps waiting. Unpublishing and unstaging detach the mount lazily or stop waiting for its server, but never for a disk. Other volumes are not delayed |
+/// | A tool hangs | The service kills the tool after the time limit. Tools on a disk, such as `e2fsck`, may continue as long as they are active |
+/// | The driver is killed while a tool runs | The kernel kills the tool, so the tool cannot overlap with the restarted driver. Daemons that a tool has started, such as FUSE servers, keep running |
+/// | A step is stuck in the kernel | DEADLINE_EXCEEDED after two minutes. Calls for this volume then return ABORTED until the step ends |
+/// | Files exist under a pod's mount point | Unpublishing fails and keeps the files |
+/// | Another driver has published a raw block volume as a symbolic link | Publishing replaces the link, and unpublishing removes it |
+///
+/// # Limits
+///
+/// - The service refuses ext4 and XFS for volumes that several nodes use while one writes, unless
+///   the disk is [`local`](crate::Disk::local). With ReadOnlyMany, the journal is not replayed, and
+///   the journal options of ext4 and the quota options of XFS are dropped.
+/// - A killed driver terminates only the tools that it has started itself. Their children, such as
+///   the helper `mount.nfs`, terminate with the driver's container or systemd unit. A tool that is
+///   in a system call finishes that call first.
+/// - Unstaging does not notice a process that only has the device of a raw block volume open.
+/// - A read-only raw block volume relies on the container runtime, because the kernel ignores `ro`
+///   for device files.
+/// - A changed filesystem option has no effect until the volume is staged again. A changed flag,
+///   such as `noexec`, applies to the next pod.
+/// - If a writable target is published again as read-only, the service mounts it again, although
+///   CSI asks for ALREADY_EXISTS. Earlier versions have left such targets under running pods.
+/// - Staging and unstaging read the whole mount table. Publishing reads it only for
+///   ReadWriteOncePod. Otherwise publishing, unpublishing and stats take the same time with any
+///   number of volumes, provided that [`Storage::find`] does too.
+/// - A container runtime can remove flags. runc 1.4 drops `noexec`, `nosuid` and `nodev`. It also
+///   makes a read-only directory writable unless the pod has `readOnly`, and the service logs a
+///   warning for such a pod. A read-only disk stays read-only.
+/// - When publishing stages a volume again, [`Storage::attach`] gets the publish secret. If
+///   `attach` needs a secret, set both the stage secret and the publish secret in the StorageClass.
 pub struct NodeService {
     storage: Box<dyn Storage>,
     limit: Duration,
@@ -33,28 +131,52 @@ pub struct NodeService {
 }
 
 impl NodeService {
-    /// A service for the volumes of this storage.
+    /// Creates the service for the volumes of `storage`.
     pub fn new(storage: impl Storage) -> Self {
         Self { storage: Box::new(storage), limit: TIME_LIMIT, default_fs_type: String::new() }
     }
 
-    /// Sets how long a mount or tool may hang before its call fails. One minute by default.
+    /// Sets how long a mount or tool may hang before its call fails. The default is one minute.
     #[must_use]
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
     }
 
-    /// Attaches a volume, and checks, mounts and grows its file system.
+    /// Attaches a volume, and checks, mounts and grows its filesystem.
+    ///
+    /// # Errors
+    ///
+    /// - INVALID_ARGUMENT for a wrong mount option or filesystem type.
+    /// - FAILED_PRECONDITION if the source does not fit the request, or the disk has unexpected
+    ///   content.
+    /// - ALREADY_EXISTS if the volume is already staged in an incompatible way.
+    /// - DATA_LOSS if the filesystem is damaged.
+    /// - UNAVAILABLE or DEADLINE_EXCEEDED for a transient error, or if something may be left to
+    ///   clean up.
+    /// - The error of [`Storage::attach`], or INTERNAL if a tool fails.
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
         let default_fs_type = self.default_fs_type.clone();
-        stage(&*self.storage, &Volume { default_fs_type, ..Volume::parse(request)? }, self.limit)
-            .await
+        stage(
+            &*self.storage,
+            &NodeVolume { default_fs_type, ..NodeVolume::parse(request)? },
+            self.limit,
+        )
+        .await
     }
 
-    /// Gives a volume to a pod. Stages it again if its mount is gone or broken.
+    /// Mounts a volume for a pod. Stages the volume again if its staged mount is missing or broken.
     ///
     /// [`Node::node_publish_volume`] also checks that the caller sees the mount.
+    ///
+    /// # Errors
+    ///
+    /// - FAILED_PRECONDITION if the volume was never staged, is write-protected, or is
+    ///   ReadWriteOncePod and in use by another pod.
+    /// - ALREADY_EXISTS if the target is read-only and the request is for writing.
+    /// - UNAVAILABLE or DEADLINE_EXCEEDED for a transient error, or if something may be left to
+    ///   clean up.
+    /// - INVALID_ARGUMENT for a wrong mount option, and the error of [`Storage::find`].
     pub async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
         self.publish_for(Caller::Unknown, request).await
     }
@@ -64,7 +186,7 @@ impl NodeService {
         caller: Caller,
         request: NodePublishVolumeRequest,
     ) -> Result<(), Status> {
-        let volume = Volume::parse(NodeStageVolumeRequest {
+        let volume = NodeVolume::parse(NodeStageVolumeRequest {
             volume_id: request.volume_id,
             publish_context: request.publish_context,
             staging_target_path: request.staging_target_path,
@@ -72,18 +194,30 @@ impl NodeService {
             secrets: request.secrets,
             volume_context: request.volume_context,
         })?;
-        let volume = Volume { default_fs_type: self.default_fs_type.clone(), ..volume };
+        let volume = NodeVolume { default_fs_type: self.default_fs_type.clone(), ..volume };
         let path = request.target_path.as_ref();
         let target = Target { path, is_read_only: request.readonly, caller };
         publish(&*self.storage, &volume, &target, self.limit).await
     }
 
-    /// Grows a volume and its file system, and returns the new size in bytes.
+    /// Grows a volume and its filesystem, and returns the new size in bytes.
+    ///
+    /// # Errors
+    ///
+    /// - NOT_FOUND if the volume is not at the path of the request.
+    /// - UNAVAILABLE if the disk does not have the new size yet.
+    /// - FAILED_PRECONDITION if the filesystem or partition cannot grow.
+    /// - The error of [`Storage::expand`].
     pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<u64, Status> {
         expand(&*self.storage, request, self.limit).await
     }
 
-    /// Returns the bytes and inodes of what is mounted at the volume's path.
+    /// Returns the total, used and available bytes and inodes of a mounted volume.
+    ///
+    /// # Errors
+    ///
+    /// NOT_FOUND if the volume is not mounted at the path, and DEADLINE_EXCEEDED if the mount does
+    /// not respond.
     pub async fn stats(
         &self,
         request: NodeGetVolumeStatsRequest,
@@ -91,18 +225,29 @@ impl NodeService {
         stats(&*self.storage, &request.volume_id, request.volume_path.as_ref(), self.limit).await
     }
 
-    /// Returns what is wrong with a volume, its mounts and its disk. Changes nothing.
+    /// Reports the problems of a volume, its mounts and its disk. Changes nothing.
     pub async fn health(&self, request: NodeGetVolumeHealthRequest) -> VolumeHealth {
         let health_statuses = volume_health(&*self.storage, &request, self.limit).await;
         VolumeHealth { volume_id: request.volume_id, health_statuses }
     }
 
-    /// Takes a volume away from a pod, and removes the mount point if it is empty.
+    /// Unmounts a volume from a pod, and removes the mount point.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the mount is in use, DEADLINE_EXCEEDED if the unmount hangs, and INTERNAL if
+    /// files exist under the mount point.
     pub async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {
         unpublish(request.target_path.as_ref(), self.limit)
     }
 
-    /// Unmounts and releases a volume. Fails while anything on the node has its disk mounted.
+    /// Unmounts and releases a volume.
+    ///
+    /// # Errors
+    ///
+    /// FAILED_PRECONDITION or UNAVAILABLE while anything on the node uses the volume's disk, and
+    /// DEADLINE_EXCEEDED if the unmount hangs. Also the errors of [`Storage::find`] and
+    /// [`Storage::release`].
     pub async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), Status> {
         let path = request.staging_target_path.as_ref();
         unstage(&*self.storage, &request.volume_id, path, self.limit).await

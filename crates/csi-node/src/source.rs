@@ -11,7 +11,7 @@ use crate::error::At;
 use crate::kernel::device::{Device, wait_until};
 use crate::kernel::serial;
 
-/// Where a volume is on this node. A [`Disk`] converts into it.
+/// Where a volume is on this node. Convert a [`Disk`] to a `Source` with `into()`.
 pub struct Source {
     pub(crate) kind: Kind<Disk>,
     pub(crate) options: Vec<String>,
@@ -20,43 +20,51 @@ pub struct Source {
 impl Source {
     /// An existing directory, which pods get through a bind mount.
     ///
-    /// It must not be a mount point on the host: the kubelet would never unstage it.
+    /// The directory must not be a mount point on the host, because the kubelet would never unstage
+    /// it. It has no size limit, and its stats describe the whole filesystem.
+    ///
+    /// The allowed mount options are `ro`, `nodev`, `noexec`, `nosuid`, `nosymfollow`, the options
+    /// for access times, and their opposites. The service refuses other options.
     pub fn directory(path: impl Into<PathBuf>) -> Self {
         Self { kind: Kind::Directory(path.into()), options: Vec::new() }
     }
 
-    /// What `mount -t FS_TYPE FROM` mounts, such as `nfs` and `server:/export`.
+    /// A filesystem that `mount -t FS_TYPE FROM` mounts, such as `nfs` and `server:/export`.
     ///
-    /// An existing mount is recognised by its type. So [`Storage::find`](crate::Storage::find) may
-    /// leave `from` empty if only [`Storage::attach`](crate::Storage::attach) knows it.
+    /// Each volume needs its own export or subdirectory, because the kubelet does not unstage a
+    /// filesystem that the host has mounted twice. All mount options are passed on.
+    ///
+    /// The service recognizes an existing mount by its type. So
+    /// [`Storage::find`](crate::Storage::find) may leave `from` empty if only
+    /// [`Storage::attach`](crate::Storage::attach) knows the address.
     pub fn mount(fs_type: impl Into<String>, from: impl Into<String>) -> Self {
         let kind = Kind::Share { fs_type: fs_type.into(), from: from.into() };
         Self { kind, options: Vec::new() }
     }
 
-    /// Adds mount options. Those of the volume come after them, and so take precedence.
+    /// Adds mount options. The options of the volume come after them, and so take precedence.
     #[must_use]
     pub fn options(mut self, options: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.extend(options.into_iter().map(Into::into));
         self
     }
 
-    /// The disk, if it is one.
+    /// Returns the disk, if the source is a disk.
     pub fn as_disk(&self) -> Option<&Disk> {
         if let Kind::Disk(disk) = &self.kind { Some(disk) } else { None }
     }
 
-    /// The path of the directory, if it is one.
+    /// Returns the path, if the source is a [directory](Self::directory).
     pub fn as_directory(&self) -> Option<&Path> {
         if let Kind::Directory(path) = &self.kind { Some(path) } else { None }
     }
 
-    /// The arguments of [`mount`](Self::mount), if it was made with that.
+    /// Returns the filesystem type and the address, if the source is a [mount](Self::mount).
     pub fn as_mount(&self) -> Option<(&str, &str)> {
         if let Kind::Share { fs_type, from } = &self.kind { Some((fs_type, from)) } else { None }
     }
 
-    /// What [`options`](Self::options) has added.
+    /// Returns the mount options that [`options`](Self::options) has added.
     pub fn mount_options(&self) -> &[String] {
         &self.options
     }
@@ -96,35 +104,39 @@ enum Address {
 }
 
 impl Disk {
-    /// The device at a path, which may be a link. Staging waits some seconds for it to appear.
+    /// The device at `path`, which may be a symbolic link. Staging waits a few seconds for the
+    /// device to appear.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { address: Address::Path(path.into()), serial: None, is_local: false }
     }
 
-    /// Refuses a device without this serial number or WWID. Links in `/dev` can be stale, so a
-    /// disk is never formatted without it.
+    /// Makes the service refuse a device that does not have this serial number or WWID. Links in
+    /// `/dev` can be stale, so the service never formats a disk without this check.
     ///
-    /// It is compared with `serial`, `wwid`, `vpd_pg80` and `dm/uuid` in sysfs. A multipath device
-    /// has the WWID of its disk, and a loop device the name of its file, without the directory.
+    /// The service compares the value with `serial`, `wwid`, `vpd_pg80` and `dm/uuid` in sysfs. For
+    /// a multipath device, give the WWID of its disk. For a loop device, give the name of its file,
+    /// without the directory.
     #[must_use]
     pub fn serial(mut self, serial: impl Into<String>) -> Self {
         self.serial = Some(serial.into());
         self
     }
 
-    /// Says that no other node can reach the disk, so that access modes such as ReadWriteMany are safe.
+    /// Declares that no other node can reach the disk, so that access modes such as ReadWriteMany
+    /// are safe.
     #[must_use]
     pub fn local(mut self) -> Self {
         self.is_local = true;
         self
     }
 
-    /// The argument of [`at`](Self::at). `None` for a disk that was made from an open file.
+    /// Returns the argument of [`at`](Self::at), or `None` for a disk that was created from an open
+    /// file.
     pub fn path(&self) -> Option<&Path> {
         if let Address::Path(path) = &self.address { Some(path) } else { None }
     }
 
-    /// The argument of [`serial`](Self::serial).
+    /// Returns the argument of [`serial`](Self::serial).
     pub fn serial_number(&self) -> Option<&str> {
         self.serial.as_deref()
     }
@@ -160,8 +172,8 @@ impl Disk {
     }
 }
 
-/// A device that the driver has opened for reading. It stays open until the step ends, which keeps
-/// a device that the kernel removes after its last use.
+/// Uses a device that the driver has opened for reading. The file stays open until the step ends.
+/// This preserves a device that the kernel removes after its last use.
 impl From<File> for Disk {
     fn from(file: File) -> Self {
         Self { address: Address::Open(file), serial: None, is_local: false }

@@ -7,47 +7,85 @@ use csi_identity::proto::csi::v1::CapacityRange;
 use tonic::Status;
 
 use crate::source::Source;
-use crate::volume::Volume;
+use crate::volume::NodeVolume;
 
 /// The storage of a driver, as one node sees it.
 ///
-/// Only [`find`](Self::find) is required. All methods may block, and have to be idempotent.
+/// Only [`find`](Self::find) is required. All methods may block, and must be idempotent. The
+/// service has no timeout for these methods, so give your network requests a timeout.
 #[tonic::async_trait]
 pub trait Storage: Send + Sync + 'static {
-    /// Says where a volume is on this node, or `None` if it is not attached. Changes nothing.
+    /// Returns where a volume is on this node, or `None` if the volume is not attached. Must not
+    /// change anything.
     ///
-    /// It gets only the ID, because NodeUnstageVolume has nothing else. It has to work after a
-    /// restart of the driver.
+    /// The method gets only the ID, because NodeUnstageVolume has nothing else, and it must work
+    /// after a restart of the driver. If the ID is not enough, let [`attach`](Self::attach) store
+    /// the rest in a file. The method may return the path at which a disk will appear.
+    ///
+    /// # Errors
+    ///
+    /// NOT_FOUND if the volume does not exist. Unstaging treats this like `None`, and succeeds.
+    ///
+    /// UNAVAILABLE if the storage cannot tell at the moment. After any error other than NOT_FOUND,
+    /// unstaging fails and does not call [`release`](Self::release).
     async fn find(&self, volume_id: &str) -> Result<Option<Source>, Status>;
 
-    /// Brings a volume to this node, for example with a login to an array. By default, it is where
-    /// [`find`](Self::find) says.
+    /// Makes a volume available on this node, for example by logging in to an array. The default
+    /// returns the result of [`find`](Self::find).
     ///
-    /// Called to stage a volume, and again when a pod needs one whose mount is gone or broken. After
-    /// a failure, leave nothing behind, or answer UNAVAILABLE so that the kubelet unstages it.
-    async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
+    /// The service calls this method to stage a volume, and again if a pod needs a volume whose
+    /// mount is missing or broken.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the error is transient, or if the attempt may have left something on the
+    /// node. The kubelet then unstages the volume when no pod needs it any more.
+    ///
+    /// Return a final code, such as NOT_FOUND or INVALID_ARGUMENT, only if nothing is left. The
+    /// kubelet does not clean up after such a code.
+    async fn attach(&self, volume: &NodeVolume) -> Result<Source, Status> {
         let source = self.find(&volume.id).await?;
         source.ok_or_else(|| Status::unavailable(format!("{} is not on this node", volume.id)))
     }
 
-    /// Undoes [`attach`](Self::attach). Called after the disk is unmounted in all containers.
+    /// Undoes [`attach`](Self::attach). The service calls it after the disk is unmounted in all
+    /// containers.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the volume may still be attached. Any error fails NodeUnstageVolume, and the
+    /// kubelet retries. Return `Ok` if the volume is already released or does not exist.
     async fn release(&self, _volume_id: &str) -> Result<(), Status> {
         Ok(())
     }
 
-    /// Like [`release`](Self::release), which it calls by default, for a driver that needs the device.
+    /// Replaces [`release`](Self::release) for a driver that needs the device. The default calls
+    /// `release`.
     ///
-    /// `device` is the disk that [`find`](Self::find) names, or else the one whose file system was
-    /// staged. It is `None` without such a disk, as for a raw block volume or after a stage that
-    /// has failed, and if the disk is dead or its name may belong to another one by now.
+    /// `device` is the disk that [`find`](Self::find) returns, or else the disk whose filesystem
+    /// was staged. It is `None` if there is no such disk, for example for a detached raw block
+    /// volume or after staging has failed. It is also `None` if the disk is dead, or if its name
+    /// may now belong to another disk.
+    ///
+    /// # Errors
+    ///
+    /// The same as for `release`.
     async fn release_device(&self, volume_id: &str, _device: Option<&Path>) -> Result<(), Status> {
         self.release(volume_id).await
     }
 
-    /// Makes a volume larger, or lets the node see that it is, and returns its new size in bytes.
+    /// Grows a volume, or makes its new size visible on the node, and returns that size in bytes.
     ///
-    /// The service then waits until the disk has that size, and grows its file system. By default,
-    /// the Controller service has done the rest.
+    /// The service then waits until the disk has this size, and grows the filesystem. The default
+    /// assumes that the Controller service has grown the volume.
+    ///
+    /// # Errors
+    ///
+    /// NOT_FOUND if the volume is not on this node, OUT_OF_RANGE for a size that the storage does
+    /// not support, and RESOURCE_EXHAUSTED if free space is lacking.
+    ///
+    /// The kubelet starts no pod with the volume until the expansion succeeds. To let pods start
+    /// with the old size, return FAILED_PRECONDITION.
     async fn expand(&self, volume_id: &str, range: CapacityRange) -> Result<u64, Status> {
         match self.find(volume_id).await? {
             Some(_) => Ok(range.required_bytes.max(0).cast_unsigned()),
@@ -55,47 +93,91 @@ pub trait Storage: Send + Sync + 'static {
         }
     }
 
-    /// What the driver knows to be wrong with the storage of a volume, for NodeGetVolumeHealth. Answer
-    /// from memory. The service looks at the mounts and the disk itself.
+    /// Returns a known problem with the storage of a volume, for NodeGetVolumeHealth.
+    ///
+    /// Return a value from memory. The service checks the mounts and the disk itself.
     async fn fault(&self, _volume_id: &str) -> Option<Fault> {
         None
     }
 
-    /// Reads whether a disk ever had data, not from a cache. By default all had.
-    async fn record(&self, _volume: &Volume) -> Result<Record, Status> {
+    /// Reads whether a disk ever had data. Do not use a cache. The default is [`Record::Used`], so
+    /// no disk is formatted.
+    ///
+    /// # Errors
+    ///
+    /// Any error if the record cannot be read; never guess. The service formats nothing, and
+    /// returns UNAVAILABLE.
+    async fn record(&self, _volume: &NodeVolume) -> Result<Record, Status> {
         Ok(Record::Used)
     }
 
-    /// Stores the record of a disk. When this returns, all nodes have to read the new value, also
-    /// after a power cut. Nothing may replace [`Record::Used`]: if a write can arrive late, make it
-    /// conditional.
-    async fn set_record(&self, _volume: &Volume, _record: Record) -> Result<(), Status> {
-        Err(Status::unimplemented("the driver has Storage::record, but not Storage::set_record"))
+    /// Stores the record of a disk. After this method returns, all nodes must read the new value,
+    /// even after a power cut.
+    ///
+    /// Nothing may ever replace [`Record::Used`]. If a write can arrive late, make it conditional.
+    ///
+    /// # Errors
+    ///
+    /// Any error unless the value is surely stored. The service stops staging, and returns
+    /// UNAVAILABLE.
+    async fn set_record(&self, _volume: &NodeVolume, _record: Record) -> Result<(), Status> {
+        Err(Status::unimplemented(
+            "the driver implements Storage::record, but not Storage::set_record",
+        ))
     }
 
-    /// Further arguments of `mkfs` for a blank disk, such as `-i` and `4096`. They come after the
-    /// service's own, and before the device.
-    async fn mkfs_options(&self, _volume: &Volume) -> Result<Vec<String>, Status> {
+    /// Returns extra arguments of `mkfs` for a blank disk, such as `-i` and `4096`.
+    ///
+    /// They come after the service's own arguments, and before the device. The kernels of all nodes
+    /// must support the features that `mkfs` enables, including the defaults of the driver's image.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_ARGUMENT if a parameter of the volume is wrong. The service formats nothing, and
+    /// returns the error.
+    async fn mkfs_options(&self, _volume: &NodeVolume) -> Result<Vec<String>, Status> {
         Ok(Vec::new())
     }
 }
 
-/// Whether a disk ever had data. The driver stores this outside the disk, such as in a label.
+/// Whether a disk ever had data. The driver stores this record outside the disk, for example in a
+/// label.
 ///
-/// Reading a disk cannot prove that it is new: a full one reads as zeros while its backend is half up.
+/// Reading a disk cannot prove that it is new: a disk with data can read as zeros while its backend
+/// is only partly available.
+///
+/// The service formats a disk only if its [serial number](crate::Disk::serial) matches, nothing on
+/// the node uses it, and every read succeeds.
+///
+/// If an event says `is recorded as blank, but DEVICE has ...`, inspect the disk. Set the record to
+/// `Used` to mount the existing content, or erase the disk to have it formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Record {
-    /// CreateVolume has made it, without a source. It is formatted if it starts and ends with zeros.
+    /// CreateVolume has created the disk without a source. The service formats the disk if its
+    /// first and last MiB are zeros, and `wipefs` finds no signature.
     Blank,
-    /// It was blank, and may have the rest of an interrupted `mkfs`. No pod has had it.
-    Formatting,
-    /// It may have data, and is never formatted. Right for copies, and for disks without a record.
-    Used,
-    /// The driver has no place for a record. The disk is formatted if its serial number matches, all
-    /// samples of it read as zeros, and it has no signature. `set_record` is not called.
+    /// The disk was blank, and may have the remains of an interrupted `mkfs`. No pod has used it.
     ///
-    /// This erases a full disk whose backend answers with zeros for a while. Answer `Used` where you
-    /// know better, such as for copies.
+    /// The service sets this record before `mkfs`. It formats the disk again, unless the disk has a
+    /// foreign signature or a filesystem that was in use. Use it as the first record if new disks
+    /// do not read as zeros, as with encrypted disks.
+    Formatting,
+    /// The disk may have data, and is never formatted. The service sets this record before the
+    /// first mount or raw use. Also return it for clones, restores and disks without a record.
+    Used,
+    /// The driver cannot store a record, so the service formats a disk that looks blank. The
+    /// service does not call `set_record`.
+    ///
+    /// A disk looks blank if it has no signature, and only zeros in its first and last MiB and in
+    /// samples between them. Only NodeStageVolume formats the disk. NodePublishVolume never does,
+    /// even if it stages the volume again.
+    ///
+    /// - **This can destroy data.** A disk with data is erased if its backend temporarily returns
+    ///   zeros, as a partly available thin pool can. Return `Used` whenever you know better, for
+    ///   example for a clone or restore.
+    /// - After an interrupted or failed `mkfs`, the disk is not blank and does not mount. Erase the
+    ///   disk, or replace its PVC.
+    /// - If two nodes stage one blank disk at the same time, both format it.
     Unknown,
 }

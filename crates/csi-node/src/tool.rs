@@ -31,15 +31,21 @@ pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// How often a running tool is looked at.
 const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
-/// Runs a command without input, and returns what it printed, trimmed.
+/// Runs a command without input, and returns its trimmed standard output.
 ///
-/// A failure has the command's message, but not its arguments. A command that does nothing for a
-/// minute is killed with its children, and the error is DEADLINE_EXCEEDED. Retrying counts as
-/// activity, so give such a command a timeout.
+/// A command that neither computes nor completes any I/O for a minute is killed with its children.
+/// Retrying is activity too, so give a command that retries forever a [time
+/// limit](Tool::time_limit).
 ///
-/// If the driver ends, the kernel kills the command, but not the command's own children. So the command
-/// may leave a daemon, such as a FUSE server. What the daemon prints later is dropped, and if the driver
-/// is process 1, the daemon is reaped when it ends.
+/// If the driver terminates, the kernel kills the command, but not the command's own children. So
+/// the command may leave a daemon running, such as a FUSE server. The daemon's later output is
+/// discarded. If the driver is process 1, it reaps the daemon when the daemon terminates.
+///
+/// # Errors
+///
+/// DEADLINE_EXCEEDED if the command hung and was killed. RESOURCE_EXHAUSTED if the command reports
+/// a full disk, and INTERNAL for other failures. The message has the command's standard error, but
+/// not its arguments. If the command cannot start, the code comes from [`At`].
 pub fn run(command: &mut Command) -> Result<String, Status> {
     Tool::new(command).run()
 }
@@ -63,29 +69,37 @@ pub struct Tool<'a> {
 }
 
 impl<'a> Tool<'a> {
-    /// A command without input, which is killed after a minute without activity.
+    /// Prepares a command without input, which is killed after a minute without activity.
     pub fn new(command: &'a mut Command) -> Self {
         Self { command, input: None, limit: Limit::Idle(TIME_LIMIT) }
     }
 
-    /// Gives it these bytes as its standard input, such as a key. They are written to no disk.
+    /// Passes these bytes, such as a key, as standard input. They are not written to any disk.
     pub fn input(self, bytes: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { input: Some(bytes.as_ref()), ..self }
     }
 
-    /// Kills it so long after its start, whether it is active or not.
+    /// Kills the command after this time, even if the command is active.
     pub fn time_limit(self, limit: Duration) -> Self {
         Self { limit: Limit::Total(limit), ..self }
     }
 
-    /// Returns what it printed, trimmed. Fails unless its exit code is 0.
+    /// Runs the command, and returns its trimmed standard output.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`run`] unless the exit code is 0.
     pub fn run(self) -> Result<String, Status> {
         let output = output_with(self.command, self.input, self.limit, None)?;
         printed(self.command, &output)
     }
 
-    /// Returns its exit code and all that it printed. Fails only if it cannot start, or was killed for
-    /// its time limit.
+    /// Runs the command, and returns its exit code and all its output.
+    ///
+    /// # Errors
+    ///
+    /// DEADLINE_EXCEEDED if the command was killed after its time limit. If the command cannot
+    /// start, the code comes from [`At`]. An exit code other than 0 is not an error.
     pub fn output(self) -> Result<Output, Status> {
         output_with(self.command, self.input, self.limit, None)
     }

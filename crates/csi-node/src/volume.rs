@@ -14,22 +14,25 @@ use crate::mount::options::Options;
 /// The kubelet adds this to the context of a volume that is written in the pod. It stages none of them.
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 
-/// A volume that is being staged.
+/// A volume that the kubelet wants to stage.
 ///
-/// For a unit test, build one with [`new`](Self::new), or from a `NodeStageVolumeRequest`.
+/// For a unit test, create a value with [`new`](Self::new), or from a `NodeStageVolumeRequest`.
+///
+/// The former name `csi_node::Volume` still works, but collides with `csi_volumes::Volume`.
 #[non_exhaustive]
-pub struct Volume {
+pub struct NodeVolume {
     /// The ID that CreateVolume returned.
     pub id: String,
     /// The context that CreateVolume returned.
     pub context: HashMap<String, String>,
     /// The context that ControllerPublishVolume returned.
     pub publish_context: HashMap<String, String>,
-    /// The secrets of NodeStageVolume, or of NodePublishVolume if that has to stage it again.
+    /// The secrets of NodeStageVolume. If NodePublishVolume stages the volume again, these are the
+    /// secrets of NodePublishVolume.
     pub secrets: HashMap<String, String>,
-    /// Whether pods get the device, and not a file system.
+    /// Whether pods get the raw device instead of a filesystem.
     pub is_block: bool,
-    /// Whether its access mode or mount options let no pod write.
+    /// Whether the access mode or the mount options forbid writing.
     pub is_read_only: bool,
     pub(crate) staging_path: PathBuf,
     pub(crate) mode: Mode,
@@ -39,8 +42,8 @@ pub struct Volume {
     pub(crate) options: Options,
 }
 
-impl Volume {
-    /// A volume with a file system that one node writes to. Set the public fields as needed.
+impl NodeVolume {
+    /// Creates a volume with a filesystem that one node writes to. Set the public fields as needed.
     pub fn new(id: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -57,22 +60,22 @@ impl Volume {
         }
     }
 
-    /// The file system that its PersistentVolume names, if any.
+    /// Returns the `fsType` of the PV, if it has one.
     pub fn fs_type(&self) -> Option<&str> {
         Some(&*self.fs_type).filter(|name| !name.is_empty())
     }
 
-    /// How many nodes and pods read and write.
+    /// Returns the access mode.
     pub fn access_mode(&self) -> Mode {
         self.mode
     }
 
-    /// Its mount options, one in each entry. They can have passwords.
+    /// Returns the mount options, one in each entry. They can contain passwords.
     pub fn mount_options(&self) -> Vec<&str> {
         self.options.iter().map(|option| option.text()).collect()
     }
 
-    /// Where the service mounts it.
+    /// Returns the path at which the service mounts the volume.
     pub fn staging_path(&self) -> &Path {
         &self.staging_path
     }
@@ -87,7 +90,7 @@ impl Volume {
         if request.staging_target_path.is_empty() {
             // The kubelet marks an inline volume only for drivers with `podInfoOnMount`.
             let reason = match request.volume_context.get(EPHEMERAL).map(String::as_str) {
-                Some("true") => "inline volumes are not supported; use a claim",
+                Some("true") => "inline volumes are not supported; use a PVC",
                 _ => {
                     "staging_target_path is missing; the driver needs STAGE_UNSTAGE_VOLUME, and \
                      inline volumes are not supported"
@@ -120,7 +123,7 @@ impl Volume {
     }
 }
 
-impl TryFrom<NodeStageVolumeRequest> for Volume {
+impl TryFrom<NodeStageVolumeRequest> for NodeVolume {
     type Error = Status;
 
     fn try_from(request: NodeStageVolumeRequest) -> Result<Self, Status> {
@@ -129,9 +132,9 @@ impl TryFrom<NodeStageVolumeRequest> for Volume {
 }
 
 /// Contexts and mount options can have secrets too.
-impl fmt::Debug for Volume {
+impl fmt::Debug for NodeVolume {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Volume").field("id", &self.id).finish_non_exhaustive()
+        formatter.debug_struct("NodeVolume").field("id", &self.id).finish_non_exhaustive()
     }
 }
 

@@ -48,7 +48,7 @@ async fn a_failed_file_system_is_mounted_again_when_its_pods_are_gone() {
         node.start_pod("old").await;
         node.sh(fault);
         assert_fails(node.publish("new", false).await, Code::Unavailable, &node.text("old"));
-        assert_fails(node.stage().await, Code::Unavailable, "the file system has");
+        assert_fails(node.stage().await, Code::Unavailable, "the filesystem has");
         assert_eq!(node.mounts(), ["staging", "old"].map(Path::new));
         node.unpublish("old").await.unwrap();
         node.publish("new", false).await.unwrap();

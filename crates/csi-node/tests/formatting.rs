@@ -64,7 +64,7 @@ async fn a_stale_record_does_not_cost_the_data() {
             assert_fails(
                 node.stage().await,
                 Code::FailedPrecondition,
-                "file system that was in use",
+                "filesystem that was in use",
             );
         }
         node.storage.records.lock().push(Record::Used);
@@ -127,7 +127,7 @@ async fn another_disk_is_not_formatted() {
     node.plug("other");
     assert_fails(node.stage().await, Code::FailedPrecondition, r#""image", got ["other"]"#);
     node.storage.source = |dir| Disk::at(dir.join("disk")).into();
-    assert_fails(node.stage().await, Code::FailedPrecondition, "names no serial number");
+    assert_fails(node.stage().await, Code::FailedPrecondition, "provides no serial number");
     node.sh("ln -sf image disk");
     assert_fails(node.stage().await, Code::FailedPrecondition, "is not a block device");
     assert_eq!(node.sh("stat --format=%b image other"), "0\n0");

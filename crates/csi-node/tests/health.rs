@@ -12,7 +12,7 @@ async fn a_file_system_that_has_failed_is_an_entry() {
         assert_eq!(node.health("pod").await, [""; 0]);
         node.sh(fault);
         let entries = node.health("pod").await;
-        assert!(entries.len() == 1 && entries[0].contains("the file system has"), "{entries:?}");
+        assert!(entries.len() == 1 && entries[0].contains("the filesystem has"), "{entries:?}");
         assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
     }
 }

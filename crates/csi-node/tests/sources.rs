@@ -58,12 +58,12 @@ async fn a_mount_that_does_not_answer_costs_one_thread() {
     node.start_pod("pod").await;
     node.sh("kill -STOP $(cat pid)");
     for _ in 0..200 {
-        assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not answered for 3s");
+        assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not responded for 3s");
     }
     assert!(node.health("pod").await[0].starts_with("NotAnswering: "));
     // Other tests have some too.
     assert!(fs::read_dir("/proc/self/task").unwrap().count() < 100);
-    assert_fails(node.publish("new", false).await, Code::DeadlineExceeded, "has not answered");
+    assert_fails(node.publish("new", false).await, Code::DeadlineExceeded, "has not responded");
     Node::filled("ext4").await.assert_intact().await;
     node.end_pod("pod").await;
     assert!(node.mounts().is_empty());
@@ -127,7 +127,7 @@ async fn an_inline_volume_is_refused_as_such() {
         ..Default::default()
     };
     let error = node.service().publish(request).await.unwrap_err();
-    assert_eq!(error.message(), "inline volumes are not supported; use a claim");
+    assert_eq!(error.message(), "inline volumes are not supported; use a PVC");
 }
 
 #[tokio::test]
@@ -172,4 +172,11 @@ fn a_driver_can_test_its_storage_without_a_node() {
     let disk = source.as_disk().unwrap();
     assert_eq!((disk.path(), disk.serial_number()), (Some(Path::new("/dev/sda")), Some("1")));
     assert_eq!(Source::mount("nfs", "nas:/a").as_mount(), Some(("nfs", "nas:/a")));
+}
+
+#[test]
+fn only_a_directory_source_has_a_directory() {
+    assert_eq!(Source::directory("/share/a").as_directory(), Some(Path::new("/share/a")));
+    assert_eq!(Source::mount("nfs", "/share/a").as_directory(), None);
+    assert_eq!(Source::from(Disk::at("/dev/sda")).as_directory(), None);
 }

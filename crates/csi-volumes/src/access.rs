@@ -8,13 +8,13 @@ use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Access {
-    /// How many nodes and pods read and write.
+    /// The access mode.
     pub mode: Mode,
-    /// Whether pods get the device, and not a file system.
+    /// Whether pods get the raw device instead of a filesystem.
     pub is_block: bool,
-    /// The file system of a disk, in lower case. `None` for a raw block volume or a directory.
+    /// The filesystem of a disk, in lower case. `None` for a raw block volume or a directory.
     pub fs_type: Option<String>,
-    /// The mount options of the StorageClass. They can have passwords.
+    /// The mount options of the StorageClass. They can contain passwords.
     pub mount_options: Vec<String>,
 }
 
@@ -25,7 +25,7 @@ impl Access {
         matches!(self.mode, MultiNodeReaderOnly | MultiNodeSingleWriter | MultiNodeMultiWriter)
     }
 
-    /// Whether the access mode lets no pod write.
+    /// Whether the access mode forbids writing.
     pub fn is_read_only(&self) -> bool {
         matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
     }

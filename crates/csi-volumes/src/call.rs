@@ -16,11 +16,11 @@ const LONGEST: Duration = Duration::from_secs(120);
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// What comes with each call. `Call::default()` is one for a unit test.
+/// The secrets and the deadline of a call. Use `Call::default()` in a unit test.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Call {
-    /// The secret that the class names for this kind of call. Do not log it.
+    /// The content of the Secret that the class references for this kind of call. Do not log it.
     pub secrets: HashMap<String, String>,
     /// In an attach, the `volumeAttributes` of the PV. Otherwise empty.
     pub volume_context: HashMap<String, String>,
@@ -37,7 +37,8 @@ struct Sections {
 }
 
 impl Call {
-    /// When the caller gives up: after its `grpc-timeout`, or after two minutes. It retries later.
+    /// Returns when the caller gives up: after its `grpc-timeout`, and at the latest after two
+    /// minutes. The caller retries later.
     pub fn deadline(&self) -> std::time::Instant {
         (self.start + self.timeout).into_std()
     }
@@ -47,8 +48,9 @@ impl Call {
         self.timeout.saturating_sub(self.start.elapsed())
     }
 
-    /// Runs work that may take long or must not be interrupted, such as a copy. Meanwhile the service
-    /// does not cancel the method, does not report it as stuck, and keeps the volume locked.
+    /// Runs work that may take long or must not be interrupted, such as copying data. During this
+    /// work, the service does not cancel the method or report it as stuck, and the volume stays
+    /// locked.
     ///
     /// The driver can still be killed.
     pub async fn uninterrupted<T>(&self, work: impl Future<Output = T>) -> T {

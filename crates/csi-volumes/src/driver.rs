@@ -8,73 +8,112 @@ use tonic::Status;
 
 use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 
-/// The volumes of a driver. Methods may block, and only one at a time changes a volume.
+/// The volumes of a driver. Methods may block, and only one method at a time changes a volume.
 ///
-/// The service cancels a lookup that is still waiting at the [deadline](Call::deadline) of its call.
-/// It cancels a method that changes something only for [`Remote`](crate::Remote) storage.
+/// The service cancels a lookup that is still waiting at the [deadline](Call::deadline) of its
+/// call. It cancels a method that changes something only if the storage is
+/// [`Remote`](crate::Remote).
 ///
 /// # Interrupted calls
 ///
-/// A driver can be killed at any line, and the call is then retried. If
-/// [`find_volume`](Self::find_volume) shows a [finished](Volume::finished) volume, a pod gets it as
-/// it is. So if the driver creates a volume in several steps, it has to do one of these:
+/// A driver can be killed at any line, and Kubernetes then retries the call. If
+/// [`find_volume`](Self::find_volume) returns a [finished](Volume::finished) volume, a pod gets
+/// that volume as it is. So a driver that creates a volume in several steps must use one of these
+/// techniques:
 ///
-/// - Work under a name that `find_volume` does not look at, and rename the volume when it is complete
-///   and synced. The next attempt starts by removing the rest of the last.
-/// - Let `find_volume` return [`Volume::unfinished`] until a last step marks it as complete. The
-///   service then calls the creating method again with [`NewVolume::unfinished`], and hides the volume
-///   from all other calls except DeleteVolume.
+/// - Work under a temporary name that `find_volume` does not report as finished, and rename the
+///   volume when it is complete and synced. Each attempt first removes what the previous attempt
+///   has left.
+/// - Let `find_volume` return [`Volume::unfinished`] until a last step marks the volume as
+///   complete. The service then calls the creating method again with [`NewVolume::unfinished`], and
+///   hides the volume from all other calls except DeleteVolume.
 ///
-/// If the backend does the work by itself, return [`Volume::pending`] until it is done. The same rules
-/// hold for snapshots.
+/// If the backend does the work by itself, return [`Volume::pending`] until the work is done. The
+/// same rules apply to snapshots.
+///
+/// If the creating method creates a second volume instead of continuing, the service deletes one of
+/// the two volumes and logs a warning. It waits for the remaining volume, and replaces it if it is
+/// still unfinished after 5 minutes. Each replacement gets twice as long.
+///
+/// Outside a container, child processes survive a killed driver and may still run during the retry.
+/// Start them with `csi_node::run` or `setpriv --pdeathsig KILL` to prevent that.
+///
+/// # Errors
+///
+/// The gRPC code tells Kubernetes whether a volume may have been created:
+///
+/// | code | use it for | what Kubernetes does |
+/// |---|---|---|
+/// | UNAVAILABLE, ABORTED, DEADLINE_EXCEEDED, CANCELLED | a transient error, or an unknown outcome | retries, even if the PVC is deleted |
+/// | RESOURCE_EXHAUSTED | lack of free space or quota | lets the scheduler choose another node |
+/// | any other code | a final error | retries, but assumes that nothing was created |
+///
+/// If a creating method returns a code of the last two rows, the service looks the volume or
+/// snapshot up again, and deletes it if it is unfinished. The service also deletes a new volume
+/// whose attributes the driver refuses. If something is left, or if a lookup fails, the service
+/// returns UNAVAILABLE instead of your code. Only INVALID_ARGUMENT and FAILED_PRECONDITION from the
+/// first lookup of a name are returned unchanged. A panic becomes UNAVAILABLE.
+///
+/// The `?` operator turns a missing file into NOT_FOUND, without the file's name. `csi_node::At`
+/// adds the name, and returns RESOURCE_EXHAUSTED for a full disk.
 #[tonic::async_trait]
 pub trait Volumes: Send + Sync + 'static {
     /// The parameters of a StorageClass: a struct, or `()` if there are none.
     ///
-    /// Texts become numbers, booleans and enums as the fields need them. A key that is not a field is
-    /// refused, except `fstype` and those that begin with `csi.storage.k8s.io/`. A map, or a struct with
-    /// `#[serde(flatten)]`, gets all keys unchecked; flattened fields have to be texts.
+    /// The service converts strings to the numbers, booleans and enums of the fields. It refuses a
+    /// key that is not a field, except `fstype` for disks and keys that begin with
+    /// `csi.storage.k8s.io/`. A map, or a struct with `#[serde(flatten)]`, gets all keys unchecked.
+    /// Flattened fields must be strings.
     type Parameters: DeserializeOwned + Send + Sync;
 
-    /// Returns the volume with this ID, or `None` if it does not exist. Changes nothing.
+    /// Returns the volume with this ID, or `None` if it does not exist. Must not change anything.
     ///
-    /// Return `None` only if you are sure: DeleteVolume then succeeds. An ID can be any text.
+    /// Return `None` only if you are sure, because DeleteVolume then succeeds. An ID can be any
+    /// string. Return the same facts as `create_volume`, also after a restart. The service needs
+    /// the size and the [origin](Volume::origin) to refuse a conflicting request for an existing
+    /// name.
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the backend cannot tell now. Return a damaged volume as
+    /// UNAVAILABLE if the backend cannot tell at the moment. Return a damaged volume as
     /// [finished](Volume::finished), so that users can still detach and delete it.
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status>;
 
     /// Creates an empty volume, or continues with [`NewVolume::unfinished`].
     ///
-    /// Do not wait for a backend that creates in the background; return [`Volume::pending`].
+    /// If the backend creates volumes in the background, do not wait. Return [`Volume::pending`].
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the outcome is unknown, RESOURCE_EXHAUSTED without free space or quota, and
-    /// ALREADY_EXISTS if the backend refuses a used [token](NewVolume::idempotency_token). After a final
-    /// error, the service deletes an unfinished volume.
+    /// - UNAVAILABLE if the outcome is unknown.
+    /// - RESOURCE_EXHAUSTED if free space or quota is lacking.
+    /// - INVALID_ARGUMENT if the backend refuses a parameter.
+    /// - ALREADY_EXISTS if the backend refuses a used [token](NewVolume::idempotency_token).
+    ///
+    /// After a [final error](Volumes#errors), the service deletes an unfinished volume.
     async fn create_volume(
         &self,
         new: &NewVolume<Self::Parameters>,
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// Deletes a volume, finished or not.
+    /// Deletes a volume, whether it is finished or not.
     ///
-    /// Called unless [`find_volume`](Self::find_volume) returns `None`, so remove last what that method
-    /// looks at.
+    /// The service skips this method if [`find_volume`](Self::find_volume) returns `None`. So the
+    /// last step must be the one that hides the volume from `find_volume`.
     ///
     /// # Errors
     ///
-    /// FAILED_PRECONDITION if the volume is in use. The service checks that only with [`Attachment`].
+    /// FAILED_PRECONDITION if the volume is in use. Kubernetes may delete the volume of a killed
+    /// pod before the volume is unmounted, and the service detects that only with [`Attachment`].
+    ///
+    /// UNAVAILABLE if the outcome is unknown.
     async fn delete_volume(&self, id: &str, call: &Call) -> Result<(), Status>;
 
-    /// The ID that the volume with this name has, or will have. By default it is the name.
+    /// Returns the ID that the volume with this name has, or will have. The default is the name.
     ///
-    /// If the backend chooses IDs, store the name with the volume and search for it here. `None` means
-    /// that the volume does not exist yet.
+    /// If the backend chooses IDs, store the name with the volume and search for the name here.
+    /// Return `None` if the volume does not exist yet.
     ///
     /// # Errors
     ///
@@ -83,8 +122,11 @@ pub trait Volumes: Send + Sync + 'static {
         Ok(Some(name.to_owned()))
     }
 
-    /// Replaces [`volume_id`](Self::volume_id) if the ID or the search depends on the parameters or the
-    /// topology. The size of a clone or restore is not final yet.
+    /// Replaces [`volume_id`](Self::volume_id) if the ID or the search depends on the parameters or
+    /// the topology.
+    ///
+    /// A retry can have other [`topologies`](NewVolume::topologies), so search all zones if names
+    /// are unique only within a zone. For a clone or restore, `new.size` is not final yet.
     ///
     /// # Errors
     ///
@@ -97,14 +139,21 @@ pub trait Volumes: Send + Sync + 'static {
         self.volume_id(&new.name, call).await
     }
 
-    /// Adds to the [context](Volume::context) of a new volume what the backend does not store, such as
-    /// a parameter for the attach. Kubernetes keeps the context in the PV.
+    /// Returns extra [context](Volume::context) for a new volume. Use it for values that the
+    /// backend does not store, such as a parameter for attaching. Kubernetes keeps the context in
+    /// the PV.
     fn volume_context(&self, _new: &NewVolume<Self::Parameters>) -> HashMap<String, String> {
         HashMap::new()
     }
 
-    /// Refuses, with INVALID_ARGUMENT, a use that the [`Kind`](crate::Kind) allows but that does not
-    /// work, such as a wrong mount option. `volume` is `None` before it is created.
+    /// Checks a use of a volume that the [`Kind`](crate::Kind) allows, for example its mount
+    /// options. `volume` is `None` before the volume is created.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_ARGUMENT to refuse this use. ValidateVolumeCapabilities then does not confirm the
+    /// use, and CreateVolume returns ALREADY_EXISTS if the volume exists. UNAVAILABLE if the check
+    /// cannot run.
     async fn check_access(
         &self,
         _access: &Access,
@@ -118,32 +167,46 @@ pub trait Volumes: Send + Sync + 'static {
 /// Volumes that can grow.
 #[tonic::async_trait]
 pub trait Expansion: Volumes {
-    /// Grows a volume, also one in use, and returns its size in bytes. For a disk, the Node service
-    /// then grows its file system.
+    /// Grows a volume, even if it is in use, and returns its size in bytes. For a disk, the Node
+    /// service then grows the filesystem.
     ///
-    /// `size` is never less than `volume.size`. If the call is repeated, the two are equal, so that you
-    /// can finish what was interrupted. [`Remote`](crate::Remote) storage does not get that call.
+    /// `size` is never less than `volume.size`. In a retry, the two sizes can be equal, so that you
+    /// can finish interrupted work. The service skips such a retry for [`Remote`](crate::Remote)
+    /// storage.
     ///
     /// # Errors
     ///
-    /// OUT_OF_RANGE for a size that the backend cannot give, and RESOURCE_EXHAUSTED without free space.
+    /// OUT_OF_RANGE for a size that the backend does not support, RESOURCE_EXHAUSTED if free space
+    /// is lacking, and UNAVAILABLE if the outcome is unknown.
     async fn expand_volume(&self, volume: &Volume, size: u64, call: &Call) -> Result<u64, Status>;
 }
 
-/// Snapshots of volumes. The methods are like those of [`Volumes`], also for
-/// [interrupted calls](Volumes#interrupted-calls).
+/// Snapshots of volumes. The rules of [`Volumes`] for [interrupted
+/// calls](Volumes#interrupted-calls) and [errors](Volumes#errors) apply here too.
 #[tonic::async_trait]
 pub trait Snapshots: Volumes {
     /// The parameters of a VolumeSnapshotClass: a struct, or `()` if there are none.
     type SnapshotParameters: DeserializeOwned + Send + Sync;
 
-    /// Returns the snapshot with this ID, or `None` if it does not exist. Changes nothing.
+    /// Returns the snapshot with this ID, or `None` if it does not exist. Must not change anything.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the backend cannot tell at the moment. Never return `None` in that case,
+    /// because DeleteSnapshot would succeed.
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
 
-    /// Takes a snapshot of a volume. Do not wait for the backend; return [`Snapshot::pending`] or
+    /// Takes a snapshot of a volume. Do not wait for the backend. Return [`Snapshot::pending`] or
     /// [`Snapshot::uploading`].
     ///
-    /// If a snapshot cannot outlive its volume, refuse to delete the volume with FAILED_PRECONDITION.
+    /// If a snapshot cannot outlive its volume, let [`Volumes::delete_volume`] return
+    /// FAILED_PRECONDITION while the volume has snapshots.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the outcome is unknown, RESOURCE_EXHAUSTED if free space or quota is lacking,
+    /// and ALREADY_EXISTS if the backend refuses a used [token](NewSnapshot::idempotency_token).
+    /// After a final error, the service deletes an unfinished snapshot.
     async fn create_snapshot(
         &self,
         new: &NewSnapshot<Self::SnapshotParameters>,
@@ -151,12 +214,22 @@ pub trait Snapshots: Volumes {
         call: &Call,
     ) -> Result<Snapshot, Status>;
 
-    /// Deletes a snapshot, finished or not.
+    /// Deletes a snapshot, whether it is finished or not.
+    ///
+    /// # Errors
+    ///
+    /// FAILED_PRECONDITION if the snapshot is in use, and UNAVAILABLE if the outcome is unknown.
     async fn delete_snapshot(&self, id: &str, call: &Call) -> Result<(), Status>;
 
-    /// Creates a volume with the content of a snapshot, and `new.size` bytes. The volume must not
-    /// count as finished before all is copied. With [`Expansion`], the service grows a volume that the
-    /// backend has made too small.
+    /// Creates a volume of `new.size` bytes with the content of a snapshot.
+    ///
+    /// Do not report the volume as finished before all data is copied. With [`Expansion`], the
+    /// service grows a volume that the backend has created too small.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`Volumes::create_volume`]. Also NOT_FOUND if the snapshot has just been
+    /// deleted.
     async fn restore_snapshot(
         &self,
         new: &NewVolume<Self::Parameters>,
@@ -164,8 +237,12 @@ pub trait Snapshots: Volumes {
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// The ID that the snapshot with this name has, or will have as one of this volume. By default it is
-    /// the name.
+    /// Returns the ID that the snapshot with this name has, or will have as a snapshot of this
+    /// volume. The default is the name.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the search fails. The service then creates nothing.
     async fn snapshot_id(
         &self,
         name: &str,
@@ -190,11 +267,18 @@ pub trait Snapshots: Volumes {
     }
 }
 
-/// Volumes that are copies of other volumes.
+/// Volumes that are clones of other volumes.
 #[tonic::async_trait]
 pub trait Clones: Volumes {
-    /// Creates a volume with the content of another, and `new.size` bytes. The volume must not
-    /// [count as finished](Volumes#interrupted-calls) before all is copied.
+    /// Creates a volume of `new.size` bytes with the content of another volume.
+    ///
+    /// Do not [report the volume as finished](Volumes#interrupted-calls) before all data is copied.
+    /// With [`Expansion`], the service grows a volume that the backend has created too small.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`Volumes::create_volume`]. Also NOT_FOUND if the source has just been
+    /// deleted.
     async fn clone_volume(
         &self,
         new: &NewVolume<Self::Parameters>,
@@ -203,18 +287,21 @@ pub trait Clones: Volumes {
     ) -> Result<Volume, Status>;
 }
 
-/// Volumes that have to be attached to a node before it can use them.
+/// Volumes that must be attached to a node before the node can use them.
 #[tonic::async_trait]
 pub trait Attachment: Volumes {
-    /// Attaches a volume to the node with this ID. Returns the publish context, which the node gets.
+    /// Attaches a volume to the node with this ID. Returns the publish context, which the Node
+    /// service gets.
     ///
-    /// The context of `volume` includes the `volumeAttributes` of the PV. A repeated call reaches this
-    /// method too, unless the storage is [`Remote`](crate::Remote). For such storage, return an empty
-    /// map here, and implement [`publish_context`](Self::publish_context) if the node needs one.
+    /// The context of `volume` includes the `volumeAttributes` of the PV. Retries reach this method
+    /// too, unless the storage is [`Remote`](crate::Remote). For remote storage, return an empty
+    /// map here, and implement [`publish_context`](Self::publish_context) if the node needs a
+    /// context.
     ///
     /// # Errors
     ///
-    /// NOT_FOUND for an unknown node, and RESOURCE_EXHAUSTED for a node that takes no more volumes.
+    /// NOT_FOUND for an unknown node, RESOURCE_EXHAUSTED for a node that has reached its volume
+    /// limit, and UNAVAILABLE if the outcome is unknown.
     async fn attach_volume(
         &self,
         volume: &Volume,
@@ -223,38 +310,50 @@ pub trait Attachment: Volumes {
         call: &Call,
     ) -> Result<HashMap<String, String>, Status>;
 
-    /// Detaches a volume from a node. Never called if only other nodes have the volume.
+    /// Detaches a volume from a node. The service skips this method if the volume is attached only
+    /// to other nodes. For [`Remote`](crate::Remote) storage, it also skips the method if the
+    /// volume is not attached at all.
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the outcome is unknown. Succeed if the node is gone, or if the volume is not
-    /// attached at all; [`Remote`](crate::Remote) storage does not get the latter call.
+    /// UNAVAILABLE if the outcome is unknown. Return `Ok` if the node has been deleted, or if the
+    /// volume is not attached.
+    ///
+    /// With remote storage, the service treats NOT_FOUND as `Ok`, and then waits until the node
+    /// disappears from the volume's [nodes](Volume::nodes). So if the backend still lists a deleted
+    /// VM as attached, ControllerUnpublishVolume returns ABORTED until the backend stops listing
+    /// that VM. To avoid this wait, leave deleted VMs out of the nodes.
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status>;
 
-    /// The IDs of the nodes that a volume is attached to. Only called for a volume without
-    /// [`nodes`](Volume::nodes), which save a request for each volume of a list.
+    /// Returns the IDs of the nodes that a volume is attached to.
+    ///
+    /// The service calls this method only for a volume without [`nodes`](Volume::nodes). Prefer to
+    /// set `nodes`, which saves one request for each volume of a list.
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the backend cannot tell now. The service then changes nothing.
+    /// UNAVAILABLE if the backend cannot tell at the moment. The service then changes nothing.
+    /// NOT_FOUND if the volume has just been deleted.
     async fn attached_nodes(&self, volume: &Volume, _call: &Call) -> Result<Vec<String>, Status> {
         match &volume.nodes {
             Some(nodes) => Ok(nodes.clone()),
             None if !volume.is_finished && volume.failure.is_none() => Ok(Vec::new()),
             None => Err(Status::internal(format!(
-                "the driver does not say where {} is attached; call Volume::nodes in find_volume \
+                "the driver does not report where {} is attached; call Volume::nodes in find_volume \
                  and list_volumes",
                 volume.id
             ))),
         }
     }
 
-    /// The publish context of a [`Remote`](crate::Remote) volume that is attached to the node, such as
-    /// its device path. Called at the end of every attach, also of a repeated one.
+    /// Returns the publish context, such as the device path, of a [`Remote`](crate::Remote) volume
+    /// that is attached to the node. The service calls this method at the end of every attach,
+    /// including retries.
     ///
     /// # Errors
     ///
-    /// ALREADY_EXISTS if the volume is attached in a way that does not fit `access`.
+    /// ALREADY_EXISTS if the existing attachment does not fit `access`, and UNAVAILABLE if the
+    /// backend cannot tell at the moment.
     async fn publish_context(
         &self,
         _volume: &Volume,
@@ -269,10 +368,22 @@ pub trait Attachment: Volumes {
 /// Volumes with attributes that can change, such as their speed.
 #[tonic::async_trait]
 pub trait Modification: Volumes {
-    /// The parameters of a VolumeAttributesClass, read like [`Volumes::Parameters`].
+    /// The parameters of a VolumeAttributesClass. The service parses them like
+    /// [`Volumes::Parameters`].
     type Attributes: DeserializeOwned + Send + Sync;
 
-    /// Gives a volume these attributes. Also called for a new volume whose claim has a class.
+    /// Sets the attributes of a volume. The service also calls this method for a new volume whose
+    /// PVC has a VolumeAttributesClass.
+    ///
+    /// The service cannot see attributes, so retries reach this method even with
+    /// [`Remote`](crate::Remote) storage. Wait for the result, and succeed if the volume already
+    /// has these attributes.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_ARGUMENT for attributes that the backend refuses, and UNAVAILABLE if the outcome is
+    /// unknown or the change is still running. After a final error in CreateVolume, the service
+    /// deletes the new volume.
     async fn modify_volume(
         &self,
         volume: &Volume,
@@ -281,16 +392,21 @@ pub trait Modification: Volumes {
     ) -> Result<(), Status>;
 }
 
-/// Storage that knows how much room it has.
+/// Storage that reports its free space.
 #[tonic::async_trait]
 pub trait Capacity: Volumes {
-    /// The room for new volumes of a StorageClass, in a place or anywhere.
+    /// Returns the free space for new volumes of a StorageClass, in one topology or anywhere.
     ///
-    /// `parameters` is `None` if they are wrong. Report room all the same: only a claim that gets a node
-    /// can show the mistake.
+    /// `parameters` is `None` if the parameters are invalid. Report the free space anyway: users
+    /// see the mistake only after the scheduler has chosen a node for their PVC.
     ///
-    /// Answer NOT_FOUND if the class can have no volumes in this place, such as without its disk. That
-    /// counts as no room, and a claim that no node has room for gets the message in an event.
+    /// # Errors
+    ///
+    /// NOT_FOUND if the StorageClass can have no volumes in this topology, for example on a node
+    /// without its disk. The service then reports no free space. If no node has space for a PVC,
+    /// the PVC gets your message in an event.
+    ///
+    /// UNAVAILABLE if the backend cannot tell at the moment.
     async fn capacity(
         &self,
         parameters: Option<&Self::Parameters>,
@@ -302,15 +418,24 @@ pub trait Capacity: Volumes {
 /// Volumes that can be listed.
 #[tonic::async_trait]
 pub trait VolumeList: Volumes {
-    /// All volumes, in any order. CSI gives this call no secrets.
+    /// Returns all volumes, in any order. CSI passes no secrets to this call.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the list would be incomplete. The attacher takes a missing volume as
+    /// detached.
     async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>, Status>;
 }
 
 /// Snapshots that can be listed.
 #[tonic::async_trait]
 pub trait SnapshotList: Snapshots {
-    /// All snapshots, in any order. If the caller wants only those of one volume, the others may be left
-    /// out.
+    /// Returns all snapshots, in any order. If `volume_id` is set, you may leave out the snapshots
+    /// of other volumes.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if the list would be incomplete.
     async fn list_snapshots(
         &self,
         volume_id: Option<&str>,

@@ -8,13 +8,13 @@ use tonic::Status;
 use crate::Access;
 use crate::parameters::one_of;
 
-/// For claims without a size.
+/// For requests without a size.
 const DEFAULT_SIZE: u64 = 1 << 30;
 
 /// Sizes are signed numbers in CSI.
 const LARGEST: u64 = i64::MAX as u64;
 
-/// What the volumes of a driver are. The service refuses each claim that does not fit.
+/// The kind of volumes that a driver offers. The service refuses each PVC that does not fit.
 ///
 /// By default, a volume is used on one node at a time, and can have any size.
 #[derive(Clone, Debug)]
@@ -30,7 +30,8 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// Disks, with one of these file systems. The first is for claims that name none.
+    /// Disks with one of these filesystems. The first filesystem is the default, also when
+    /// `csi-node` formats a disk.
     ///
     /// Sizes are multiples of 4 KiB, and at least 16 MiB with ext4 and 300 MiB with XFS.
     pub fn disk(file_systems: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
@@ -38,45 +39,58 @@ impl Kind {
         Self { file_systems: Some(names.collect()), unit: 4096, ..Self::directory() }
     }
 
-    /// Directories or shares, for which the `fsType` of a claim does not count.
+    /// Directories or shares. The service ignores the `fsType` of a StorageClass.
+    ///
+    /// A layout that is safe against interruptions puts the pod's files in `ID/data`, and the size
+    /// and origin in a file next to that directory. Write this file last and delete it first, and
+    /// report a volume without the file as [unfinished](crate::Volume::unfinished). The example
+    /// `shared` works like this.
+    ///
+    /// For clones and snapshots, run `cp -aT`, which keeps owners and modes, and then `sync -f`. A
+    /// volume is in use on this node if an entry of [`csi_identity::Mounts`] has a `root` that ends
+    /// with `ID/data`.
     pub fn directory() -> Self {
         let (file_systems, has_raw_block, is_multi_node) = Default::default();
         Self { file_systems, has_raw_block, is_multi_node, min: 1, max: LARGEST, unit: 1 }
     }
 
-    /// Allows claims with `volumeMode: Block`. Only disks can have that.
+    /// Allows PVCs with `volumeMode: Block`. This has an effect only for disks.
     pub fn raw_block(mut self) -> Self {
         self.has_raw_block = true;
         self
     }
 
-    /// Allows ReadOnlyMany and ReadWriteMany. The file system of a disk is still refused for an access
-    /// mode with a writer and several nodes.
+    /// Allows ReadOnlyMany and ReadWriteMany. For a disk with a filesystem, the service still
+    /// refuses an access mode with several nodes and a writer.
     pub fn multi_node(mut self) -> Self {
         self.is_multi_node = true;
         self
     }
 
-    /// Gives smaller claims so many bytes.
+    /// Sets the minimum size in bytes. A PVC that requests less gets this size.
     pub fn min_size(mut self, bytes: u64) -> Self {
         self.min = bytes.max(1);
         self
     }
 
-    /// Refuses claims for more than so many bytes.
+    /// Sets the maximum size in bytes. The service refuses a PVC that requests more.
     pub fn max_size(mut self, bytes: u64) -> Self {
         self.max = bytes.min(LARGEST);
         self
     }
 
-    /// Rounds sizes up to a multiple of so many bytes.
+    /// Rounds sizes up to a multiple of this number of bytes.
     pub fn size_unit(mut self, bytes: u64) -> Self {
         self.unit = bytes.max(1);
         self
     }
 
-    /// The size that a volume grows to, for a driver that expands volumes in its Node service. One
-    /// that is large enough keeps its size.
+    /// Returns the size that a volume grows to, for a driver that expands volumes in its Node
+    /// service. A volume that is large enough keeps its size.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_ARGUMENT for a negative range, and OUT_OF_RANGE if no allowed size fits the range.
     pub fn grown_size(&self, size: u64, range: CapacityRange) -> Result<u64, Status> {
         let range = Range::read(Some(range))?;
         if size >= range.required { Ok(size) } else { self.size(range, size) }
@@ -110,7 +124,7 @@ impl Kind {
     }
 
     /// Fails with INVALID_ARGUMENT for a use that these volumes cannot have. `class_fs_type` counts if
-    /// the capability names no file system.
+    /// the capability names no filesystem.
     pub(crate) fn access(
         &self,
         capability: &VolumeCapability,
@@ -136,7 +150,9 @@ impl Kind {
         let reason = match &access.fs_type {
             _ if !access.is_multi_node() => return Ok(access),
             _ if !self.is_multi_node => "a volume can only be used on one node".to_owned(),
-            Some(fs) if !access.is_read_only() => format!("{fs} breaks on several nodes"),
+            Some(fs) if !access.is_read_only() => {
+                format!("{fs} is corrupted if several nodes mount it while one writes")
+            }
             _ => return Ok(access),
         };
         let mode = mode.as_str_name();
@@ -147,7 +163,7 @@ impl Kind {
         let Some(known) = &self.file_systems else { return Ok(None) };
         match known.iter().find(|it| name.is_empty() || it.eq_ignore_ascii_case(name)) {
             Some(found) => Ok(Some(found.clone())),
-            None if known.is_empty() => refuse("volumes have no file system; use volumeMode Block"),
+            None if known.is_empty() => refuse("volumes have no filesystem; use volumeMode Block"),
             None => refuse(format!("invalid fs_type {name:?}: expected {}", one_of(known))),
         }
     }

@@ -1,13 +1,13 @@
 //! The Controller service of a CSI driver.
 //!
-//! A driver says how to find, create and delete a volume by implementing [`Volumes`].
-//! [`ControllerService`] does the rest of CSI: sizes, repeated calls, access modes, parameters,
-//! topology, pages and error codes.
+//! A driver implements [`Volumes`] to find, create and delete a volume.
+//! [`ControllerService`] does the rest of CSI: sizes, idempotency, access modes, parameters,
+//! topology, pagination and error codes.
 //!
 //! ```
 //! use csi_identity::Plugin;
+//! use csi_identity::tonic::{self, Status};
 //! use csi_volumes::{Call, ControllerService, Kind, NewVolume, Volume, Volumes};
-//! use tonic::Status;
 //!
 //! # mod array {
 //! #     pub async fn size(_: &str) -> std::io::Result<Option<u64>> { Ok(None) }
@@ -46,26 +46,31 @@
 //! # Ok::<(), csi_identity::InvalidValue>(())
 //! ```
 //!
-//! Each further capability is a trait, and a method of the service that only compiles with it:
+//! Each further capability has a trait, and a method of the service that enables the capability.
+//! The method compiles only if the driver implements the trait.
 //!
 //! | trait | method | what users get |
 //! |---|---|---|
-//! | [`Expansion`] | [`expansion`](ControllerService::expansion) | claims that grow |
-//! | [`Snapshots`] | [`snapshots`](ControllerService::snapshots) | snapshots, and volumes from them |
-//! | [`Clones`] | [`clones`](ControllerService::clones) | volumes from volumes |
-//! | [`Attachment`] | [`attachment`](ControllerService::attachment) | volumes that are attached to a node first |
+//! | [`Expansion`] | [`expansion`](ControllerService::expansion) | PVCs that can grow |
+//! | [`Snapshots`] | [`snapshots`](ControllerService::snapshots) | snapshots, and volumes restored from them |
+//! | [`Clones`] | [`clones`](ControllerService::clones) | clones of volumes |
+//! | [`Attachment`] | [`attachment`](ControllerService::attachment) | volumes that are attached to a node before they are mounted |
 //! | [`Modification`] | [`modification`](ControllerService::modification) | VolumeAttributesClasses |
-//! | [`Capacity`] | [`capacity`](ControllerService::capacity) | pods on nodes with enough space |
-//! | [`VolumeList`] | [`volume_list`](ControllerService::volume_list) | lost attachments are made again |
-//! | [`SnapshotList`] | [`snapshot_list`](ControllerService::snapshot_list) | imported snapshots are checked |
+//! | [`Capacity`] | [`capacity`](ControllerService::capacity) | scheduling of pods to nodes with enough free space |
+//! | [`VolumeList`] | [`volume_list`](ControllerService::volume_list) | repair of lost attachments |
+//! | [`SnapshotList`] | [`snapshot_list`](ControllerService::snapshot_list) | validation of imported snapshots |
 //!
 //! For storage behind an API, such as a cloud, also call [`remote`](ControllerService::remote). The
-//! service then waits for the backend, skips what is done already, and cancels what hangs.
+//! service then waits for the backend, skips changes that are already done, and cancels requests
+//! that hang.
 //!
-//! The crate needs no Kubernetes client. It serves the upstream sidecars, and `csi-controllers`, which
-//! replaces them. The [manual] has all rules.
+//! The crate needs no Kubernetes client. It works with the upstream sidecars, and with
+//! `csi-controllers`, which replaces them.
 //!
-//! [manual]: https://github.com/csi-identity/csi-identity/blob/main/docs/volumes.md
+//! The [reference] has the main rules. Rare cases are described at [`Volumes`] (interruptions and
+//! error codes), [`ControllerService`] (locks, timeouts and limits) and [`Remote`] (slow backends).
+//!
+//! [reference]: https://github.com/csi-identity/csi-identity/blob/main/docs/volumes.md
 
 mod access;
 mod call;

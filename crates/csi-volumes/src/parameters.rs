@@ -23,7 +23,7 @@ pub(crate) fn parse<T: DeserializeOwned>(
         .map_err(|Error(reason)| Status::invalid_argument(reason))
 }
 
-/// The file system that a StorageClass names. The provisioner passes on only the old key, but the
+/// The filesystem that a StorageClass names. The provisioner passes on only the old key, but the
 /// request for a capacity has the new one.
 pub(crate) fn fs_type(parameters: &HashMap<String, String>) -> &str {
     parameters.iter().find(|(key, _)| is_fs_type(key)).map_or("", |(_, name)| name)

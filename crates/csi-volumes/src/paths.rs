@@ -4,10 +4,12 @@ use std::path::{Path, PathBuf};
 
 use tonic::Status;
 
-/// The file in `dir` that has the name or ID of a volume.
+/// Returns the path in `dir` for the name or ID of a volume.
 ///
-/// Fails with INVALID_ARGUMENT for one that is empty, has more than 200 bytes, has a `/` or begins
-/// with a dot. So names with a dot at the start are free for work in progress.
+/// # Errors
+///
+/// INVALID_ARGUMENT if `id` is empty, has more than 200 bytes, contains `/` or NUL, or begins with
+/// a dot. So a driver can use names that begin with a dot for work in progress.
 ///
 /// ```
 /// # use std::path::Path;

@@ -7,14 +7,48 @@ use tonic::{Code, Status};
 /// The bytes of a response body that an error keeps.
 const MAX_BODY: usize = 512;
 
-/// The habits of storage behind an API, for [`ControllerService::remote`](crate::ControllerService::remote).
+/// The settings for storage behind an API. Pass them to
+/// [`ControllerService::remote`](crate::ControllerService::remote).
 ///
-/// With it, each method of the driver only sends its request. The service:
+/// Each method of the driver then only sends its request. The service does the rest:
 ///
-/// - skips an attach, detach or expansion that a lookup shows as done;
-/// - waits after a change until a lookup shows it;
-/// - cancels a change that hangs, unless it is [uninterrupted](crate::Call::uninterrupted);
-/// - attaches a volume for several nodes to all of them in parallel.
+/// - It skips an attach, detach, expansion or deletion that a lookup shows as done.
+/// - After a change, it polls until a lookup shows the result. If the caller's deadline comes
+///   first, it returns ABORTED, and Kubernetes retries.
+/// - It cancels a change that hangs, unless the change is
+///   [uninterrupted](crate::Call::uninterrupted).
+/// - It attaches a multi-node volume to all its nodes in parallel.
+///
+/// # One volume for each name
+///
+/// The service remembers the ID that `create_volume` returns, so a stale list does no harm while
+/// the process runs. If the response is lost, the service can only wait for the [`lag`](Self::lag)
+/// before it searches again. A replica that takes over waits only if it has never had a call. So
+/// only the backend can guarantee a single volume, by unique names or by an [idempotency
+/// token](crate::NewVolume::idempotency_token).
+///
+/// # Long-running operations
+///
+/// Some backends return an operation for each change, and the volume shows nothing until the
+/// operation has ended. A driver for such a backend has more to do:
+///
+/// - In `find_volume`, read the running operations first, and then the volume. Set
+///   [`busy`](crate::Volume::busy) while an operation changes or locks the volume, and return
+///   [`pending`](crate::Volume::pending) while an operation creates it. Otherwise the service can
+///   report a detach as done while an earlier attach is still running. The lag does not cover the
+///   duration of an operation.
+/// - Report a snapshot as `pending` only until it is cut, even if its operation continues.
+/// - If errors such as an exceeded quota appear only in the operation, poll the operation and
+///   return its error. Otherwise users see only ABORTED. Poll for at most half of
+///   [`Call::time_left`](crate::Call::time_left), and for less than the
+///   [`time_limit`](Self::time_limit). If a poll fails, even with 404, keep polling.
+/// - If the operation is still running after the polling, return as if it had succeeded. For a
+///   creation, return `Volume::pending`. Only `modify_volume` must return UNAVAILABLE in this case.
+///   It must also succeed without a request if the volume already has the attributes.
+/// - Choose a lag that also covers the other objects that you read, such as the instance with its
+///   slots. If a slot is taken or not visible yet, return UNAVAILABLE.
+///
+/// # Example
 ///
 /// ```
 /// # use std::time::Duration;
@@ -32,21 +66,25 @@ impl Remote {
     /// Sets the longest time until lists and lookups show a change. The default is 10 s.
     ///
     /// If the outcome of a change is unknown, the next call for that volume first waits this long.
-    /// So do the first calls of a process, because another process may have made changes.
+    /// The first calls of a process also wait, because another process may have made changes.
     pub fn lag(mut self, lag: Duration) -> Self {
         self.lag = lag;
         self
     }
 
-    /// Sets the time after which a method that changes something is cancelled. The default is 60 s,
-    /// and the minimum is 1 s.
+    /// Sets the time after which the service cancels a method that changes something. The default
+    /// is 60 s, and the minimum is 1 s.
+    ///
+    /// These methods therefore need no timeout. Requests from the Node service still need one.
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit.max(Duration::from_secs(1));
         self
     }
 
-    /// Attaches and detaches one volume at a time on each node. Use it if the backend locks a server
-    /// during a change, or if the driver chooses a free slot.
+    /// Attaches and detaches only one volume at a time on each node. Use it if the backend locks a
+    /// server during a change, or if the driver chooses a free slot.
+    ///
+    /// If a change outlasts its call, other changes on that node wait for it for up to 5 minutes.
     pub fn one_call_per_node(mut self) -> Self {
         self.has_one_call_per_node = true;
         self
@@ -63,7 +101,7 @@ impl Default for Remote {
     }
 }
 
-/// The gRPC error for an HTTP error, with the start of its body.
+/// Converts an HTTP error to a gRPC error. The message has the start of the response body.
 ///
 /// | HTTP | gRPC |
 /// |---|---|
@@ -75,8 +113,16 @@ impl Default for Remote {
 /// | 402, 413, 507 | RESOURCE_EXHAUSTED |
 /// | others, such as 423, 429 and 5xx | UNAVAILABLE |
 ///
-/// A rate limit is not RESOURCE_EXHAUSTED: Kubernetes would assume that nothing was created, and
-/// choose another node. Use UNAVAILABLE for a connection error too.
+/// Handle the exceptions of your backend before you call this function:
+///
+/// - Return UNAVAILABLE for a connection error, and for a rate limit with any status. After
+///   RESOURCE_EXHAUSTED, Kubernetes would assume that nothing was created, and choose another node.
+/// - Return UNAVAILABLE if the response means "not ready", "already attached", "another change is
+///   running" or "the name exists".
+/// - Return RESOURCE_EXHAUSTED for an exceeded quota or a node without a free slot, even if the
+///   status is 403.
+/// - In `find_volume` and `find_snapshot`, return `None` for a 404 or 410 that comes from the
+///   backend itself, and not from a proxy.
 ///
 /// ```
 /// let error = csi_volumes::http_error(429, "slow\n down");

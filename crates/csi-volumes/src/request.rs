@@ -4,35 +4,37 @@ use csi_identity::proto::csi::v1::Topology;
 
 use crate::{Access, Origin, Snapshot, Volume};
 
-/// A volume that is to be created. All of it has been checked.
+/// A volume that the driver has to create. The service has validated all fields.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NewVolume<P = ()> {
-    /// Unique among the volumes of the driver, and the same when the call is repeated. Kubernetes
-    /// sends `pvc-` and a UID, but CSI allows any text.
+    /// The name, which is unique among the volumes of the driver and the same in a retry.
+    /// Kubernetes sends `pvc-` and a UID, but CSI allows any string.
     pub name: String,
-    /// Its size in bytes, within the claim's range and the limits of the [`Kind`](crate::Kind).
+    /// The size in bytes, within the requested range and the limits of the [`Kind`](crate::Kind).
     pub size: u64,
-    /// The parameters of its StorageClass.
+    /// The parameters of the StorageClass.
     pub parameters: P,
-    /// The file system of a disk, in lower case. `None` for a raw block volume or a directory.
+    /// The filesystem of a disk, in lower case. `None` for a raw block volume or a directory.
     pub fs_type: Option<String>,
-    /// Each way in which it will be used.
+    /// Each way in which the volume will be used.
     pub access: Vec<Access>,
-    /// What it is made from.
+    /// The source of the volume's content.
     pub origin: Origin,
-    /// Where it may be created, the best place first. Empty if the caller does not mind.
+    /// Where the volume may be created, with the preferred topology first. Empty if any topology is
+    /// fine.
     pub topologies: Vec<Topology>,
     /// The [unfinished](Volume::unfinished) volume that an earlier attempt has left. Continue with
     /// this volume instead of creating another.
     pub unfinished: Option<Volume>,
-    /// A UUID for a backend that recognizes a repeated request by a token. It is the same in every
-    /// process, and changes only after a volume with this name has been deleted.
+    /// A UUID for a backend that recognizes a retried request by a token. The service computes it
+    /// from the name, so it is the same in every process. It changes when the process finds that
+    /// the volume of this token has been deleted.
     pub idempotency_token: String,
 }
 
 impl<P> NewVolume<P> {
-    /// An empty volume without a file system, for a unit test. Set the other fields as needed.
+    /// An empty volume without a filesystem, for a unit test. Set the other fields as needed.
     pub fn new(name: impl Into<String>, size: u64, parameters: P) -> Self {
         Self {
             name: name.into(),
@@ -48,13 +50,13 @@ impl<P> NewVolume<P> {
     }
 }
 
-/// A snapshot that is to be taken.
+/// A snapshot that the driver has to take.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NewSnapshot<P = ()> {
-    /// Unique among the snapshots of the driver, and the same when the call is repeated.
+    /// The name, which is unique among the snapshots of the driver and the same in a retry.
     pub name: String,
-    /// The parameters of its VolumeSnapshotClass.
+    /// The parameters of the VolumeSnapshotClass.
     pub parameters: P,
     /// The [unfinished](Snapshot::unfinished) snapshot that an earlier attempt has left.
     pub unfinished: Option<Snapshot>,

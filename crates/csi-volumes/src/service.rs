@@ -44,8 +44,58 @@ use crate::{
 
 /// Serves the Controller service for a driver's [`Volumes`].
 ///
-/// Give it to [`Plugin::with`], which declares its capabilities, runs each call on a separate thread,
-/// and lets one at a time change a volume.
+/// Pass the service to [`Plugin::with`], which declares its capabilities and runs each call on a
+/// separate thread.
+///
+/// # Locks and retries
+///
+/// - Only one call at a time changes a volume or snapshot. A second call gets ABORTED.
+/// - Attaches and detaches wait for their turn instead, and may run while the volume is the source
+///   of a clone or snapshot. With [`remote`](Self::remote), a multi-node volume is attached to
+///   different nodes in parallel.
+/// - With `remote`, a retried attach, detach or expansion that is already done succeeds without
+///   calling the driver. Otherwise the service calls the driver again, so that the driver can
+///   finish interrupted work.
+/// - With `remote`, a retried CreateVolume grows a detached clone or restore that is too small.
+/// - A detach from a node that does not have the volume succeeds without calling the driver, if
+///   another node has the volume.
+/// - If the lookup of a volume's nodes fails, the service changes nothing.
+///
+/// # Calls that hang
+///
+/// To cancel a method of the driver, the service drops its future and unlocks the volume. A method
+/// that blocks its thread cannot be cancelled.
+///
+/// | | without `remote` | with `remote` |
+/// |---|---|---|
+/// | A lookup is cancelled | at the deadline, but not within 5 s | at the deadline, but not within 5 s |
+/// | A change is cancelled | never | after [`Remote::time_limit`] |
+/// | A method is reported as stuck | after 2 minutes | after twice the time limit, and at least 2 minutes |
+/// | Probe then reports | ready, with a fault | not ready, so a liveness probe on `/healthz` restarts the driver |
+///
+/// The service logs cancelled and stuck methods. The metrics are `csi_driver_cancelled_calls_total`
+/// and `csi_driver_stuck_calls`. [`Call::uninterrupted`] exempts long work.
+///
+/// # Limits
+///
+/// - With local volumes and the upstream sidecars, [`expansion`](Self::expansion) does not work,
+///   because the cluster has only one resizer. Implement `csi_node::Storage::expand`, and call
+///   [`Plugin::volume_expansion`]. In that setup, also return RESOURCE_EXHAUSTED from `find_volume`
+///   and `find_snapshot` if the source of a clone or restore is on another node.
+/// - A new volume gets its attributes after it is created. Suppose that the driver restarts between
+///   these steps or loses the response, and the backend refuses the attributes. CreateVolume then
+///   returns UNAVAILABLE until the PVC has a valid VolumeAttributesClass.
+/// - Locks and remembered IDs apply within one process. A former leader can still be in a call when
+///   the next leader starts.
+/// - The service remembers the ID of a name for 10 minutes. During that time, the backend must not
+///   give this ID to a volume of another client.
+/// - If a snapshot disappears during its upload, the service returns INTERNAL. After a restart, the
+///   service cannot know about the upload, and takes the snapshot again.
+/// - The service assumes that a lookup never shows an older state than the previous lookup, and
+///   that a cancelled request has no effect later than [`Remote::lag`].
+/// - A volume that stays [busy](Volume::busy) or [pending](Volume::pending) can be neither detached
+///   nor deleted. If the backend can get stuck in such a state, stop setting `busy` after some
+///   time.
 #[must_use = "a service does nothing until a plugin has it"]
 pub struct ControllerService<V: Volumes> {
     driver: Arc<V>,
@@ -68,7 +118,7 @@ pub struct ControllerService<V: Volumes> {
 }
 
 impl<V: Volumes> ControllerService<V> {
-    /// A service that creates and deletes volumes of this kind.
+    /// Creates a service that creates and deletes volumes of this kind.
     pub fn new(driver: V, kind: Kind) -> Self {
         Self {
             driver: Arc::new(driver),
@@ -97,7 +147,8 @@ impl<V: Volumes> ControllerService<V> {
         Self { doubts: Doubts::new(remote.lag), remote: Some(remote), ..self }
     }
 
-    /// Expands volumes, also while they are in use unless [`Plugin::volume_expansion`] says otherwise.
+    /// Expands volumes. Volumes in use are expanded too, unless [`Plugin::volume_expansion`] says
+    /// otherwise.
     pub fn expansion(self) -> Self
     where
         V: Expansion,
@@ -120,7 +171,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { snapshots: Some(self.driver.clone()), ..self }
     }
 
-    /// Creates volumes from other volumes.
+    /// Clones volumes.
     pub fn clones(self) -> Self
     where
         V: Clones,
@@ -160,7 +211,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { volume_list: Some(self.driver.clone()), ..self }
     }
 
-    /// Lists snapshots and shows single ones. It includes [`snapshots`](Self::snapshots).
+    /// Serves ListSnapshots and GetSnapshot. It also enables [`snapshots`](Self::snapshots).
     pub fn snapshot_list(self) -> Self
     where
         V: SnapshotList,

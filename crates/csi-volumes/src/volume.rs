@@ -10,23 +10,24 @@ use std::time::SystemTime;
 use csi_identity::proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use csi_identity::proto::csi::v1::{self as csi, Topology, VolumeContentSource};
 
-/// A volume that exists.
+/// A volume that exists in the backend. The Node service has its own type, `csi_node::NodeVolume`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Volume {
-    /// What all later calls name it by. CSI allows 128 bytes.
+    /// The ID that all later calls use. CSI allows 128 bytes.
     pub id: String,
-    /// Its size in bytes, or 0 if it is not known.
+    /// The size in bytes, or 0 if it is unknown.
     pub size: u64,
-    /// Whether it has all its content, so that a pod may get it.
+    /// Whether the content is complete, so that a pod may use the volume.
     pub is_finished: bool,
-    /// What it was made from, if the driver has stored that.
+    /// The source of the content, if the driver has stored it.
     pub origin: Option<Origin>,
-    /// What the Node service gets with each stage and publish. Everyone can read it.
+    /// Values that the Node service gets in each stage and publish call. They are visible in the
+    /// PV, so they must not be secret.
     pub context: HashMap<String, String>,
-    /// Where it can be used. Empty for everywhere, or for the node of a local volume.
+    /// Where the volume is accessible. Empty means everywhere or, for a local volume, on its node.
     pub topologies: Vec<Topology>,
-    /// The IDs of the nodes that it is attached to, if the driver has set them.
+    /// The IDs of the nodes that the volume is attached to, if the driver has set them.
     pub nodes: Option<Vec<String>>,
     pub(crate) is_busy: bool,
     pub(crate) failure: Option<String>,
@@ -34,14 +35,15 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// A volume with all its content: nothing is left to format or copy, even after a power cut.
+    /// A volume whose content is complete. Nothing is left to format or copy, even after a power
+    /// cut.
     pub fn finished(id: impl Into<String>, size: u64) -> Self {
         Self { is_finished: true, size, ..Self::unfinished(id) }
     }
 
-    /// A volume that the driver still has to work on, such as the rest of an
-    /// [interrupted call](crate::Volumes#interrupted-calls). The service calls the creating method
-    /// again, with this volume in [`NewVolume::unfinished`](crate::NewVolume::unfinished).
+    /// A volume that the driver still has to work on, for example after an [interrupted
+    /// call](crate::Volumes#interrupted-calls). The service calls the creating method again, with
+    /// this volume in [`NewVolume::unfinished`](crate::NewVolume::unfinished).
     pub fn unfinished(id: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -58,6 +60,9 @@ impl Volume {
     }
 
     /// A volume that the backend is creating or deleting. The service waits for the result.
+    ///
+    /// If the volume disappears during its creation, CreateVolume returns ABORTED, and the retry
+    /// creates another volume.
     pub fn pending(id: impl Into<String>) -> Self {
         Self::unfinished(id).busy(true)
     }
@@ -68,16 +73,20 @@ impl Volume {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
 
-    /// Says whether the backend is attaching, detaching or resizing the volume. The service waits
-    /// for the end of that work. `false` does not change a [pending](Self::pending) volume.
+    /// Sets whether the backend is attaching, detaching or resizing the volume. The service waits
+    /// until that work has ended. `false` does not change a [pending](Self::pending) volume.
     #[must_use]
     pub fn busy(mut self, is_busy: bool) -> Self {
         self.is_busy |= is_busy;
         self
     }
 
-    /// Says which nodes the volume is attached to. Set them in every state, and also if there are
-    /// none. They replace [`Attachment::attached_nodes`](crate::Attachment::attached_nodes).
+    /// Sets the nodes that the volume is attached to. This replaces
+    /// [`Attachment::attached_nodes`](crate::Attachment::attached_nodes).
+    ///
+    /// Call it in every state of the volume, even with an empty list. If attachments have their own
+    /// states in the backend, list a node from the start of its attach to the end of its detach,
+    /// and set [`busy`](Self::busy) during both changes.
     #[must_use]
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes = Some(nodes.into_iter().map(Into::into).collect());
@@ -103,21 +112,23 @@ impl Volume {
         self.details.0.as_ref()?.0.downcast_ref()
     }
 
-    /// Says what it was made from, so that the same name with another source is refused.
+    /// Sets the source of the content, so that the service can refuse the same name with another
+    /// source.
     #[must_use]
     pub fn origin(mut self, origin: Origin) -> Self {
         self.origin = Some(origin);
         self
     }
 
-    /// Adds to what the Node service gets, such as the address of a server.
+    /// Adds a value for the Node service, such as the address of a server.
     #[must_use]
     pub fn context(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.context.insert(key.into(), value.into());
         self
     }
 
-    /// Says where it can be used, such as one of [`NewVolume::topologies`](crate::NewVolume::topologies).
+    /// Sets where the volume is accessible, usually to one of
+    /// [`NewVolume::topologies`](crate::NewVolume::topologies).
     #[must_use]
     pub fn topologies(mut self, topologies: impl IntoIterator<Item = Topology>) -> Self {
         self.topologies.extend(topologies);
@@ -153,15 +164,15 @@ impl fmt::Debug for Details {
     }
 }
 
-/// What a volume was made from.
+/// The source of a volume's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {
-    /// Nothing.
+    /// The volume was created empty.
     Empty,
-    /// The volume with this ID.
+    /// The volume is a clone of the volume with this ID.
     Volume(String),
-    /// The snapshot with this ID.
+    /// The volume was restored from the snapshot with this ID.
     Snapshot(String),
 }
 
@@ -196,15 +207,16 @@ impl Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// What all later calls name it by.
+    /// The ID that all later calls use.
     pub id: String,
-    /// The ID of the volume that it was taken of.
+    /// The ID of the source volume.
     pub volume_id: String,
-    /// The smallest volume that it can be restored to, in bytes, or 0 if it is not known.
+    /// The minimum size in bytes of a volume that is restored from the snapshot, or 0 if it is
+    /// unknown.
     pub size: u64,
-    /// When it was taken.
+    /// When the snapshot was taken.
     pub created: SystemTime,
-    /// Whether it has all its content, so that it may be restored.
+    /// Whether the content is complete, so that the snapshot may be restored.
     pub is_finished: bool,
     pub(crate) is_uploading: bool,
     pub(crate) is_pending: bool,
@@ -212,7 +224,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// A snapshot with all its content, even after a power cut.
+    /// A snapshot whose content is complete, even after a power cut.
     pub fn finished(
         id: impl Into<String>,
         volume_id: impl Into<String>,
@@ -262,8 +274,11 @@ impl Snapshot {
         Self { is_pending: true, ..Self::unfinished(id) }
     }
 
-    /// A snapshot that is in an error state. CreateSnapshot returns the reason. It deletes the
-    /// snapshot only if no caller has its ID, because another attempt has another point in time.
+    /// A snapshot that is in an error state. CreateSnapshot returns INTERNAL with the reason.
+    ///
+    /// The service deletes the snapshot only if it knows that no caller has the ID, because another
+    /// attempt would capture another point in time. If the service cannot tell, its first response
+    /// has the ID and `ready_to_use: false`.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
@@ -289,14 +304,15 @@ impl Snapshot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Space {
-    /// Bytes for all of them together.
+    /// The free bytes for all new volumes together.
     pub available: u64,
-    /// The largest one in bytes, if that is something else. The scheduler compares claims with it.
+    /// The size in bytes of the largest volume that can be created, if it differs from `available`.
+    /// The scheduler compares PVCs with this size.
     pub largest_volume: Option<u64>,
 }
 
 impl Space {
-    /// So many bytes for new volumes.
+    /// Reports this number of free bytes.
     pub fn new(available: u64) -> Self {
         Self { available, largest_volume: None }
     }

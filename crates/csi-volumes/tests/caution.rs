@@ -119,7 +119,7 @@ async fn a_snapshot_that_vanishes_during_its_upload_is_not_replaced() {
     assert!(!is_snapshot_ready(&service).await.unwrap());
     array.0.lock().snapshot = None;
     for _ in 0..2 {
-        assert_fails(is_snapshot_ready(&service).await, Code::Internal, "vanished");
+        assert_fails(is_snapshot_ready(&service).await, Code::Internal, "disappeared");
     }
     let message = DeleteSnapshotRequest { snapshot_id: "monday".into(), ..Default::default() };
     service.delete_snapshot(within_15_s(message)).await.unwrap();

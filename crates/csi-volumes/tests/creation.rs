@@ -85,7 +85,7 @@ async fn what_cannot_work_does_not_reach_the_driver() {
         ),
         (source(from_volume("id-b")), Code::NotFound, "volume id-b"),
         (source(from_snapshot("b")), Code::NotFound, "snapshot b"),
-        (source(Some(VolumeContentSource::default())), Code::InvalidArgument, "names nothing"),
+        (source(Some(VolumeContentSource::default())), Code::InvalidArgument, "has no volume ID"),
     ] {
         assert_fails(served.create(wanted).await, code, text);
     }

@@ -1,6 +1,11 @@
 //! A randomized test: the example's driver on a simulated cloud, called as the sidecars call it.
 //!
-//! Time is simulated, so a seed always gives the same history. `CLOUD_SEEDS=1-10000` chooses seeds.
+//! The cloud is slow, lags, loses responses, returns 429, hangs and fails, while calls overlap and the
+//! driver is killed. The test checks that each name has one volume or snapshot, that nothing leaks or
+//! is detached or deleted by mistake, that each call ends, and that error codes follow the specification.
+//!
+//! Time is simulated, so a seed always gives the same history. By default 200 seeds run. For more:
+//! `CLOUD_SEEDS=1-10000 cargo test --release -p csi-volumes random`.
 
 mod api;
 mod backend;

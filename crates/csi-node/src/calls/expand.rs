@@ -1,4 +1,4 @@
-//! NodeExpandVolume: waits until a disk is larger, and grows its file system.
+//! NodeExpandVolume: waits until a disk is larger, and grows its filesystem.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
@@ -42,7 +42,7 @@ pub(crate) async fn expand(
         let reason =
             format!("{device} has not grown: expected {size} bytes, got {}", device.size()?);
         if device.sysfs().join("partition").exists() {
-            let advice = "it is a partition, which the driver has to grow itself";
+            let advice = "the device is a partition, which the driver has to grow itself";
             return Err(stop_trying(&format!("{reason}; {advice}")));
         }
         return Err(Status::unavailable(reason));
@@ -54,7 +54,7 @@ pub(crate) async fn expand(
     device.size()
 }
 
-/// Grows the file system of a disk, which is mounted for writing at this path.
+/// Grows the filesystem of a disk, which is mounted for writing at this path.
 pub(crate) fn grow(device: &Device, path: &Path, limit: Duration) -> Result<(), Status> {
     let found = Superblock::read(device)?;
     if found.is_too_small_for(device.size()?) { found.fs.grow(device, path, limit) } else { Ok(()) }
@@ -64,12 +64,13 @@ fn shows_device(id: &str, path: &Path, limit: Duration) -> Result<bool, Status> 
     let is_device = |path: &Path| Some(fs::metadata(path).ok()?.file_type().is_block_device());
     match Point::at(path)? {
         Some(point) => Ok(ask(&point, limit, is_device)? == Some(true)),
-        None => is_device(path)
-            .ok_or_else(|| Status::not_found(format!("{id} is not at {}", path.display()))),
+        None => is_device(path).ok_or_else(|| {
+            Status::not_found(format!("{id} is not published at {}", path.display()))
+        }),
     }
 }
 
-/// A file system that is not mounted grows when it is staged.
+/// A filesystem that is not mounted grows when it is staged.
 fn grow_if_mounted(device: &Device, limit: Duration) -> Result<(), Status> {
     let mounts = mounts()?;
     let own = mounts.iter().filter(|it| it.device == device.number && it.root.parent().is_none());

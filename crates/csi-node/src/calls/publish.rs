@@ -17,7 +17,7 @@ use crate::mount::caller::Caller;
 use crate::mount::operations::{check_unused, unmount_all};
 use crate::source::Kind;
 use crate::storage::Storage;
-use crate::volume::Volume;
+use crate::volume::NodeVolume;
 
 /// Where and how a pod wants a volume.
 pub(crate) struct Target<'a> {
@@ -28,7 +28,7 @@ pub(crate) struct Target<'a> {
 
 pub(crate) async fn publish(
     storage: &dyn Storage,
-    volume: &Volume,
+    volume: &NodeVolume,
     target: &Target<'_>,
     limit: Duration,
 ) -> Result<(), Status> {
@@ -48,10 +48,10 @@ pub(crate) fn unpublish(target: &Path, limit: Duration) -> Result<(), Status> {
     bind::remove(target, limit)
 }
 
-/// The kubelet does not stage a volume again whose file system has failed, nor after some reboots.
+/// The kubelet does not stage a volume again whose filesystem has failed, nor after some reboots.
 async fn ensure_staged(
     storage: &dyn Storage,
-    volume: &Volume,
+    volume: &NodeVolume,
     is_reader: bool,
     limit: Duration,
 ) -> Result<Ready, Status> {
@@ -80,7 +80,7 @@ async fn ensure_staged(
         return Err(Status::failed_precondition(format!("{id} is not staged")));
     }
     if !is_working {
-        tracing::warn!(volume = id, "no longer staged; staging it again");
+        tracing::warn!(volume = id, "volume is no longer staged; staging it again");
     }
     stage_again(storage, volume, limit).await.map_err(|error| match error.code() {
         // Here, that code would be about the target.
@@ -89,7 +89,12 @@ async fn ensure_staged(
     })
 }
 
-fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Result<(), Status> {
+fn mount(
+    ready: Ready,
+    volume: &NodeVolume,
+    target: &Target,
+    limit: Duration,
+) -> Result<(), Status> {
     let (id, path) = (&volume.id, target.path);
     let options = if target.is_read_only { ready.options.with("ro") } else { ready.options };
     let (from, view) = match (&ready.source, ready.view) {
@@ -126,19 +131,21 @@ fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Res
         None => {}
     }
     if matches!(ready.source, Kind::Directory(_)) && wanted.is_read_only() && !target.is_read_only {
-        let advice = "newer container runtimes let it write; set readOnly for its volume";
+        let advice =
+            "newer container runtimes let the pod write; set readOnly for the pod's volume";
         tracing::warn!(volume = id, "a pod mounts a read-only directory for writing, and {advice}");
     }
     // It may be left from a volume that had the same name.
     unmount_all(path, limit)?;
     bind(from, &view, path, wanted.flags, limit)?;
 
-    let wrong =
-        |what: &str| Status::unavailable(format!("{} does not show {id}: {what}", path.display()));
+    let wrong = |what: &str| {
+        Status::unavailable(format!("cannot publish {id} at {}: {what}", path.display()))
+    };
     let point = Point::at(path)?.ok_or_else(|| wrong("nothing is mounted there"))?;
     let found = inspect::look(&point, limit)?.map_err(|reason| wrong(&reason))?;
     if !found.is_same_file(&view) {
-        return Err(wrong("it was just unmounted from its staging path"));
+        return Err(wrong("the volume was just unmounted from its staging path"));
     }
     if found != wanted {
         let [wanted, found] = [wanted, found].map(|view| mount_flags::names(view.flags));
@@ -148,7 +155,7 @@ fn mount(ready: Ready, volume: &Volume, target: &Target, limit: Duration) -> Res
 }
 
 /// Fails if another pod has the volume.
-fn check_only_pod(source: &Kind, volume: &Volume, target: &Path) -> Result<(), Status> {
+fn check_only_pod(source: &Kind, volume: &NodeVolume, target: &Path) -> Result<(), Status> {
     let (mounts, staging_path) = (mounts()?, &*volume.staging_path);
     let staged =
         Point::at(staging_path)?.and_then(|it| mounts.iter().find(|mount| mount.id == it.id));

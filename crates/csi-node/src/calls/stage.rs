@@ -22,7 +22,7 @@ use crate::mount::options::{Options, secrets_in};
 use crate::source::{Kind, Source};
 use crate::storage::Storage;
 use crate::tool::Limit;
-use crate::volume::Volume;
+use crate::volume::NodeVolume;
 
 /// A volume that pods can get.
 pub(crate) struct Ready {
@@ -35,7 +35,7 @@ pub(crate) struct Ready {
 
 pub(crate) async fn stage(
     storage: &dyn Storage,
-    volume: &Volume,
+    volume: &NodeVolume,
     limit: Duration,
 ) -> Result<(), Status> {
     let path = &volume.staging_path;
@@ -55,7 +55,7 @@ pub(crate) async fn stage(
 /// Stages a volume that pods may be using, so a failure does not release it.
 pub(crate) async fn stage_again(
     storage: &dyn Storage,
-    volume: &Volume,
+    volume: &NodeVolume,
     limit: Duration,
 ) -> Result<Ready, Status> {
     let source = storage.attach(volume).await.map_err(unfinished)?;
@@ -63,7 +63,7 @@ pub(crate) async fn stage_again(
 }
 
 /// All mount options of a volume. Refuses what its kind of source cannot take.
-pub(crate) fn all_options(volume: &Volume, source: &Source) -> Result<Options, Status> {
+pub(crate) fn all_options(volume: &NodeVolume, source: &Source) -> Result<Options, Status> {
     if volume.is_block {
         return Ok(volume.options.clone());
     }
@@ -76,7 +76,7 @@ pub(crate) fn all_options(volume: &Volume, source: &Source) -> Result<Options, S
 
 async fn set_up(
     storage: &dyn Storage,
-    volume: &Volume,
+    volume: &NodeVolume,
     source: Source,
     was_staged: bool,
     limit: Duration,
@@ -106,7 +106,7 @@ async fn set_up(
     };
     let mut view = match staged {
         Staged::Working(_) if volume.is_block => {
-            return Err(Status::already_exists(format!("{id} is staged as a file system")));
+            return Err(Status::already_exists(format!("{id} is staged as a filesystem")));
         }
         Staged::Working(view) if view.is_read_only() && !options.is_read_only() => {
             return Err(Status::already_exists(format!("{id} is staged read-only")));
@@ -124,7 +124,7 @@ async fn set_up(
             mount_and_check()?
         }
     };
-    // The copy of a smaller volume, or one whose expansion was interrupted. A file system that cannot
+    // The copy of a smaller volume, or one whose expansion was interrupted. A filesystem that cannot
     // grow has data all the same, so it is mounted, and NodeGetVolumeHealth reports it.
     if let Some(device) = disk.filter(|_| !options.is_read_only())
         && let Err(error) = grow(device, path, limit)
@@ -132,22 +132,27 @@ async fn set_up(
         let error = error.message();
         if offline_resize::is_needed_after(error) {
             match grow_offline(device, path, limit) {
-                Ok(()) => tracing::info!(volume = id, "file system grown while unmounted"),
+                Ok(()) => tracing::info!(volume = id, "filesystem grown while unmounted"),
                 Err(offline) => {
-                    tracing::warn!(volume = id, error, offline = offline.message(), "cannot grow");
+                    tracing::warn!(
+                        volume = id,
+                        error,
+                        offline = offline.message(),
+                        "cannot grow the filesystem"
+                    );
                 }
             }
             if Point::at(path)?.is_none() {
                 view = mount_and_check()?;
             }
         } else {
-            tracing::warn!(volume = id, error, "cannot grow");
+            tracing::warn!(volume = id, error, "cannot grow the filesystem");
         }
     }
     Ok(Ready { source, options, view: Some(view) })
 }
 
-/// Unmounts the staging path for that, unless the file system has another mount.
+/// Unmounts the staging path for that, unless the filesystem has another mount.
 fn grow_offline(device: &Device, path: &Path, limit: Duration) -> Result<(), Status> {
     offline_resize::check_possible(device)?;
     check_unused(&mounts()?, &[path], |mount| mount.device == device.number)?;
@@ -157,12 +162,12 @@ fn grow_offline(device: &Device, path: &Path, limit: Duration) -> Result<(), Sta
 }
 
 /// Refuses what the kind of source cannot do.
-fn check_access(volume: &Volume, source: &Source) -> Result<(), Status> {
+fn check_access(volume: &NodeVolume, source: &Source) -> Result<(), Status> {
     let has_writer =
         matches!(volume.mode, Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter);
     let reason = match (&source.kind, volume.is_block) {
         (Kind::Disk(disk), false) if !disk.is_local && has_writer => {
-            "ext4 and xfs break on several nodes; change its accessModes"
+            "ext4 and xfs are corrupted if several nodes mount them while one writes; change the accessModes of the volume"
         }
         (Kind::Directory(_) | Kind::Share { .. }, true) => "only a disk can be a raw block volume",
         _ => return Ok(()),
@@ -172,7 +177,7 @@ fn check_access(volume: &Volume, source: &Source) -> Result<(), Status> {
 
 fn mount_source(
     source: &Kind,
-    volume: &Volume,
+    volume: &NodeVolume,
     options: &Options,
     is_local: bool,
     limit: Duration,
@@ -194,10 +199,10 @@ fn mount_source(
 }
 
 /// `mount` also succeeds if it has ignored an option, has fallen back to read-only, has mounted nothing
-/// after `nofail`, or has reused a broken file system that another container still has.
+/// after `nofail`, or has reused a broken filesystem that another container still has.
 fn check_mount(
     source: &Kind,
-    volume: &Volume,
+    volume: &NodeVolume,
     options: &Options,
     limit: Duration,
 ) -> Result<View, Status> {
@@ -226,7 +231,12 @@ fn check_mount(
     // default type to directories too.
     let wanted = volume.fs_type.to_lowercase();
     if !mount.fs_type.starts_with(&wanted) {
-        tracing::warn!(volume = id, wanted, found = mount.fs_type, "mounted another fs_type");
+        tracing::warn!(
+            volume = id,
+            wanted,
+            found = mount.fs_type,
+            "mounted a filesystem other than fs_type"
+        );
     }
     Ok(view)
 }

@@ -40,7 +40,8 @@ impl Staged {
     ) -> Result<Self, Status> {
         let Some(point) = Point::at(path)? else { return Ok(Self::Nothing) };
         let other = || {
-            let reason = format!("another {} is mounted there", point.describe()?.fs_type);
+            let reason =
+                format!("another {} is mounted at the staging path", point.describe()?.fs_type);
             Ok(Self::Unusable(reason))
         };
         let view = match (inspect::look(&point, limit), source) {
@@ -64,7 +65,7 @@ impl Staged {
             return other();
         }
         let has_stopped = if view.is_read_only() {
-            // Older kernels make the file system read-only, and leave the mount as it is.
+            // Older kernels make the filesystem read-only, and leave the mount as it is.
             !is_read_only && point.describe()?.has_option("rw")
         } else {
             !is_frozen && inspect::refuses_writes(&point, &view, limit)?

@@ -59,10 +59,10 @@ pub(crate) fn take_down(
         }
         // Fails before the thaw: the mounts inside may belong to a backup that has frozen it.
         check_empty(mount, &mounts)?;
-        // A frozen file system outlives its last mount, and then nothing can thaw it.
+        // A frozen filesystem outlives its last mount, and then nothing can thaw it.
         let mut thaw = Command::new("fsfreeze");
         if run_with(thaw.arg("--unfreeze").arg(path), Limit::Idle(limit)).is_ok() {
-            tracing::warn!(path = %path.display(), "frozen file system thawed to unmount it");
+            tracing::warn!(path = %path.display(), "frozen filesystem thawed to unmount it");
         }
         // Without a time limit, because it writes all that is cached. A failure is handled below.
         let _ = unmount(path, UnmountFlags::NOFOLLOW);

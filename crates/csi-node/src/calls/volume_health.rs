@@ -25,7 +25,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(20);
 /// The API server refuses the status of a pod with a longer message.
 const MAX_MESSAGE: usize = 1024;
 
-const TOO_SMALL: &str = "the file system has not grown to the size of its disk";
+const TOO_SMALL: &str = "the filesystem has not grown to the size of its disk";
 
 /// Each reason comes at most once: a duplicate can keep a pod from being deleted.
 pub(crate) async fn volume_health(
@@ -108,7 +108,7 @@ async fn examine(
     }
 }
 
-/// Says by how much the file system is smaller than it could be.
+/// Says by how much the filesystem is smaller than it could be.
 fn missing_growth(
     device: &Device,
     point: &Point,
@@ -121,7 +121,7 @@ fn missing_growth(
         found.size = found.size.max(mounted.f_blocks * mounted.f_frsize + found.log_size);
     }
     Ok(found.is_too_small_for(expected).then(|| {
-        let advice = "if this lasts, the driver's log has the reason";
+        let advice = "if this persists, the driver's log has the reason";
         format!("{TOO_SMALL}: expected {expected} bytes, got {}; {advice}", found.size)
     }))
 }

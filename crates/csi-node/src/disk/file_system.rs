@@ -1,4 +1,4 @@
-//! File systems on disks: made, checked, mounted and grown with their usual tools.
+//! Filesystems on disks: made, checked, mounted and grown with their usual tools.
 
 use std::path::Path;
 use std::process::Command;
@@ -67,7 +67,7 @@ impl FileSystem {
         let mut e2fsck = Command::new("e2fsck");
         let output = output(e2fsck.arg("-p").arg(device.path()?), Limit::Idle(limit))?;
         // The exit code is a sum: 1 errors were repaired, 4 errors are left, 8 and more it could not
-        // look, for example because another container still has the file system.
+        // look, for example because another container still has the filesystem.
         match output.status.code() {
             Some(0) => {}
             Some(code) if code & 4 != 0 => {
@@ -75,8 +75,10 @@ impl FileSystem {
                 let found = found.split_whitespace().collect::<Vec<_>>().join(" ");
                 return Err(damaged(&format!("e2fsck: {found}")));
             }
-            Some(..4) => tracing::warn!(%device, "file system repaired"),
-            Some(_) if device.is_busy()? => tracing::warn!(%device, "in use, so not checked"),
+            Some(..4) => tracing::warn!(%device, "filesystem repaired"),
+            Some(_) if device.is_busy()? => {
+                tracing::warn!(%device, "filesystem not checked, because the device is in use");
+            }
             // A read has failed, or it was killed in the middle of a repair.
             _ => return Err(failure(&e2fsck, &output)),
         }
@@ -122,7 +124,7 @@ impl FileSystem {
         Options::default().with("norecovery").followed_by(&rest)
     }
 
-    /// Lets the mounted file system use the whole device.
+    /// Lets the mounted filesystem use the whole device.
     pub(crate) fn grow(self, device: &Device, point: &Path, limit: Duration) -> Result<(), Status> {
         let (limit, device) = (Limit::Idle(limit), device.path()?);
         // Of several mounts, resize2fs would take the first, even if that is read-only.
@@ -168,7 +170,7 @@ fn escape(path: &Path) -> String {
 
 pub(crate) fn damaged(reason: &str) -> Status {
     let advice = "repair the volume by hand, with e2fsck or xfs_repair";
-    Status::data_loss(format!("the file system is damaged; {advice}: {reason}"))
+    Status::data_loss(format!("the filesystem is damaged; {advice}: {reason}"))
 }
 
 #[cfg(test)]

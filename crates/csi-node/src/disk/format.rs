@@ -11,7 +11,7 @@ use crate::kernel::device::{BLOCK, Device};
 use crate::kernel::holders::wait_until_free;
 use crate::storage::{Record, Storage};
 use crate::tool::{Limit, run_with};
-use crate::volume::Volume;
+use crate::volume::NodeVolume;
 
 /// How much is read at each end of a disk.
 const EDGE: u64 = 1 << 20;
@@ -19,11 +19,11 @@ const EDGE: u64 = 1 << 20;
 /// How much is read at each further place of a disk without a record.
 const SAMPLE: u64 = 64 << 10;
 
-/// Formats a blank disk if the volume needs a file system. Afterwards the record, if there is one, says
+/// Formats a blank disk if the volume needs a filesystem. Afterwards the record, if there is one, says
 /// [`Record::Used`], and only then may a pod get the disk.
 pub(crate) async fn prepare(
     storage: &dyn Storage,
-    volume: &Volume,
+    volume: &NodeVolume,
     device: &Device,
     has_serial: bool,
     was_staged: bool,
@@ -36,7 +36,7 @@ pub(crate) async fn prepare(
     let record = storage.record(volume).await.map_err(|error| failed("read", error))?;
     let has_record = record != Record::Unknown;
     let is_used = match record {
-        // The mount says what is wrong if this is not a file system.
+        // The mount says what is wrong if this is not a filesystem.
         Record::Unknown => was_staged || volume.is_block || !is_zero(&device.read(0, BLOCK)?),
         record => record == Record::Used,
     };
@@ -50,17 +50,18 @@ pub(crate) async fn prepare(
     if !volume.is_block {
         let fs = FileSystem::parse(volume.fs_type().unwrap_or(&volume.default_fs_type))?;
         if volume.is_read_only {
-            let reason = format!("{} is blank and read-only, so it has no file system", volume.id);
+            let reason = format!("{} is blank and read-only, so it has no filesystem", volume.id);
             return Err(Status::failed_precondition(reason));
         }
         if !has_serial {
-            let reason = format!("cannot format {}: the driver names no serial number", volume.id);
+            let reason =
+                format!("cannot format {}: the driver provides no serial number", volume.id);
             return Err(Status::failed_precondition(reason));
         }
         wait_until_free(device, limit)?;
         if let Some(found) = contradiction(device, record, fs, limit)? {
-            let claim = if has_record { "is recorded as blank" } else { "has no file system" };
-            let advice = if has_record { "" } else { ". Erase it if it was never used" };
+            let claim = if has_record { "is recorded as blank" } else { "has no filesystem" };
+            let advice = if has_record { "" } else { "; erase the disk if it was never used" };
             return Err(Status::failed_precondition(format!(
                 "{} {claim}, but {device} has {found}; not formatting it{advice}",
                 volume.id
@@ -93,7 +94,7 @@ fn contradiction(
         }
     }
     if Superblock::parse(&device.read(0, BLOCK)?).is_ok_and(|found| found.was_mounted) {
-        return Ok(Some("a file system that was in use".into()));
+        return Ok(Some("a filesystem that was in use".into()));
     }
     // It knows all signatures, but says nothing after a read error. So it can only object.
     let mut wipefs = Command::new("wipefs");

@@ -1,4 +1,4 @@
-//! Mounts the file system of a disk, and says why if it does not mount.
+//! Mounts the filesystem of a disk, and says why if it does not mount.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use super::superblock::Superblock;
 use super::{offline_resize, wrong_options};
 use crate::kernel::device::Device;
 use crate::mount::options::Options;
-use crate::volume::Volume;
+use crate::volume::NodeVolume;
 
 pub(crate) fn mount_disk(
     device: &Device,
-    volume: &Volume,
+    volume: &NodeVolume,
     options: &Options,
     is_local: bool,
     limit: Duration,
@@ -52,7 +52,7 @@ pub(crate) fn mount_disk(
         tracing::warn!(
             volume = volume.id,
             "mounted without replaying its journal, so the last changes may be missing; mount it \
-             once for writing to get them"
+             once for writing to recover the changes"
         );
     }
     Ok(())

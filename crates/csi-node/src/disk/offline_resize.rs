@@ -1,12 +1,12 @@
 //! Grows an unmounted ext4. The kernel refuses to grow a mounted ext4 without CAP_SYS_RESOURCE.
 //!
 //! An offline `resize2fs` has no journal, and its undo file does not survive a power cut. So it runs only
-//! on a file system without errors, and only if it moves no block that is in use. An interruption then
+//! on a filesystem without errors, and only if it moves no block that is in use. An interruption then
 //! damages nothing but what `e2fsck` computes from the files: bitmaps, counters and the resize inode.
 //!
 //! `e2fsck -p` does not repair those by itself. A marker on the disk tells the next mount, on any node,
 //! that `e2fsck -y` is safe. A copy of the superblock follows the marker, because `resize2fs` changes the
-//! superblock with several writes, and a small file system has no backup of it.
+//! superblock with several writes, and a small filesystem has no backup of it.
 
 use std::ops::Range;
 use std::process::{Command, Output};
@@ -35,11 +35,11 @@ pub(crate) fn is_needed_after(error: &str) -> bool {
         .any(|it| error.contains(it))
 }
 
-/// Fails if an interruption could lose data. The file system may still be mounted.
+/// Fails if an interruption could lose data. The filesystem may still be mounted.
 pub(crate) fn check_possible(device: &Device) -> Result<(), Status> {
     let found = Superblock::read(device)?;
     let reason = if found.fs != FileSystem::Ext4 || found.max_size_in_place == 0 {
-        "the file system has a feature with which that is not safe".to_owned()
+        "the filesystem has a feature that makes an offline resize unsafe".to_owned()
     } else if device.size()? > found.max_size_in_place {
         format!("beyond {} bytes, resize2fs would have to move data", found.max_size_in_place)
     } else if !is_zero(&device.read(0, BLOCK)?[..SUPERBLOCK.start]) {
@@ -53,12 +53,12 @@ pub(crate) fn check_possible(device: &Device) -> Result<(), Status> {
 /// Call [`check_possible`] before, and [`recover`] before the next mount.
 pub(crate) fn grow(device: &Device, limit: Duration) -> Result<(), Status> {
     let (path, limit) = (device.path()?, Limit::Idle(limit));
-    // A check that writes could mark the file system as damaged, and then it would not be mounted.
+    // A check that writes could mark the filesystem as damaged, and then it would not be mounted.
     run_with_table(Command::new("e2fsck").args(["-f", "-n"]).arg(path), "", limit).map_err(
         |error| {
             Status::new(
                 error.code(),
-                format!("the file system fails its check: {}", error.message()),
+                format!("the filesystem fails its check: {}", error.message()),
             )
         },
     )?;
@@ -73,7 +73,7 @@ pub(crate) fn grow(device: &Device, limit: Duration) -> Result<(), Status> {
     remove_marker(device)
 }
 
-/// Repairs the file system if [`grow`] has failed or was interrupted.
+/// Repairs the filesystem if [`grow`] has failed or was interrupted.
 pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
     let head = device.read(0, BLOCK)?;
     if !head.starts_with(MARKER_TEXT.as_bytes()) {
@@ -100,8 +100,8 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).env("LC_ALL", "C").arg(device.path()?);
         let output = output(&mut e2fsck, Limit::Idle(limit))?;
         match output.status.code() {
-            _ if has_read_error(&output) => return Err(damaged("e2fsck has met a read error")),
-            Some(..4) => tracing::warn!(%device, "file system checked after an unfinished resize"),
+            _ if has_read_error(&output) => return Err(damaged("e2fsck reported a read error")),
+            Some(..4) => tracing::warn!(%device, "filesystem checked after an unfinished resize"),
             Some(4..8) => return Err(damaged("e2fsck cannot repair an unfinished resize")),
             _ => return Err(failure(&e2fsck, &output)),
         }

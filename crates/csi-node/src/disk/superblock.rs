@@ -1,4 +1,4 @@
-//! Which file system a disk has, from its first 4 KiB.
+//! Which filesystem a disk has, from its first 4 KiB.
 //!
 //! `blkid` also looks where the files of pods are, and takes a read error for an empty disk.
 
@@ -15,7 +15,11 @@ use crate::kernel::device::{BLOCK, Device};
 
 /// Returns the largest sector size, up to 4096, with which the ext4 or XFS in an image file mounts.
 ///
-/// A driver needs it to make a device of the image. Other content is a FAILED_PRECONDITION.
+/// A driver needs this size to create a loop device for the image.
+///
+/// # Errors
+///
+/// FAILED_PRECONDITION if the image has neither ext4 nor XFS, and INTERNAL if it cannot be read.
 pub fn sector_size(image: &Path) -> Result<u32, Status> {
     Ok(Superblock::of_image(image)?.sector_size)
 }

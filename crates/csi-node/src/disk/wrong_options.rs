@@ -17,7 +17,7 @@ use crate::kernel::{mount_flags, namespace, optional_checks};
 use crate::mount::options::{Item, Options};
 use crate::tool::TIME_LIMIT;
 
-/// For every file system, besides the flags of a mount.
+/// For every filesystem, besides the flags of a mount.
 const COMMON: &str = "async dirsync lazytime loud mand nofail nolazytime nomand silent sync _netdev \
     auto noauto user nouser users group owner iversion noiversion comment context defcontext \
     fscontext rootcontext";
@@ -39,23 +39,33 @@ const XFS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce
 /// The options that set SELinux labels.
 const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
-/// They mount, but the result is a stopped file system, or only a part of one.
+/// They mount, but the result is a stopped filesystem, or only a part of one.
 const USELESS: [&str; 2] = ["abort", "X-mount.subdir"];
 
-/// Fails with INVALID_ARGUMENT for a mount option that `ext4` or `xfs` does not have. With the right
-/// to mount, it also asks the kernel about each value.
+/// Checks mount options for `ext4` or `xfs`. If the process may mount, the kernel also checks each
+/// value.
 ///
-/// Staging does this by itself. Call it in CreateVolume to report a typing error before a
-/// PersistentVolume has copied it.
+/// Staging does this check itself. Call the function in CreateVolume to report a typo before
+/// Kubernetes copies the option to a PV.
+///
+/// # Errors
+///
+/// INVALID_ARGUMENT for an unknown or invalid option, or for another `fs_type`.
 pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Status> {
     check(FileSystem::parse(fs_type)?, &Options::parse(options)?)
 }
 
-/// Fails with INVALID_ARGUMENT for a mount option with which the ext4 or XFS in an image file does
-/// not mount on this machine. Without the right to mount, it is only [`check_mount_options`].
+/// Checks mount options by mounting the ext4 or XFS in an image file. If the process may not mount,
+/// this is the same as [`check_mount_options`].
 ///
-/// It finds what only a mount can show, such as two options that exclude each other. The image is
-/// written to, so use an empty one that is made like your volumes. Other processes see no mount.
+/// A mount finds more mistakes, such as two options that exclude each other. The mount writes to
+/// the image, so use an empty image that is formatted like your volumes. Other processes do not see
+/// the mount.
+///
+/// # Errors
+///
+/// INVALID_ARGUMENT for an option with which the image does not mount on this machine, and
+/// FAILED_PRECONDITION if the image has neither ext4 nor XFS.
 pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status> {
     let (fs, options) = (Superblock::of_image(image)?.fs, Options::parse(options)?);
     let dir = image.parent().unwrap_or(image);
@@ -98,7 +108,7 @@ pub(crate) fn check_bind(options: &Options) -> Result<(), Status> {
     Err(Status::invalid_argument(reason))
 }
 
-/// Fails if a file system mounts without its options, but not with them. `point` is any directory.
+/// Fails if a filesystem mounts without its options, but not with them. `point` is any directory.
 pub(crate) fn try_on(
     fs: FileSystem,
     from: &Path,

@@ -88,7 +88,7 @@ impl Device {
         self.file.sync_all().at(&self.path)
     }
 
-    /// Whether a file system in any mount namespace, another device or a tool has claimed it.
+    /// Whether a filesystem in any mount namespace, another device or a tool has claimed it.
     pub(crate) fn is_busy(&self) -> Result<bool, Status> {
         let link = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         match open(link, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
@@ -101,7 +101,7 @@ impl Device {
         fs::read(self.sysfs().join("ro")).is_ok_and(|flag| flag == b"1\n")
     }
 
-    /// Whether a mount shows the device itself. The table has only the file system of /dev then.
+    /// Whether a mount shows the device itself. The table has only the filesystem of /dev then.
     pub(crate) fn is_bound_by(&self, mount: &Mount) -> bool {
         mount.root.file_name() == self.path.file_name()
             && fs::metadata(&mount.point).is_ok_and(|file| file.rdev() == self.number)

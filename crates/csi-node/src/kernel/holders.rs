@@ -38,7 +38,7 @@ pub(crate) fn with_open_files(mount_id: u64) -> String {
     let has_mount_id = |file: Statx| file.stx_mask & StatxFlags::MNT_ID.bits() != 0;
     if !statx(CWD, "/", AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(has_mount_id) {
         optional_checks::OPEN_FILES.skip();
-        return "a process that the driver cannot name on Linux before 5.8".into();
+        return "a process that the driver cannot identify on Linux before 5.8".into();
     }
     list(processes(|process| open_file(process, |file| file.stx_mnt_id == mount_id)))
 }
@@ -46,7 +46,7 @@ pub(crate) fn with_open_files(mount_id: u64) -> String {
 fn list(holders: impl Iterator<Item = String>) -> String {
     let holders: Vec<_> = holders.take(MOST).collect();
     if holders.is_empty() {
-        return "a process that the driver cannot see; it needs hostPID for that".into();
+        return "a process that the driver cannot see without hostPID".into();
     }
     holders.join("; ")
 }

@@ -15,7 +15,7 @@ use super::device::Device;
 use super::mount_point::{PLACE, Point, View};
 use crate::error::At;
 
-/// What a file system answers that was shut down or has lost its server.
+/// What a filesystem answers that was shut down or has lost its server.
 const DEAD: [Errno; 6] =
     [Errno::IO, Errno::NOTCONN, Errno::CONNABORTED, Errno::STALE, Errno::HOSTDOWN, Errno::NODEV];
 
@@ -29,7 +29,7 @@ const EXT4: u32 = 0xef53;
 /// No file has this attribute.
 const ATTRIBUTE: &str = "user.csi-node";
 
-pub(crate) const TURNED_READ_ONLY: &str = "the file system has turned read-only";
+pub(crate) const TURNED_READ_ONLY: &str = "the filesystem has turned read-only";
 
 /// What a mount shows, or why no pod should get it. One that does not answer may recover, and is an
 /// error instead.
@@ -44,7 +44,7 @@ pub(crate) fn look(point: &Point, limit: Duration) -> Result<Result<View, String
     })?;
     match answer {
         Err(error) if DEAD.contains(&error) => {
-            Ok(Err(format!("the file system has stopped working: {error}")))
+            Ok(Err(format!("the filesystem has stopped working: {error}")))
         }
         view => view.map(Ok).at(&point.path),
     }
@@ -53,7 +53,7 @@ pub(crate) fn look(point: &Point, limit: Duration) -> Result<Result<View, String
 /// Whether an ext4 refuses writes although its flags allow them. Many kernels show that nowhere, and
 /// none does before it has noticed that its journal was aborted.
 ///
-/// This changes nothing, but waits like a write while the file system is frozen.
+/// This changes nothing, but waits like a write while the filesystem is frozen.
 pub(crate) fn refuses_writes(point: &Point, view: &View, limit: Duration) -> Result<bool, Status> {
     if view.magic != EXT4 || view.is_read_only() {
         return Ok(false);
@@ -108,7 +108,7 @@ fn in_turn<T: Send + 'static>(
     let hangs = || {
         let what = if let Subject::Mount(_) = subject { "the mount at" } else { "the disk" };
         Status::deadline_exceeded(format!(
-            "{what} {} has not answered for {limit:?}",
+            "{what} {} has not responded for {limit:?}",
             path.display()
         ))
     };

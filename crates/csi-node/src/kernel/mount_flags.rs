@@ -1,4 +1,4 @@
-//! What one mount of a file system can have without the others: `ro`, `noexec`, `noatime` and so on.
+//! What one mount of a filesystem can have without the others: `ro`, `noexec`, `noatime` and so on.
 
 use rustix::mount::MountFlags as F;
 

@@ -17,7 +17,7 @@ use crate::error::At;
 /// A thread can have other mounts than its process.
 const TABLE: &str = "/proc/thread-self/mountinfo";
 
-/// Opens a place, and does not ask its file system.
+/// Opens a place, and does not ask its filesystem.
 pub(crate) const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The mount that a process gets at a path. Others may be hidden under it, or under a directory above.
@@ -60,14 +60,14 @@ pub(crate) struct View {
     pub(crate) inode: u64,
     /// Whether it is the file of a block device.
     pub(crate) is_device: bool,
-    /// `RDONLY` is also set if only the file system is read-only.
+    /// `RDONLY` is also set if only the filesystem is read-only.
     pub(crate) flags: MountFlags,
-    /// The kernel's number for the type of the file system.
+    /// The kernel's number for the type of the filesystem.
     pub(crate) magic: u32,
 }
 
 impl View {
-    /// Asks the file system, and so may hang.
+    /// Asks the filesystem, and so may hang.
     pub(crate) fn at(path: &Path) -> Result<Self, Errno> {
         Self::of(open(path, PLACE | OFlags::NOFOLLOW, Mode::empty())?)
     }
@@ -115,11 +115,11 @@ pub(crate) fn find_mount(id: u64) -> Result<Option<Mount>, Status> {
     Ok(None)
 }
 
-/// `statx` has it too, but asks the file system.
+/// `statx` has it too, but asks the filesystem.
 fn mount_id(path: &Path, flags: OFlags) -> io::Result<u64> {
     let file = open(path, PLACE | flags, Mode::empty())?;
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
     let info = info.map_err(io::Error::other)?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
-    id.ok_or_else(|| io::Error::other("the kernel does not name its mount"))
+    id.ok_or_else(|| io::Error::other("the kernel does not report the mount ID"))
 }

@@ -24,7 +24,7 @@ pub(crate) fn private<T: Send>(function: impl FnOnce() -> T + Send) -> io::Resul
     })
 }
 
-/// Leaves only the root file system. Files that were opened before still work.
+/// Leaves only the root filesystem. Files that were opened before still work.
 pub(crate) fn without_mounts<T: Send>(function: impl FnOnce() -> T + Send) -> io::Result<T> {
     let mounts = Mounts::read()?;
     let root = mounts.at(Path::new("/")).map(|root| root.id);

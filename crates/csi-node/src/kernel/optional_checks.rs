@@ -13,7 +13,7 @@ pub(crate) static PROPAGATION: OptionalCheck =
     OptionalCheck::new("whether the kubelet sees a mount", "openat2 of Linux 5.6");
 pub(crate) static OPTION_VALUES: OptionalCheck = OptionalCheck::new(
     "the values of mount options before mounting",
-    "fsconfig of Linux 5.17, CAP_SYS_ADMIN and the module of the file system",
+    "fsconfig of Linux 5.17, CAP_SYS_ADMIN and the module of the filesystem",
 );
 pub(crate) static OPEN_FILES: OptionalCheck =
     OptionalCheck::new("which process keeps a mount busy", "the mount IDs of Linux 5.8");

@@ -93,7 +93,7 @@ fn try_unmount(point: &Point, limit: Duration) -> Result<bool, Status> {
         Some(unmounted) => unmounted.map(|()| true).at(path),
         // The last unmount of NFS removes the mount, and then waits for the server.
         None if Point::at(path)?.is_none_or(|left| left.id != point.id) => {
-            tracing::warn!(path = %path.display(), "unmounted, but its server has not answered");
+            tracing::warn!(path = %path.display(), "volume unmounted, but its server has not responded");
             Ok(true)
         }
         None => Err(Status::deadline_exceeded(format!("the unmount of {} hangs", path.display()))),

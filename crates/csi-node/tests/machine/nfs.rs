@@ -143,7 +143,7 @@ async fn leave_during_outage(options: &str, asks_for_stats: bool) {
     node.limit = Duration::from_secs(3);
     during_outage(async || {
         if asks_for_stats {
-            assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not answered");
+            assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not responded");
         }
         node.end_pod("pod").await;
         assert!(node.mounts().is_empty());

@@ -1,4 +1,4 @@
-//! A complete driver for a cloud with a REST API. docs/volumes.md explains it.
+//! A complete driver for a cloud with a REST API. docs/cloud-driver.md explains it.
 //!
 //! `backend.py` is a mock of that cloud, and `kubernetes.yaml` deploys the driver.
 
@@ -6,7 +6,7 @@ mod api;
 mod controller;
 
 use csi_identity::VolumeExpansion::{Offline, Online};
-use csi_node::{Disk, NodeService, Record, Source, Storage, Volume};
+use csi_node::{Disk, NodeService, NodeVolume, Record, Source, Storage};
 use serde_json::{Value, json};
 
 use crate::api::{Cloud, Method, Result};
@@ -46,7 +46,7 @@ impl Storage for Cloud {
         Ok(Some(Disk::at(csi_volumes::path_in(&self.by_id, id)?).serial(id).into()))
     }
 
-    async fn record(&self, Volume { id, secrets, .. }: &Volume) -> Result<Record> {
+    async fn record(&self, NodeVolume { id, secrets, .. }: &NodeVolume) -> Result<Record> {
         let disk: Value = self.send(Method::GET, &["volumes", id], &json!({}), secrets).await?;
         Ok(match disk["labels"]["record"].as_str() {
             Some("blank") => Record::Blank,
@@ -55,7 +55,11 @@ impl Storage for Cloud {
         })
     }
 
-    async fn set_record(&self, Volume { id, secrets, .. }: &Volume, record: Record) -> Result<()> {
+    async fn set_record(
+        &self,
+        NodeVolume { id, secrets, .. }: &NodeVolume,
+        record: Record,
+    ) -> Result<()> {
         let labels = json!({"labels": {"record": format!("{record:?}").to_lowercase()}});
         self.send::<Value>(Method::PATCH, &["volumes", id], &labels, secrets).await.map(drop)
     }

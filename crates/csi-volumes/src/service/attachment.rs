@@ -189,7 +189,7 @@ impl<V: Volumes> ControllerService<V> {
         match returned.keys().find(|key| !context.contains_key(*key)) {
             None => Ok(context),
             Some(key) => Err(Status::internal(format!(
-                "attach_volume returns {key:?}, which a repeated call would lack; return it from \
+                "attach_volume returns {key:?}, which a retried call would lack; return it from \
                  Attachment::publish_context"
             ))),
         }

@@ -68,7 +68,7 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
             (None, Some(error)) => return Err(self.give_up(error)),
             (None, None) if self.record.is_awaited => {
                 let id = self.record.former_id.as_deref().unwrap_or_default();
-                return Err(failure::<T>(id, "it has vanished before it was ready"));
+                return Err(failure::<T>(id, "it disappeared before it was ready"));
             }
             (Some(found), _) if found.state() != State::Unfinished => return Ok(found),
             (Some(found), _) if self.record.waits_until.is_some() => {
@@ -179,7 +179,7 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
                 earlier,
                 later = id,
                 "the driver has created a second {kind} for one name, so one is deleted; it should \
-                 return `pending` while the backend is at work, and continue with `new.unfinished`"
+                 return `pending` while the backend is busy, and continue with `new.unfinished`"
             );
             // The earlier one will be ready first.
             let duplicate = if is_created { earlier } else { std::mem::replace(&mut id, earlier) };
@@ -198,7 +198,7 @@ impl<'a, V: Volumes, T: Object> Attempt<'a, V, T> {
         {
             let error = Status::internal(format!(
                 "the driver has created {kind} {id}, but would look for it as {expected}; its method \
-                 {kind}_id has to give the same ID"
+                 {kind}_id has to return the same ID"
             ));
             return Err(self.discard(&id, error).await);
         }

@@ -80,7 +80,9 @@ impl<'a, V: Volumes> VolumeOrder<'a, V> {
         new.fs_type = file_system(&new.access)?;
         new.origin = Origin::from_message(request.volume_content_source)
             .filter(|origin| origin.id() != Some(""))
-            .ok_or_else(|| Status::invalid_argument("volume_content_source names nothing"))?;
+            .ok_or_else(|| {
+                Status::invalid_argument("volume_content_source has no volume ID or snapshot ID")
+            })?;
         let range = Range::read(request.capacity_range)?;
         // A size that does not fit is an error only if the volume does not exist.
         new.size = service.kind.size(range, smallest(new.fs_type.as_deref())).unwrap_or_default();
@@ -195,7 +197,7 @@ fn overlap(first: &Topology, second: &Topology) -> bool {
     first.segments.iter().all(|(key, value)| second.segments.get(key).is_none_or(|it| it == value))
 }
 
-/// The one file system that all uses need, if any needs one.
+/// The one filesystem that all uses need, if any needs one.
 fn file_system(access: &[Access]) -> Result<Option<String>, Status> {
     let mut types = access.iter().filter_map(|access| access.fs_type.as_ref());
     let Some(first) = types.next() else { return Ok(None) };

@@ -52,7 +52,7 @@ impl<V: Volumes> ControllerService<V> {
             let mut status = None;
             if self.attachment.is_some() {
                 if volume.nodes.is_none() && call.time_left().is_zero() {
-                    let reason = "asking for the nodes of each volume takes too long; call \
+                    let reason = "looking up the nodes of each volume takes too long; call \
                                   Volume::nodes in list_volumes";
                     return Err(Status::deadline_exceeded(reason));
                 }

@@ -39,7 +39,9 @@ impl<V: Volumes> ControllerService<V> {
         match &self.modification {
             _ if class.is_empty() => Ok(()),
             Some(driver) => driver.check(class),
-            None => Err(Status::invalid_argument("the driver takes no VolumeAttributesClass")),
+            None => {
+                Err(Status::invalid_argument("the driver does not support VolumeAttributesClasses"))
+            }
         }
     }
 }

@@ -80,7 +80,7 @@ impl<V: Volumes> ControllerService<V> {
                 }
                 Ok(_) => format!("{} {id} is not yet {goal}", T::KIND),
                 Err(error) if is_final(&error) => return Err(error),
-                Err(error) => format!("cannot see whether {id} is {goal}: {}", error.message()),
+                Err(error) => format!("cannot check whether {id} is {goal}: {}", error.message()),
             };
             pauses.wait(reason).await?;
         }
