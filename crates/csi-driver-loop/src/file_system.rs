@@ -40,11 +40,7 @@ impl FileSystem {
     }
 
     pub(crate) fn min_size(self) -> u64 {
-        match self {
-            Self::Ext4 => 16 << 20,
-            // Smaller ones are not supported by xfsprogs.
-            Self::Xfs => 300 << 20,
-        }
+        csi_volumes::smallest_size(self.name()).unwrap_or_default()
     }
 
     /// The most bytes that [`make`](Self::make) writes to a thin image: the journal, and the headers of

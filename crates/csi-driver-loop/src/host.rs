@@ -28,10 +28,10 @@ pub(crate) use self::pinned::Pinned;
 #[derive(clap::Args)]
 #[group(skip)]
 pub(crate) struct HostArgs {
-    /// Open the pools on the node, whose /proc is mounted at DIR
+    /// Open the pools through the node's /proc, which is mounted at DIR
     ///
-    /// The driver then notices each disk that the node mounts or unmounts. By default, it uses
-    /// /host/proc if that exists, and otherwise the mounts of its own container.
+    /// The driver then notices each disk that the node mounts or unmounts. The default is
+    /// /host/proc. If /host/proc does not exist, the driver sees only the mounts of its own container.
     #[arg(long, value_name = "DIR")]
     host_proc: Option<PathBuf>,
 }
@@ -66,7 +66,7 @@ impl HostArgs {
             Some(process) => Host::of(&process, true),
             None => {
                 let proc = proc.display();
-                tracing::warn!(%proc, "no parent process has other mounts; using our own mounts");
+                tracing::warn!(%proc, "cannot find the node's mounts; using the driver's own mounts");
                 Host::of(Path::new("/proc/self"), false)
             }
         };
@@ -109,7 +109,8 @@ impl Host {
         let (existing, rest) = self.nearest(&absolute).at(dir)?;
         let path = self.real_path(&existing).at(dir)?.join(rest);
         let mounts = self.mounts().at("the node's mount table")?;
-        let no_mount = || Status::internal(format!("{}: no mount", path.display()));
+        let no_mount =
+            || Status::internal(format!("cannot find the mount that contains {}", path.display()));
         let mount = mounts.above(&path).ok_or_else(no_mount)?.clone();
         let on_disk = mount.root.join(path.strip_prefix(&mount.point).map_err(|_| no_mount())?);
         let is_empty = existing.read_dir().at(dir)?.next().is_none();

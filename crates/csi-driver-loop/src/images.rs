@@ -198,9 +198,12 @@ impl Images {
         files.sort();
         for file in files {
             let Some((name, extension)) = hidden(&file) else { continue };
-            tracing::info!(path = %self.dir.join(&file), "ending an interrupted call");
+            tracing::info!(path = %self.dir.join(&file), "cleaning up after an interrupted call");
             if let Err(error) = self.end_interrupted(name, extension) {
-                tracing::warn!(error = error.message(), "cannot end an interrupted call");
+                tracing::warn!(
+                    error = error.message(),
+                    "cannot clean up after an interrupted call"
+                );
             }
         }
         // The retry of a call that was killed before its sync finds nothing left to do. A disk that has
@@ -216,7 +219,7 @@ impl Images {
                 _ => Some(Status::internal(format!("{}: unknown file", self.dir.join(&file)))),
             };
             if let Some(odd) = odd {
-                tracing::warn!(reason = odd.message(), "left alone");
+                tracing::warn!(reason = odd.message(), "ignoring a file in the pool");
             }
         }
         Ok(())
@@ -301,7 +304,9 @@ impl Images {
             let name = file.strip_suffix(".json").filter(|name| is_file_name(name));
             match name.map_or(Ok(None), |name| self.get(name)) {
                 Ok(image) => images.extend(image),
-                Err(error) => tracing::warn!(reason = error.message(), "left out"),
+                Err(error) => {
+                    tracing::warn!(reason = error.message(), "omitting an image from the list")
+                }
             }
         }
         images.sort_by(|a, b| a.name.cmp(&b.name));
@@ -331,7 +336,8 @@ impl Images {
             self.abandon(name);
             return Err(error);
         }
-        self.get(name)?.ok_or_else(|| Status::internal(format!("{name}: deleted by somebody")))
+        self.get(name)?
+            .ok_or_else(|| Status::internal(format!("another process has deleted {name}")))
     }
 
     /// Gives a function a small, empty file system, in the place where this image is about to be made.
@@ -482,7 +488,7 @@ impl Image {
         resize(&file, self.size, !is_needed || !fits).at(self.path.shown())?;
         if is_needed && !fits {
             let Self { holes, id, .. } = self;
-            let reason = format!("{id} lacks {holes} bytes, but only {available} are free");
+            let reason = format!("{id} needs {holes} more bytes, but only {available} are free");
             return Err(Status::resource_exhausted(reason));
         }
         Ok(())
@@ -532,7 +538,7 @@ fn make_private(path: &Pinned) {
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & 0o7700))
         && error.kind() != ErrorKind::ReadOnlyFilesystem
     {
-        tracing::warn!(%path, %error, "other users of the node can read volumes");
+        tracing::warn!(%path, %error, "chmod failed; other users of the node can read volumes");
     }
 }
 

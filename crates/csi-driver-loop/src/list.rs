@@ -29,9 +29,9 @@ use crate::prompt::printable;
 use crate::setting::PoolSetting;
 use crate::system::absolute;
 
-/// List the volumes and snapshots of this node, and which of them the cluster no longer knows
+/// List the volumes and snapshots on this node, and show whether the cluster has an object for each
 ///
-/// In the driver's container it needs no options. It changes nothing.
+/// In the driver's container, this command needs no flags. It changes nothing.
 #[derive(Parser)]
 #[command(name = "list", after_help = "Exits with 1 if a pool or the cluster cannot be read.")]
 pub(crate) struct List {
@@ -46,13 +46,13 @@ pub(crate) struct List {
     /// List the driver's pools in addition to the pools in --data-dir and --pool
     #[arg(long)]
     all: bool,
-    /// Name of this node; by default that of the driver
+    /// Use this node name [default: the node name that the driver uses]
     #[arg(long, env = "NODE_ID", value_name = "ID")]
     node_id: Option<String>,
-    /// How to reach the API server; by default as kubectl does, or with the pod's service account
+    /// Use this kubeconfig [default: the same file as kubectl, or the pod's service account]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Format of the result
+    /// Print the result in this format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     output: Format,
 }
@@ -142,7 +142,7 @@ impl List {
         let mut listing = Listing::read(&survey, node, &pools, is_complete);
         // After the disks, so that a volume that is new in between is not unknown.
         if let Err(error) = ask_cluster(self.kubeconfig.as_deref(), &mut listing.images).await {
-            listing.problems.push(format!("cannot ask the cluster: {error}"));
+            listing.problems.push(format!("cannot query the cluster: {error}"));
         }
         let text = match self.output {
             Format::Text => table(&listing.images),

@@ -79,23 +79,24 @@ use crate::system::check_kernel;
 struct Args {
     #[command(flatten)]
     csi: csi_controllers::Args<Local>,
-    /// Directory for the images of the default pool
+    /// Store the images of the default pool in this directory
     #[arg(long, env = "DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Add a pool for StorageClasses with the parameter `pool: NAME`; can be repeated
+    /// Add a pool for StorageClasses that have the parameter `pool: NAME`; can be repeated
     ///
-    /// This node has the pool if a disk is mounted at DIR, or if DIR has a directory `volumes`.
+    /// This node uses the pool if a disk is mounted at DIR, or if DIR contains a directory named
+    /// `volumes`.
     #[arg(long, value_name = "NAME=DIR")]
     pool: Vec<PoolSetting>,
     #[command(flatten)]
     host: HostArgs,
-    /// Percentage of the disk that volumes leave free, if the kubelet uses the same disk
+    /// Keep this percentage of a disk free if the kubelet uses the same disk
     #[arg(long, value_name = "PERCENT", default_value = "20", value_parser = clap::value_parser!(u8).range(..=100))]
     keep_free: u8,
-    /// File system of volumes whose StorageClass does not choose one
+    /// Use this filesystem for volumes whose StorageClass does not specify a filesystem
     #[arg(long, value_name = "TYPE", default_value = "ext4")]
     fs_type: FileSystem,
-    /// Name of the driver, different for each installation in a cluster
+    /// Set the name of the driver; each installation in a cluster needs its own name
     #[arg(long, default_value = "loop.csi.internal")]
     name: String,
 }

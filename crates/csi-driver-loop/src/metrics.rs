@@ -10,24 +10,32 @@ use crate::store::usage::Volume;
 type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
 
 const OF_POOLS: [Gauge<Seen>; 9] = [
-    ("up", "Whether pods can write to its volumes", |it| Some(it.health.state.is_up().into())),
-    ("size_bytes", "Size of its disk", |it| Some(it.free_space?.size)),
-    ("free_bytes", "Free space of its disk", |it| Some(it.free_space?.free)),
+    ("up", "Whether pods can write to the pool's volumes", |it| {
+        Some(it.health.state.is_up().into())
+    }),
+    ("size_bytes", "Size of the pool's disk", |it| Some(it.free_space?.size)),
+    ("free_bytes", "Free space on the pool's disk", |it| Some(it.free_space?.free)),
     ("available_bytes", "Free space for new volumes", |it| Some(it.free_space?.capacity())),
     ("keep_free_bytes", "Space that stays free for the kubelet", |it| Some(it.free_space?.kept)),
-    ("allocated_bytes", "What its volumes and snapshots take", |it| {
+    ("allocated_bytes", "Disk space that the pool's volumes and snapshots use", |it| {
         Some(it.usage.as_ref()?.allocated)
     }),
-    ("promised_bytes", "That, and all that volumes may still take", |it| {
+    ("promised_bytes", "Disk space that the pool would use if all its volumes were full", |it| {
         Some(it.usage.as_ref()?.promised)
     }),
-    ("volumes", "Number of its volumes", |it| Some(it.usage.as_ref()?.volumes.len() as u64)),
-    ("snapshots", "Number of its snapshots", |it| Some(it.usage.as_ref()?.snapshots as u64)),
+    (
+        "volumes",
+        "Number of volumes in the pool",
+        |it| Some(it.usage.as_ref()?.volumes.len() as u64),
+    ),
+    ("snapshots", "Number of snapshots in the pool", |it| {
+        Some(it.usage.as_ref()?.snapshots as u64)
+    }),
 ];
 
 const OF_VOLUMES: [Gauge<Volume>; 2] = [
     ("size_bytes", "Size of the volume", |it| Some(it.size)),
-    ("allocated_bytes", "What the volume takes on the disk", |it| Some(it.allocated)),
+    ("allocated_bytes", "Disk space that the volume uses", |it| Some(it.allocated)),
 ];
 
 /// Writing to a string cannot fail.

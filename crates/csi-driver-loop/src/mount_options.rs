@@ -54,7 +54,7 @@ impl TriedOptions {
                     Ok(Err(error)) => return Err(error),
                     // A copy may need less space than the sample. Staging names a wrong option too.
                     Err(error) => {
-                        tracing::warn!(error = error.message(), "mount options not tried");
+                        tracing::warn!(error = error.message(), "cannot test the mount options");
                     }
                 }
             }

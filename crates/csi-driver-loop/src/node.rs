@@ -75,7 +75,7 @@ impl Storage for Driver {
         grow(&store, image, size).map_err(|error| match store.check_there() {
             Err(gone) => Status::unavailable(gone.message()),
             Ok(()) => Status::failed_precondition(format!(
-                "{}; the kubelet tries again for the next pod",
+                "{}; the kubelet retries when the next pod starts",
                 error.message()
             )),
         })?;

@@ -129,11 +129,11 @@ impl Seen {
 
 impl Pool {
     pub(crate) fn start(
-        named: PoolSetting,
+        setting: PoolSetting,
         setup: &Arc<Setup>,
         peers: &Arc<Peers>,
     ) -> io::Result<Arc<Self>> {
-        let PoolSetting { name, dir } = named;
+        let PoolSetting { name, dir } = setting;
         let pool = Arc::new(Self { seen: Mutex::new(Seen::starting(&dir)), name, dir });
         let (setup, peers) = (Arc::clone(setup), Arc::clone(peers));
         let watcher = Watcher { pool: Arc::clone(&pool), setup, peers };
@@ -145,7 +145,7 @@ impl Pool {
     pub(crate) fn seen(&self) -> Seen {
         let seen = self.seen.lock();
         if seen.deadline.is_some_and(|deadline| deadline < Instant::now()) {
-            let reason = format!("{} does not answer", self.dir.display());
+            let reason = format!("{} does not respond", self.dir.display());
             return Seen::closed(State::Hanging.because(reason));
         }
         seen.clone()

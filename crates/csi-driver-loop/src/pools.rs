@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::ensure;
-use csi_identity::Fault;
+use csi_identity::{Fault, run_with_timeout};
 use tonic::{Code, Status};
 
 use self::lookup::{Home, Outcome, Search};
@@ -19,7 +19,7 @@ use crate::pool::peers::Peers;
 use crate::pool::{Health, Pool, Seen, State};
 use crate::setting::PoolSetting;
 use crate::store::{Found, Setup, Store};
-use crate::system::{absolute, within};
+use crate::system::absolute;
 
 /// How long a call waits for a pool that it is not about, which may have just begun to hang.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -55,19 +55,26 @@ impl Pools {
         let real = |PoolSetting { dir, .. }: &PoolSetting| {
             let (host, link) = (Arc::clone(&setup.host), dir.clone());
             let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
-            within(PATIENCE, resolve).flatten().unwrap_or(dir.clone())
+            run_with_timeout("resolve-pool", PATIENCE, resolve)
+                .ok()
+                .flatten()
+                .unwrap_or(dir.clone())
         };
         let dirs = Vec::from_iter(all.iter().map(real));
         for (index, PoolSetting { name, .. }) in all.iter().enumerate() {
             for (other, dir) in all[..index].iter().zip(&dirs) {
                 ensure!(other.name != *name, "--pool: {name} is given twice");
-                ensure!(*dir != dirs[index], "--pool: {name} has the directory of {}", other.name);
+                ensure!(
+                    *dir != dirs[index],
+                    "--pool: {name} has the same directory as {}",
+                    other.name
+                );
             }
         }
         setup.notes.tidy(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
         let (setup, peers) =
             (Arc::new(setup), Arc::new(Peers::new(all.iter().map(|it| &*it.name))));
-        let pools = all.into_iter().map(|named| Pool::start(named, &setup, &peers));
+        let pools = all.into_iter().map(|setting| Pool::start(setting, &setup, &peers));
         Ok(Self { pools: pools.collect::<Result<_, _>>()?, setup, peers })
     }
 
@@ -342,7 +349,7 @@ impl Pools {
 pub(crate) fn why_lost((disk, note): &Noted) -> String {
     let (pool, dir) = (&note.pool, note.dir.display());
     format!(
-        "no pool has the disk that pool {pool} had in {dir}; add it as a pool, or run \
+        "the disk that pool {pool} had in {dir} is missing; add the disk as a pool, or run \
          `csi-driver-loop forget-disk {disk}` if its volumes are lost or elsewhere"
     )
 }
@@ -359,6 +366,6 @@ fn ask(store: &Arc<Store>, kind: ImageKind, name: &str, is_patient: bool) -> Ans
     if is_patient {
         return read();
     }
-    let silent = || Answer::Silent(Status::unavailable(format!("pool {pool} does not respond")));
-    within(PATIENCE, read).unwrap_or_else(silent)
+    let silent = |_| Answer::Silent(Status::unavailable(format!("pool {pool} does not respond")));
+    run_with_timeout("ask-disk", PATIENCE, read).unwrap_or_else(silent)
 }

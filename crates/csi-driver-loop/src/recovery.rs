@@ -41,12 +41,20 @@ use crate::prompt::Consent;
 
 const AFTER_HELP: &str = "Run this command where kubectl has an administrator's credentials, not in \
     the driver's pod. It prints its plan, and asks before it changes anything. After an interruption, \
-    run it again.\n\nExits with 1 if something was skipped, refused or has failed.";
+    run it again.\n\nExits with 1 if the command fails, refuses to run, or skips something.";
 
 #[derive(Subcommand)]
 #[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
 pub(crate) enum Recovery {
-    /// Create the PVs, PVCs and snapshots for images that a rebuilt cluster does not know
+    /// Create the PVs, PVCs and snapshots for images that have no object in a rebuilt cluster
+    ///
+    /// Each image records the PVC or VolumeSnapshot that it was created for. The command creates that
+    /// object, its PV or VolumeSnapshotContent, and its namespace. If the PVC already exists and is
+    /// pending, the command binds the PVC to the image.
+    ///
+    /// A new PVC gets the StorageClass that best matches the image's pool, filesystem and `thin`
+    /// setting. The reclaim policy is Delete only if at least one StorageClass matches exactly, all
+    /// exact matches have Delete, and no other image can belong to the PVC. Otherwise it is Retain.
     #[command(after_help = AFTER_HELP)]
     RecoverVolumes {
         /// Recover an image, such as pvc-85f0..., under this PVC or VolumeSnapshot name; can be repeated
@@ -58,22 +66,30 @@ pub(crate) enum Recovery {
         #[command(flatten)]
         options: Options,
     },
-    /// Point PVs and snapshots to the node that has their disk now
+    /// Update PVs and snapshots after their disk has moved to another node
+    ///
+    /// The node of a PV is immutable, so the command deletes and recreates each PV. Meanwhile, a
+    /// ConfigMap in the driver's namespace holds the PV. If the old node still runs, it stops waiting
+    /// for the disk.
     #[command(after_help = AFTER_HELP)]
     MoveVolumes {
-        /// Name of the node that had the disk before
+        /// Move the volumes that were on this node
         #[arg(long, value_name = "NODE")]
         from: String,
         #[command(flatten)]
         options: Options,
     },
-    /// Delete the PVCs, PVs and snapshots of a node whose images exist nowhere
+    /// Delete a node's PVCs, PVs and snapshots if their images no longer exist on any node
+    ///
+    /// The command also deletes the pods that use these PVCs. It searches all pools of all installations
+    /// of the driver, and keeps an object if its image exists, even if the image is damaged. It also
+    /// keeps a newer PVC or VolumeSnapshot with the same name.
     #[command(after_help = AFTER_HELP)]
     DeleteLostVolumes {
-        /// Name of the node that is gone, or that has lost a disk
+        /// Delete the lost volumes of this node, which was removed or has lost a disk
         #[arg(long, value_name = "NODE")]
         node: String,
-        /// Give up this missing disk of a running node; can be repeated
+        /// Treat this missing disk of a running node as lost; can be repeated
         #[arg(long, value_name = "DISK_ID")]
         disk: Vec<String>,
         #[command(flatten)]
@@ -85,16 +101,16 @@ pub(crate) enum Recovery {
 pub(crate) struct Options {
     #[command(flatten)]
     consent: Consent,
-    /// Directory for a backup of the objects that are changed or deleted
+    /// Save a backup of the changed and deleted objects in this directory
     #[arg(long, value_name = "DIR", default_value = ".")]
     backup_dir: PathBuf,
-    /// Name of the driver: the chart's value driverName
+    /// Select the driver with this name, which is the chart value driverName
     #[arg(long, default_value = "loop.csi.internal")]
     name: String,
     /// Pass this kubeconfig to kubectl
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Use this context of the kubeconfig; by default the current context
+    /// Use this context of the kubeconfig [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
 }

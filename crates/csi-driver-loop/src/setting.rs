@@ -19,7 +19,7 @@ impl FromStr for PoolSetting {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let expected = match text.split_once('=') {
-            Some((DEFAULT, _)) => "another name: the pool default is --data-dir",
+            Some((DEFAULT, _)) => "another name, because default is the pool in --data-dir",
             Some((name, _)) if !is_label(name) => "a name of lower-case letters, digits and dashes",
             Some((name, dir)) if dir.starts_with('/') => {
                 return Ok(Self { name: name.to_owned(), dir: dir.into() });
@@ -45,7 +45,7 @@ mod tests {
             ("fast=mnt", "NAME=DIR with an absolute path"),
             ("Fast=/mnt", "a name of lower-case letters, digits and dashes"),
             ("=/mnt", "a name of lower-case letters, digits and dashes"),
-            ("default=/mnt", "another name: the pool default is --data-dir"),
+            ("default=/mnt", "another name, because default is the pool in --data-dir"),
         ] {
             assert_eq!(text.parse::<PoolSetting>().err().unwrap(), format!("expected {expected}"));
         }

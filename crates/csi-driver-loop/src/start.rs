@@ -7,18 +7,17 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use csi_identity::{Agent, Error, Options, Plugin, Readiness};
+use csi_controllers::PROVISIONER_STATE_DIR;
+use csi_identity::{Agent, Error, Options, Plugin, Readiness, run_with_timeout};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::pool::State;
 use crate::pools::Pools;
-use crate::system::{replace_file, within};
+use crate::system::replace_file;
 
 /// After this time, the driver starts without the pools that are not open yet.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Where the provisioner keeps its files in `--state-dir`.
-const UNFINISHED: &str = "unfinished-volumes";
 
 /// Waits until the pools are open, as far as they can be. While another driver has the default pool,
 /// such as the old one during an update, health checks are answered. Returns false if the process is
@@ -28,7 +27,7 @@ pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow
     wait_for_first_look(pools).await;
     if default.health().state == State::Busy {
         let dir = default.dir.display();
-        tracing::warn!(%dir, "another driver uses this directory; waiting for its end");
+        tracing::warn!(%dir, "another driver uses this directory; waiting for that driver to exit");
         let mut terminate = signal(SignalKind::terminate())?;
         let is_free = async {
             while default.health().state == State::Busy {
@@ -44,11 +43,12 @@ pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow
         let mut result = None;
         let waiting = async { result = Some((&mut is_free).await) };
         if let Err(error) = answer_health_checks(name, options.clone(), waiting).await {
-            tracing::warn!(%error, "cannot answer health checks");
+            tracing::warn!(%error, "cannot serve health checks");
         }
-        if !if let Some(result) = result { result } else { is_free.await } {
-            return Ok(false);
-        }
+        return Ok(match result {
+            Some(is_free) => is_free,
+            None => is_free.await,
+        });
     }
     Ok(true)
 }
@@ -57,8 +57,10 @@ pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow
 /// Earlier versions have kept them in the default pool, unless there were more pools.
 pub(crate) fn move_state(pools: &Pools, socket_dir: &Path) {
     let Ok(store) = pools.default_pool().writable() else { return };
-    let (from, to) = (store.dir.join(UNFINISHED), socket_dir.join(UNFINISHED));
-    if let Some(Err(error)) = within(PATIENCE, move || move_files(&from, &to)) {
+    let from = store.dir.join(PROVISIONER_STATE_DIR);
+    let to = socket_dir.join(PROVISIONER_STATE_DIR);
+    let moved = run_with_timeout("move-state", PATIENCE, move || move_files(&from, &to));
+    if let Err(error) | Ok(Err(error)) = moved {
         tracing::warn!(%error, "cannot move the files of unfinished volumes");
     }
 }
@@ -95,7 +97,9 @@ async fn answer_health_checks(
     options.agent.register = false;
     options.agent.kubelet_registration_path = None;
     let plugin = Plugin::new(name, env!("CARGO_PKG_VERSION"))?;
-    plugin.readiness().set("volumes", Readiness::Starting("another driver has them".into()));
+    plugin
+        .readiness()
+        .set("volumes", Readiness::Starting("another driver uses the data directory".into()));
     let mut waiting = pin!(waiting);
     match plugin.run_until(options.clone(), &mut waiting).await {
         // The other driver has the socket too, and answers there.

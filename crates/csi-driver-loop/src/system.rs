@@ -1,11 +1,8 @@
-//! What the driver asks of the kernel: its version, its mounts, and calls that may hang.
+//! What the driver asks of the kernel: its version, its mounts, and direct or durable I/O.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
-use std::thread;
-use std::time::Duration;
 
 use anyhow::bail;
 use csi_identity::Mounts;
@@ -43,20 +40,6 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     file.write_all(content).and_then(|()| file.sync_all())?;
     fs::rename(new, path)?;
     File::open(path.with_file_name("."))?.sync_all()
-}
-
-/// Asks a disk on a separate thread. None if it has not answered in time.
-pub(crate) fn within<T: Send + 'static>(
-    limit: Duration,
-    question: impl FnOnce() -> T + Send + 'static,
-) -> Option<T> {
-    let (sender, answer) = mpsc::sync_channel(1);
-    // The caller may have given up.
-    thread::Builder::new()
-        .name("ask-disk".into())
-        .spawn(move || _ = sender.send(question()))
-        .ok()?;
-    answer.recv_timeout(limit).ok()
 }
 
 /// Fails on a kernel that is too old for the driver.

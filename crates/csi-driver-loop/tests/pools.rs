@@ -158,7 +158,7 @@ async fn changed_settings_lose_no_volume() {
         (pools.create("named", "fast").await.unwrap(), pools.create("plain", "").await.unwrap());
 
     pools.restart(&["fast=b"]).await;
-    pools.assert_not_deleted(&named, "no pool has the disk that pool fast had in").await;
+    pools.assert_not_deleted(&named, "the disk that pool fast had in").await;
     let disk = pools.sh("cat a/disk-id");
     assert!(pools.metrics().contains(&format!("csi_loop_pool_up{{pool=\"{}\"}} 0", disk.trim())));
     // For a rollback
@@ -166,7 +166,7 @@ async fn changed_settings_lose_no_volume() {
 
     pools.node.data_dir = pools.node.folder.path().join("new");
     pools.restart(&[]).await;
-    pools.assert_not_deleted(&plain, "no pool has the disk that pool default had in").await;
+    pools.assert_not_deleted(&plain, "the disk that pool default had in").await;
 
     // Also without the files with their IDs
     pools.sh("rm a/disk-id data/disk-id");
@@ -318,7 +318,7 @@ async fn the_missing_disk_of_an_earlier_version_is_noticed() {
     pools.sh(r"rm -r data/*; printf '%s\n/' $PWD/data >place-of-volumes");
     pools.restart(&["fast=a"]).await;
     let old = Volume { volume_id: "node-1/old".into(), ..Default::default() };
-    pools.assert_not_deleted(&old, "forget-disk _default` to go on without").await;
+    pools.assert_not_deleted(&old, "forget-disk _default` to continue without").await;
     pools.create("new", "fast").await.unwrap();
     assert_eq!(pools.sh("ls -A data"), "");
     pools.sh("rm disks/_default place-of-volumes");
@@ -389,7 +389,7 @@ async fn a_disk_that_hangs_delays_no_scrape_and_stops_only_its_pool() {
     let test = tokio::spawn(async move {
         // Before the driver has noticed
         pools.create("early", "default").await.unwrap();
-        assert!(pools.until_fast_is("hanging").await.ends_with("does not answer"));
+        assert!(pools.until_fast_is("hanging").await.ends_with("does not respond"));
         pools.assert_only_fast_has_stopped().await;
         pools
     });
@@ -432,7 +432,7 @@ async fn metrics_and_list_show_each_volume() {
     // Without an answer of the cluster, nothing is called unknown.
     assert_eq!(row, [&*id, "slow", "volume", "64Mi", "0", "no", "shop/data", "?"]);
     assert!(
-        output.status.code() == Some(1) && errors.contains("cannot ask the cluster"),
+        output.status.code() == Some(1) && errors.contains("cannot query the cluster"),
         "{errors}"
     );
 }

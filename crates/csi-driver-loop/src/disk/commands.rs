@@ -21,10 +21,11 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Make a pool use the copy of a disk that is in its directory now
+    /// Make a pool accept the disk copy that is now in the pool's directory
     ///
-    /// Run it in the driver's container when a pool is refused as a possibly outdated copy, and the
-    /// previous disk is lost or unwanted. The driver then refuses that disk. No image is changed.
+    /// Run this command in the driver's container if a pool is `stale` and you want to keep the copy,
+    /// for example a restored backup. From then on, the driver rejects the previous disk. The command
+    /// changes no image.
     ConfirmDisk {
         /// Name of the pool, such as `default`
         pool: String,
@@ -33,11 +34,11 @@ pub(crate) enum DiskCommand {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Make the node forget a disk that is lost or has moved, so that its volumes count as deleted
+    /// Make the node forget a disk that is lost or has moved, and treat its volumes as deleted
     ///
-    /// Run it in the driver's container. It changes no image and no object in the cluster.
+    /// Run this command in the driver's container. It changes no image and no object in the cluster.
     ForgetDisk {
-        /// ID of the disk, as the pool's fault names it
+        /// ID of the disk, as shown in the pool's error message
         disk: String,
         #[command(flatten)]
         driver: DriverArgs,
@@ -66,9 +67,7 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
     let troubled = survey.notes.troubled().map(|it| it.pools).unwrap_or_default();
     let pool = troubled.iter().find(|pool| pool.name == name).or(pools.first());
     let pool = pool.with_context(|| {
-        format!(
-            "pool {name:?} is unknown or needs no confirmation; this node has notes on: {names}"
-        )
+        format!("pool {name:?} is unknown or needs no confirmation; known pools: {names}")
     })?;
     let evidence = survey.with_pool(pool, |found| Ok(found.evidence));
     let evidence = evidence.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
@@ -84,15 +83,15 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
         println!("Pool {name} already uses {}.", pool.dir.display());
         return Ok(());
     }
-    println!("Pool {name} will use what is in {} now.", pool.dir.display());
+    println!("Pool {name} will use the current contents of {}.", pool.dir.display());
     effects.iter().for_each(|effect| println!("  {}", printable(effect)));
-    println!("Volumes that are not in this directory will count as deleted.");
+    println!("Volumes that are not in this directory will be treated as deleted.");
     consent.ask()?;
     survey.notes.confirm(name, &evidence.confirmation()).context("cannot save the confirmation")?;
     let start = Instant::now();
     while survey.notes.confirmation(name).is_some() {
         if start.elapsed() > PATIENCE {
-            println!("The confirmation is saved. The driver has not acted on it yet; see its log.");
+            println!("The confirmation is saved. The driver has not applied it yet; see its log.");
             return Ok(());
         }
         sleep(Duration::from_millis(50));
@@ -132,15 +131,17 @@ fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> 
             println!("The node has already forgotten the disk {disk}.");
             return Ok(());
         }
-        None => println!("The node has no note on the disk {disk}."),
+        None => println!("The node has no record of the disk {disk}."),
         Some((_, note)) => {
             println!("The node will forget the disk {disk} of pool {}.", note.pool);
             note.images.iter().flatten().for_each(|(key, _)| println!("  {}", printable(key)));
         }
     }
-    println!("Its volumes and snapshots will count as deleted, unless a pool has their images.");
-    println!("An old copy of the disk will no longer be refused.");
+    println!(
+        "Its volumes and snapshots will be treated as deleted, unless a pool has their images."
+    );
+    println!("The driver will no longer reject an old copy of the disk.");
     consent.ask()?;
-    survey.notes.forget(disk).context("cannot remove the note")?;
+    survey.notes.forget(disk).context("cannot remove the node's record of the disk")?;
     Ok(())
 }

@@ -9,6 +9,8 @@
 //! | `.forgotten-` and the ID of a disk | the volumes of this disk count as deleted |
 //! | `.confirmed-` and a pool | a [`Confirmation`] |
 //! | `.troubled` | the [`Troubled`] pools |
+//!
+//! The CSI specification allows no files next to the socket, so `csi-identity verify` reports them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -299,6 +301,6 @@ fn remove(file: &Path) -> io::Result<()> {
 /// Volumes have to work also while the kubelet's disk is full.
 fn report(file: &Path, result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::warn!(file = %file.display(), %error, "cannot note where the volumes are");
+        tracing::warn!(file = %file.display(), %error, "cannot update the node's record of its disks");
     }
 }

@@ -4,14 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csi_identity::Endpoint;
+use csi_identity::{Endpoint, run_with_timeout};
 use tonic::Status;
 
 use super::evidence::{Inspection, inspect, open_dir};
 use super::notes::Notes;
 use crate::host::{Host, HostArgs};
 use crate::setting::PoolSetting;
-use crate::system::within;
 
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 
@@ -19,7 +18,7 @@ pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 #[derive(clap::Args)]
 #[group(skip)]
 pub(crate) struct DriverArgs {
-    /// Socket of the driver
+    /// Find the driver at this socket
     #[arg(long, env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")]
     pub(crate) endpoint: Endpoint,
     #[command(flatten)]
@@ -63,6 +62,7 @@ impl Survey {
     ) -> Result<T, Status> {
         let (Self { host, notes }, pool) = (self.clone(), pool.clone());
         let read = move || function(inspect(&host, &notes, &pool, open_dir(&host, &pool.dir)?)?);
-        within(TIME_LIMIT, read).unwrap_or(Err(Status::unavailable("its disk does not respond")))
+        run_with_timeout("ask-disk", TIME_LIMIT, read)
+            .unwrap_or(Err(Status::unavailable("its disk does not respond")))
     }
 }

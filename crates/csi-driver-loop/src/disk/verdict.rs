@@ -31,7 +31,10 @@ pub(crate) fn decide(evidence: &Evidence) -> Verdict {
         return Verdict::Here;
     }
     if evidence.generation.as_ref().is_some_and(|it| Some(&it.disk) != evidence.disk.as_ref()) {
-        return Verdict::Unknown(refusal(evidence, "has a generation file of another disk-id"));
+        return Verdict::Unknown(refusal(
+            evidence,
+            "has a generation file that belongs to another disk",
+        ));
     }
     // Without a birth, the note is from an earlier version, or the disk was full.
     match evidence.own_note().filter(|(_, note)| note.birth.is_some()) {
@@ -78,8 +81,8 @@ fn without_disk(evidence: &Evidence) -> Option<Verdict> {
             ),
         };
         let choice = match relevant.clone().any(|it| evidence.disk.as_ref() == Some(&it.0)) {
-            true => format!("confirm-disk {pool}` to use what is there now"),
-            false => format!("forget-disk {disk}` to go on without its volumes"),
+            true => format!("confirm-disk {pool}` to use the directory as it is now"),
+            false => format!("forget-disk {disk}` to continue without its volumes"),
         };
         return Some(Verdict::Missing(format!("{problem}, or run `csi-driver-loop {choice}")));
     }
@@ -94,7 +97,7 @@ fn without_disk(evidence: &Evidence) -> Option<Verdict> {
         )));
     }
     let reason =
-        format!("not on this node: no disk is mounted at {dir}, and it has no directory volumes");
+        format!("not on this node: no disk is mounted at {dir}, and {dir}/volumes does not exist");
     (!evidence.is_prepared).then_some(Verdict::Absent(reason))
 }
 
@@ -144,7 +147,7 @@ fn compare(evidence: &Evidence, note: &Note) -> Verdict {
                 format!("is a copy in which {key} has another size or modification time")
             }
             (Stamp::Attached, _) if !is_unwritten => {
-                format!("is a copy from a time when {key} was in use, and may lack its last writes")
+                format!("was copied while {key} was in use, and may lack its last writes")
             }
             _ => continue,
         };
@@ -166,7 +169,7 @@ fn refusal(evidence: &Evidence, problem: &str) -> String {
     let (dir, pool) = (evidence.dir.display(), &evidence.pool);
     format!(
         "{dir} {problem}; mount the right disk, or run `csi-driver-loop confirm-disk {pool}` to use \
-         this one"
+        this copy"
     )
 }
 

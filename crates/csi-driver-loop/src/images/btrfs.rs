@@ -17,7 +17,7 @@ pub(crate) fn keep_blocks(all: &[Images; 2]) -> Result<(), Status> {
         if !flags.contains(IFlags::NOCOW)
             && (!are_new || ioctl_setflags(dir.dir(), flags | IFlags::NOCOW).is_err())
         {
-            tracing::warn!(%dir, "without the attribute C, a full disk stops volumes");
+            tracing::warn!(%dir, "the Btrfs attribute C is not set; writes can fail on a full disk");
         }
     }
     Ok(())

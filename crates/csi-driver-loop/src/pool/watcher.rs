@@ -100,10 +100,12 @@ impl Watcher {
         self.peers.report(name, sighting.clone());
         let (mut found, lock) = accepted?;
         if let Some(twin) = sighting.and_then(|it| self.peers.twin(name, &it.disk, 0)) {
-            let reason = format!("pool {twin} has the same disk-id; keep only one of them");
+            let reason =
+                format!("pool {twin} has the same disk-id; keep only one of the two copies");
             return Err(State::Failed.because(reason));
         }
-        let place = found.place.take().ok_or_else(|| Status::internal("no place"))?;
+        let place =
+            found.place.take().ok_or_else(|| Status::internal("cannot find the pool's mount"))?;
         let (pinned, lock) = match found.dir.take().zip(lock) {
             Some(locked) => locked,
             None => {
@@ -116,7 +118,7 @@ impl Watcher {
         let is_confirmed = found.evidence.is_confirmed;
         let store = Store::open(&self.setup, pinned, place, found, lock)?;
         if is_confirmed {
-            tracing::warn!(pool = name, "the operator has confirmed the disk");
+            tracing::warn!(pool = name, "accepting the disk because of confirm-disk");
             self.setup.notes.remove_confirmation(name);
         }
         Ok(store)
@@ -135,7 +137,7 @@ impl Watcher {
         if had_confirmation && !found.evidence.is_confirmed {
             tracing::warn!(
                 pool = name,
-                "confirm-disk has no effect: the directory has changed since"
+                "confirm-disk has no effect: the directory has changed since the command ran"
             );
             notes.remove_confirmation(name);
         }

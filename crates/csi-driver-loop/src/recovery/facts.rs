@@ -170,8 +170,8 @@ impl Facts {
         let lines = String::from_iter(nodes.map(|(node, why)| format!("\n  {node}: {why}")));
         ensure!(
             lines.is_empty(),
-            "cannot list the images of these nodes:{lines}\nwait for their drivers; if a node is gone \
-             for good, run `kubectl delete node NAME` first"
+            "cannot list the images of these nodes:{lines}\nwait for their drivers; if a node is \
+            permanently lost, run `kubectl delete node NAME` first"
         );
         Ok(())
     }
@@ -187,7 +187,7 @@ impl Facts {
         ensure!(
             lines.is_empty(),
             "these pools may have images, but cannot be read:{lines}\n`csi-driver-loop list` on the \
-             node says why; if a disk is dead, unmount it first"
+             node shows the reason; if a disk is dead, unmount it first"
         );
         Ok(())
     }

@@ -36,8 +36,9 @@ pub(super) fn plan(facts: &Facts, node: &str, disks: &[String]) -> anyhow::Resul
         }
     }
     if kept > 0 {
-        plan.notes
-            .push(format!("volumes and snapshots that {node} still has, and that stay: {kept}"));
+        plan.notes.push(format!(
+            "volumes and snapshots that are kept because {node} still has them: {kept}"
+        ));
     }
     for (_, pv) in facts.moves().filter(|(_, pv)| pv.node() == node) {
         if facts.get(&pv.key()).is_none() {
@@ -54,7 +55,7 @@ pub(super) fn plan(facts: &Facts, node: &str, disks: &[String]) -> anyhow::Resul
             Some(driver) => {
                 plan.changes.push(Change::forget_disk(&driver.pod, disk, "which is lost"));
             }
-            None => plan.notes.push(format!("{node} does not miss a disk {disk}")),
+            None => plan.notes.push(format!("{node} has no missing disk with the ID {disk}")),
         }
     }
     if plan.changes.is_empty() && plan.skipped.is_empty() && kept == 0 {
@@ -114,7 +115,7 @@ mod tests {
 
     const DELETE: &str = "delete PVC default/lost, PV pvc-1";
     const FORGET: &str = "make node-1 forget the disk fast-1, which is lost";
-    const KEPT: &str = "note: volumes and snapshots that node-1 still has, and that stay: 1";
+    const KEPT: &str = "note: volumes and snapshots that are kept because node-1 still has them: 1";
 
     /// The disk fast-1 of node-1 is missing, with the volume of the PVC `lost`.
     fn example() -> Facts {
@@ -183,7 +184,10 @@ mod tests {
     #[test]
     fn a_missing_disk_has_to_be_named() {
         let lines = lines(plan(&example(), "node-1", &["fast-2".to_owned()]));
-        assert_eq!(lines[..2], ["nothing to change", "note: node-1 does not miss a disk fast-2"]);
+        assert_eq!(
+            lines[..2],
+            ["nothing to change", "note: node-1 has no missing disk with the ID fast-2"]
+        );
         assert!(lines[2].ends_with("if that disk is lost, add `--disk fast-1`"), "{lines:?}");
     }
 

@@ -44,7 +44,7 @@ pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
             if deleted.contains(object) {
                 let advice =
                     format!("if it is lost, delete the ConfigMap with the label {MOVE_LABEL}");
-                plan.skip(object.key(), format!("it is half moved, but {text}; {advice}"));
+                plan.skip(object.key(), format!("its move was interrupted, and {text}; {advice}"));
             } else {
                 plan.notes.push(text);
             }

@@ -143,7 +143,10 @@ fn candidates<'a>(
         if let Some(owner) = owner {
             let (user, uid) = owner.user();
             if owner.driver() != facts.driver {
-                plan.skip(id, format!("{} has it with the driver {}", owner.key(), owner.driver()));
+                plan.skip(
+                    id,
+                    format!("it belongs to {} of the driver {}", owner.key(), owner.driver()),
+                );
             } else if facts.get(&owner.key()).is_none()
                 || copies.iter().all(|copy| copy.pod.node != owner.node())
             {
@@ -177,7 +180,9 @@ fn candidates<'a>(
                     let key = pvcs[0].key();
                     plan.skip(
                         id,
-                        format!("{key} asks for it, but is not its recorded PVC; use --assign"),
+                        format!(
+                            "{key} requests this image, but is not its recorded PVC; use --assign"
+                        ),
                     );
                     continue;
                 }
@@ -214,7 +219,7 @@ fn recover_volume(
     let name = image_name(&image.id);
     let pvc = facts.get(key);
     if facts.get(&Kind::Pv.key("", name)).is_some() {
-        return Err(format!("another volume has the PV {name}"));
+        return Err(format!("the PV {name} already exists for another volume"));
     }
     if let Some(pvc) = pvc {
         check_pvc(facts, pvc, image)?;
@@ -486,7 +491,7 @@ mod tests {
                     add_pending(it, "loop")["spec"]["volumeName"] = "pvc-1".into();
                     image(it).claim = Some("prod/db".into());
                 },
-                &[NOTHING, "PVC default/data asks for it, but is not its recorded PVC"],
+                &[NOTHING, "PVC default/data requests this image, but is not its recorded PVC"],
             ),
             (
                 |it| it.drivers[1].listing.unreadable_pools.push("fast".into()),

@@ -44,7 +44,7 @@ pub(super) fn copy(from: &Found, mut to: Target) -> Result<bool, Status> {
         }
         device if to.share(from, &source, device.is_some())? => Ok(true),
         Some(_) => Err(Status::failed_precondition(format!(
-            "{} is a raw block volume in use, which can only be copied on a disk with reflinks",
+            "{} is a raw block volume in use, so a snapshot or clone needs a disk with reflinks",
             image.id
         ))),
         None => to.fill(image, &source.file).map(|()| false),
@@ -68,7 +68,7 @@ impl Target<'_, '_> {
         let was_sharing = footprint.is_some_and(|it| it.is_thick && it.shared != Some(0));
         if is_attached && was_sharing && !self.reservation.is_covered()? {
             let id = &from.image.id;
-            return Err(Status::aborted(format!("the space for a copy of {id} was just used up")));
+            return Err(Status::aborted(format!("the free space to copy {id} was just used up")));
         }
         Ok(ioctl_ficlone(self.file, &source.file).is_ok())
     }

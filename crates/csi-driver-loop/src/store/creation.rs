@@ -1,4 +1,6 @@
 //! Creates an image: an empty volume, a clone, a restore or a snapshot.
+//!
+//! If a clone or restore does not fit with reflinks, it becomes a full copy, which can need less space.
 
 use std::fs::File;
 

@@ -70,8 +70,9 @@ impl Store {
         Err(Status::unavailable(match self.previous_device(volume) {
             Some(_) => format!("{volume} is still in use on the previous disk of pool {pool}"),
             None => format!(
-                "{volume} was used on the previous disk of pool {pool} after that was copied; copy \
-                 its image again if you need those writes, and run `csi-driver-loop confirm-disk {pool}`"
+                "{volume} was used on the previous disk of pool {pool} after that disk was copied; \
+                copy the image again if you need those writes, and run \
+                `csi-driver-loop confirm-disk {pool}`"
             ),
         }))
     }
@@ -128,7 +129,7 @@ impl Store {
                 tracing::warn!(volume = name, error = error.message(), "cannot detach volume");
             }
             if was_copying && let Err(error) = self.freezes.thaw_without_note(&image) {
-                tracing::warn!(%image, error = error.message(), "cannot thaw");
+                tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
             }
         }
         self.freezes
@@ -141,8 +142,10 @@ impl Store {
     fn thaw(&self, image: Pinned) -> Result<(), Status> {
         let freezes = self.freezes.clone();
         let recover = move || match freezes.recover(&image) {
-            Ok(()) => tracing::info!(%image, "interrupted freeze ended"),
-            Err(error) => tracing::warn!(%image, error = error.message(), "cannot thaw"),
+            Ok(()) => tracing::info!(%image, "cleaned up after an interrupted freeze"),
+            Err(error) => {
+                tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
+            }
         };
         thread::Builder::new().name("thaw".into()).spawn(recover).map(drop).at("thread")
     }
@@ -184,7 +187,10 @@ impl Store {
             Device::release(&image.path)?;
             discard::restore(device);
         }
-        tracing::warn!(volume = image.id, "no loop device takes discards; it gives no space back");
+        tracing::warn!(
+            volume = image.id,
+            "no loop device supports discards; the thin volume cannot release space"
+        );
         attach()
     }
 }

@@ -8,6 +8,9 @@
 //! | nothing | no |
 //! | its counters before the freeze | if they have changed |
 //! | anything else | yes |
+//!
+//! If our freeze ends without our knowledge, because somebody thaws the volume or the driver is killed
+//! at that moment, we also thaw a freeze that somebody else has started since.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -101,7 +104,7 @@ impl Freezes {
             thread::sleep(INTERVAL);
         }
         for image in self.images(volumes) {
-            tracing::warn!(%image, "may stay frozen until the driver runs again");
+            tracing::warn!(%image, "the filesystem may stay frozen until the driver runs again");
         }
     }
 
@@ -139,7 +142,7 @@ impl Locked {
         if self.fsfreeze("--freeze", &point, "Device or resource busy")? {
             note.write_all(FROZEN.as_bytes()).at(self.note.shown())
         } else {
-            tracing::info!(image = %self.image, "already frozen; copying it as it is");
+            tracing::info!(image = %self.image, "filesystem already frozen; copying it as it is");
             fs::remove_file(&self.note).at(self.note.shown())
         }
     }

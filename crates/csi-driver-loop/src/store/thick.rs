@@ -42,7 +42,7 @@ impl Thick {
     pub(super) fn keep(&self, name: &str, image: &Pinned, device: Device) {
         if let Err(error) = discard::turn_off(device) {
             let error = error.message();
-            tracing::warn!(%image, error, "cannot turn discards off; fstrim frees space for a moment");
+            tracing::warn!(%image, error, "cannot turn discards off; fstrim can briefly free space");
         }
         self.0.lock().insert(name.to_owned(), (image.clone(), Holes::default()));
     }
