@@ -1,4 +1,4 @@
-"""The driver of docs/driver.md, also in a build that has its own TLS provider and version of Kubernetes."""
+"""The drivers of docs/driver.md. The first is also built with its own TLS provider and version of Kubernetes."""
 
 import re
 import ssl
@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from harness.build import NEWCOMER, tutorial_driver
-from harness.processes import accepts, go, running, wait_for
+from harness.processes import accepts, cargo, go, running, wait_for
 from local.sanity import PACKAGE, sanity
 
 pytestmark = pytest.mark.slow
@@ -93,3 +93,12 @@ def test_sanity_of_the_tutorial(program, driver, folder):
         output = sanity(program, folder / "csi.sock")
     assert re.search(r"[1-9]\d Passed.* 0 Failed", output), output
     assert not list((folder / "data").iterdir())
+
+
+@pytest.mark.needs("test $(id -u) = 0")
+def test_example_for_shared_storage(ours, folder):
+    share = folder / "share"
+    share.mkdir()
+    command = f"{cargo('csi-volumes', 'examples/shared')} --node-id=node-1 --share={share}"
+    subprocess.run([ours, "verify", "--volumes", "--read-write-many", f"--command={command}"], check=True)
+    assert not list(share.iterdir())
