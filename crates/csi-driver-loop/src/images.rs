@@ -305,7 +305,7 @@ impl Images {
             match name.map_or(Ok(None), |name| self.get(name)) {
                 Ok(image) => images.extend(image),
                 Err(error) => {
-                    tracing::warn!(reason = error.message(), "omitting an image from the list")
+                    tracing::warn!(reason = error.message(), "omitting an image from the list");
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
-use csi_controllers::{Known, find_cluster, inventory, log_in};
+use csi_controllers::{ClusterObject, find_cluster, inventory, log_in};
 use serde::Serialize;
 use tonic::Status;
 
@@ -271,8 +271,8 @@ async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [Row]) -> anyhow::Res
     let client = log_in(find_cluster(kubeconfig, None)?, TIME_LIMIT).await?;
     let key = |is_snapshot: bool, id: &str| (is_snapshot, id.rsplit('/').next().map(str::to_owned));
     let keys = rows.iter().map(|row| key(row.kind == "snapshot", &row.id));
-    let mut objects: HashMap<_, Vec<Known>> = keys.map(|key| (key, Vec::new())).collect();
-    let add = |it: Known| {
+    let mut objects: HashMap<_, Vec<ClusterObject>> = keys.map(|key| (key, Vec::new())).collect();
+    let add = |it: ClusterObject| {
         if let Some(all) = objects.get_mut(&key(it.is_snapshot, &it.handle)) {
             all.push(it);
         }
