@@ -369,6 +369,7 @@ mod tests {
     #[expect(deprecated, reason = "existing drivers set these fields")]
     fn deprecated_options_apply_unless_their_successor_is_set() {
         let cluster = ClusterOptions {
+            leader_election: true,
             ignore_topology: true,
             immediate_topology: false,
             default_fstype: "xfs".to_owned(),
@@ -380,7 +381,8 @@ mod tests {
             snapshot_name_digits: Some(9),
             ..ClusterOptions::default()
         };
-        let options = Options { cluster: Some(cluster), ..Options::default() };
+        let controllers = vec![Controller::Provisioner];
+        let options = Options { controllers, cluster: Some(cluster), ..Options::default() };
         let settings =
             Settings { volume_name_prefix: Some("new".to_owned()), ..Settings::default() };
         let config = Config::new(&AgentOptions::default(), options, settings);

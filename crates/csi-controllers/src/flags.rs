@@ -202,8 +202,9 @@ impl<const IS_SIDECAR: bool> FromArgMatches for ClusterFlags<IS_SIDECAR> {
     }
 }
 
+/// The explicit parser lets the CLI recognize a switch before clap has built the command.
 fn switch(id: &'static str, long: &'static str) -> Arg {
-    Arg::new(id).long(long).action(ArgAction::SetTrue)
+    Arg::new(id).long(long).action(ArgAction::SetTrue).value_parser(clap::value_parser!(bool))
 }
 
 fn with_value(id: &'static str, long: &'static str, value_name: &'static str) -> Arg {

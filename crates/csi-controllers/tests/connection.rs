@@ -318,7 +318,7 @@ async fn lists_and_calls_have_a_limit() {
     call(&client).await.unwrap();
     let (list, took) =
         fast(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap())).await;
-    assert!(list.unwrap_err().to_string().ends_with("stopped for 30s") && took < NOTICED);
+    assert!(list.unwrap_err().to_string().ends_with("stalled for 30s") && took < NOTICED);
     call(&client).await.unwrap();
     server.freeze.notify_waiters();
     let (result, took) = fast(call(&client)).await;

@@ -260,7 +260,7 @@ fn each_driver_has_one_line() {
     cluster.add_claim("new", &[]);
     let expected = "\
 DRIVER        VERSIONS                         READY  LEADER  WAITING
-disk.acme.io  1.2.3 (2 nodes), 1.3.0 (1 node)  3/3    ctl-0   1 claim
+disk.acme.io  1.2.3 (2 nodes), 1.3.0 (1 node)  3/3    ctl-0   1 PVC
 nfs.io        ?                                ?/1    -       -
 
 Unknown:

@@ -221,7 +221,7 @@ impl Worker for Claims {
     }
 }
 
-/// StorageClass and kind of source, for metrics.
+/// StorageClass and kind of source, for metrics. `class` is empty if the StorageClass does not exist.
 fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static str, String); 2] {
     let source = match spec.and_then(|spec| Some(spec.data_source.as_ref()?.kind.as_str())) {
         None => "",

@@ -1,5 +1,8 @@
 //! Unfinished volumes after the Lease was handed over. If their claim goes before the next leader
 //! has asked the driver, only this replica knows them.
+//!
+//! This is the only work without the Lease. It does not protect the source of a clone or restore. If
+//! the PVC cannot be read for 30 s, it may have held data meanwhile, so the volume is not deleted.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

@@ -1,4 +1,7 @@
 //! Decides whether an object is ours. No other file compares names of drivers or nodes for that.
+//!
+//! A PV belongs to the node that its affinity selects, so each node watches all PVs, as
+//! external-provisioner does.
 
 use csi_proto::csi::v1::Topology;
 use k8s_openapi::api::core::v1::{

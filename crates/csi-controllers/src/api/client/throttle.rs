@@ -1,4 +1,6 @@
 //! Limits the rate of requests.
+//!
+//! Requests for Leases and watches are never throttled.
 
 use std::num::NonZeroU32;
 use std::time::Duration;

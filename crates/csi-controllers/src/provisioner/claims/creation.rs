@@ -1,4 +1,7 @@
 //! Calls CreateVolume, and acts on its answer.
+//!
+//! If a local clone or restore fits neither on its node nor on the source's node, the PVC waits with an
+//! event. With `--node-deployment`, the PVC returns to the scheduler instead.
 
 use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
 use kube::ResourceExt;
