@@ -13,15 +13,15 @@ use crate::controllers::Controllers;
 
 #[cfg_attr(
     feature = "kubernetes",
-    doc = "Register a plugin with the kubelet, report its health, and turn claims into its volumes"
+    doc = "Register a driver with the kubelet, report its health, and run its controllers"
 )]
 #[cfg_attr(
     not(feature = "kubernetes"),
-    doc = "Register a plugin with the kubelet, and report its health"
+    doc = "Register a driver with the kubelet, and report its health"
 )]
 ///
-/// One process does what the sidecars of Kubernetes do. The plugin can be written in any language,
-/// start later and be restarted. The agent keeps it registered until it is stopped.
+/// One process replaces the upstream sidecars. The driver can be written in any language, and it
+/// may start later or restart. The agent keeps the driver registered until the agent stops.
 #[cfg_attr(
     not(feature = "kubernetes"),
     doc = "--controllers and --publish-identity need a build with --features kubernetes."
@@ -36,11 +36,12 @@ Examples:
 
 HTTP paths: /healthz, /livez, /readyz, /registrationz, /metrics. Add ?verbose for details.")]
 pub(crate) struct Agent {
-    /// Socket of the plugin, such as unix:///csi/csi.sock
+    /// Call the driver on this socket, such as unix:///csi/csi.sock
     #[arg(short, long, alias = "csi-address", env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
-    /// Run the checks in this file, and add their results to the plugin's Probe; changes apply
-    /// without a restart [default: $CSI_IDENTITY_CONFIG, or /etc/csi-identity/config.yaml]
+    /// Run the checks in this file, which decide readiness together with the driver's Probe;
+    /// changed checks apply without a restart [default: $CSI_IDENTITY_CONFIG, or
+    /// /etc/csi-identity/config.yaml]
     #[arg(short, long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// The log level of the upstream sidecars, for arguments that were copied from a chart.

@@ -17,10 +17,10 @@ use tokio::time::sleep;
 use crate::output::{Format, printable, write_json};
 use crate::query::no_answer;
 
-/// Measure how fast a plugin answers
+/// Measure how fast a driver responds
 ///
-/// Keeps --concurrency calls in flight: each answer is followed by the next call. To find the limit
-/// of a plugin, leave one processor to this program.
+/// The command keeps --concurrency calls running, and starts a new call after each response. To
+/// find the driver's limit, leave one CPU core free for this command.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
@@ -33,28 +33,28 @@ Exit codes:
   1  some calls failed
   2  no connection")]
 pub(crate) struct Bench {
-    /// Socket of the plugin, such as unix:///run/csi/csi.sock
+    /// Call the driver on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT")]
     endpoint: Endpoint,
-    /// What to call
+    /// Choose the RPC to call
     #[arg(long, value_enum, default_value = "all")]
     rpc: Choice,
-    /// Calls in flight, on all connections together
+    /// Keep this many calls running, on all connections together
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     concurrency: u16,
-    /// Number of connections
+    /// Open this many connections
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     connections: u16,
-    /// How long to measure
+    /// Measure for this long
     #[arg(long, default_value = "5s", value_name = "DURATION", value_parser = parse_duration)]
     duration: Duration,
-    /// Warm-up time before measuring
+    /// Warm up for this long before measuring
     #[arg(long, default_value = "500ms", value_name = "DURATION", value_parser = parse_duration)]
     warmup: Duration,
-    /// Time limit for a call
+    /// Wait at most this long for a call
     #[arg(long, default_value = "3s", value_name = "DURATION", value_parser = parse_duration)]
     timeout: Duration,
-    /// Format of the result
+    /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: Format,
 }
@@ -64,7 +64,7 @@ enum Choice {
     Info,
     Capabilities,
     Probe,
-    /// The three in turn
+    /// Call all three RPCs in turn
     All,
 }
 

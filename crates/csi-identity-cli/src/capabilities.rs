@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::query::Query;
 
-/// Show what a plugin says it can do
+/// Show the capabilities that a driver declares
 #[derive(Debug, clap::Args)]
 pub(crate) struct Capabilities {
     #[command(flatten)]

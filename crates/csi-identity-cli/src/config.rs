@@ -35,7 +35,10 @@ pub(crate) struct Config {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Check a configuration file
-    Check { file: PathBuf },
+    Check {
+        /// Check this YAML or JSON file
+        file: PathBuf,
+    },
     /// Show the JSON Schema of the file, for editors
     Schema,
     /// Show a file with every key and its meaning
@@ -64,7 +67,7 @@ impl Config {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Settings {
-    /// Socket to serve the plugin on, such as unix:///run/csi/csi.sock
+    /// Socket to serve the driver on, such as unix:///run/csi/csi.sock
     #[serde(deserialize_with = "parsed")]
     #[schemars(with = "String")]
     pub(crate) endpoint: Option<Endpoint>,
@@ -74,24 +77,24 @@ pub(crate) struct Settings {
     pub(crate) plugin_capabilities: Capabilities,
     /// What NodeGetInfo returns
     pub(crate) node: Node,
-    /// What the plugin depends on
+    /// Checks of the driver's dependencies
     #[serde(deserialize_with = "list")]
     checks: Vec<NamedCheck>,
-    /// A fixed answer to Probe, instead of checks
+    /// A fixed result for Probe, instead of checks
     probe: Option<Probe>,
-    /// Let Probe fail if the plugin is still starting after this time; no limit by default
+    /// Make Probe fail if the driver is still starting after this time; no limit by default
     #[serde(deserialize_with = "duration")]
     #[schemars(with = "String")]
     pub(crate) startup_timeout: Option<Duration>,
-    /// What Probe answers until the plugin is ready for the first time
+    /// What Probe returns until the driver is ready for the first time
     pub(crate) while_starting: Option<WhileStarting>,
-    /// While the plugin is not ready, `serve` refuses storage calls and the controllers pause
+    /// While the driver is not ready, `serve` rejects storage calls and the controllers pause
     #[serde(deserialize_with = "plain")]
     pub(crate) gate_on_readiness: bool,
-    /// Publish version and readiness in the CSINode; for an agent that registers the plugin
+    /// Publish version and readiness in the CSINode; for an agent that registers the driver
     #[serde(deserialize_with = "plain")]
     pub(crate) publish_identity: bool,
-    /// Remove this taint once the plugin is registered and ready; for an agent that registers it
+    /// Remove this taint once the driver is registered and ready; for an agent that registers it
     #[serde(deserialize_with = "taint_key")]
     pub(crate) startup_taint: Option<String>,
     /// Who may connect
@@ -107,7 +110,7 @@ pub(crate) struct Info {
     pub(crate) name: Option<PluginName>,
     #[serde(deserialize_with = "variable")]
     pub(crate) vendor_version: Option<String>,
-    /// Facts for people and tools
+    /// Additional information about the driver, as keys and values
     pub(crate) manifest: BTreeMap<String, String>,
 }
 
@@ -117,7 +120,7 @@ pub(crate) struct Capabilities {
     pub(crate) capabilities: Vec<Capability>,
 }
 
-/// A capability as CSI writes it, or only the name of a service
+/// A capability in CSI's own form, or just the name of a service
 #[derive(Clone, Debug, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", deny_unknown_fields)]
 #[value(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -150,10 +153,10 @@ pub(crate) enum Capability {
 #[derive(Clone, Copy, Debug, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum VolumeExpansion {
-    /// While they are in use
+    /// Volumes can be expanded while they are in use
     #[serde(alias = "online")]
     Online,
-    /// Only while they are not in use
+    /// Volumes can be expanded only while they are not in use
     #[serde(alias = "offline")]
     Offline,
 }
@@ -161,10 +164,10 @@ pub(crate) enum VolumeExpansion {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Node {
-    /// Name of the node, as the plugin's Controller service knows it
+    /// Name of the node, as the driver's Controller service knows it
     #[serde(deserialize_with = "node_id")]
     pub(crate) node_id: Option<String>,
-    /// 0 for no limit
+    /// Maximum number of volumes on the node; 0 for no limit
     #[serde(deserialize_with = "plain")]
     pub(crate) max_volumes_per_node: Option<u32>,
     pub(crate) accessible_topology: Topology,
@@ -188,9 +191,9 @@ struct Probe {
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub(crate) enum WhileStarting {
-    /// ready=false, for which callers wait
+    /// Return ready=false, which makes callers wait
     NotReady,
-    /// An error
+    /// Return an error, which makes the upstream sidecars exit
     Error,
 }
 
@@ -230,12 +233,12 @@ impl Settings {
         self.checks.iter().filter(|check| check.asks_for_restart).map(|check| check.name.as_str())
     }
 
-    /// Builds the plugin that these settings describe.
+    /// Builds the driver that these settings describe.
     pub(crate) fn plugin(self) -> anyhow::Result<Plugin> {
         let info = self.plugin_info;
-        let name = info.name.context("the plugin has no name: add --name or plugin_info.name")?;
+        let name = info.name.context("the driver has no name: add --name or plugin_info.name")?;
         let version = info.vendor_version.context(
-            "the plugin has no version: add --vendor-version or plugin_info.vendor_version",
+            "the driver has no version: add --vendor-version or plugin_info.vendor_version",
         )?;
         let mut plugin = Plugin::new(name.as_str(), &version)?;
         for (key, value) in &info.manifest {

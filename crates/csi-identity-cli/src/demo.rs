@@ -22,12 +22,12 @@ const PLUGIN: &str = "disk.acme.io";
 /// How long a step may take. All of them together take about 2 seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Show a CSI plugin and a kubelet at work
+/// Show a CSI driver and a kubelet at work
 ///
-/// Both run in this process and in a temporary folder. With --verbose every call is shown.
+/// Both run in this process and use a temporary directory. Add --verbose to see every call.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Demo {
-    /// Format of the steps; json is one object a line
+    /// Print the steps in this format; json prints one object per line
     #[arg(short, long, value_name = "FORMAT", default_value_t, value_enum)]
     output: Format,
 }
@@ -53,10 +53,12 @@ impl Demo {
 }
 
 async fn run_steps(node: &Node, screen: &mut Screen<'_>) -> anyhow::Result<()> {
-    screen.title("A simulated kubelet starts. It watches a directory for plugin sockets.")?;
+    screen.title("A simulated kubelet starts. It watches a directory for driver sockets.")?;
     screen.watch_kubelet("started").await?;
 
-    screen.title("A storage plugin starts. Its backend is still down, and Probe says so.")?;
+    screen.title(
+        "A driver starts. Its backend is still down, so Probe reports that it is not ready.",
+    )?;
     let address = TcpListener::bind("127.0.0.1:0").await?.local_addr()?;
     let check = Check::tcp(&address.to_string())?.interval(Duration::from_millis(50));
     let plugin = Plugin::new(PLUGIN, env!("CARGO_PKG_VERSION"))?.check("backend", check);
@@ -65,29 +67,29 @@ async fn run_steps(node: &Node, screen: &mut Screen<'_>) -> anyhow::Result<()> {
     let client = Client::new(node.endpoint(PLUGIN), Duration::from_secs(1));
     screen.probe(&client, "not ready").await?;
 
-    screen.title("The backend comes up. The plugin offers itself, and the kubelet calls it.")?;
+    screen.title("The backend comes up. The driver registers with the kubelet.")?;
     let backend = TcpListener::bind(address).await?;
     screen.probe(&client, "ready").await?;
     screen.watch_kubelet("registered").await?;
 
-    screen.title("The backend goes down and comes back. The plugin stays registered.")?;
+    screen.title("The backend goes down and comes back. The driver stays registered.")?;
     drop(backend);
     screen.probe(&client, "not ready").await?;
     let _backend = TcpListener::bind(address).await?;
     screen.probe(&client, "ready").await?;
 
-    screen.title("Somebody deletes the registration socket. The plugin creates a new one.")?;
+    screen.title("Somebody deletes the registration socket. The driver creates a new one.")?;
     let registry = node.options(PLUGIN).agent.plugin_registration_path;
     remove_file(registry.join(format!("{PLUGIN}-reg.sock")))?;
     screen.watch_kubelet("registered").await?;
 
-    screen.title("The kubelet restarts and refuses the plugin once. The plugin tries again.")?;
+    screen.title("The kubelet restarts and refuses the driver once. The driver retries.")?;
     node.kubelet().set_faults(vec![Fault::RefuseFirst(1)]);
     node.kubelet().restart();
     screen.watch_kubelet("refused").await?;
     screen.watch_kubelet("registered").await?;
 
-    screen.title("The plugin stops. The kubelet forgets it.")?;
+    screen.title("The driver stops. The kubelet deregisters it.")?;
     drop(stop);
     screen.watch_kubelet("deregistered").await?;
     running.await??;
@@ -132,7 +134,7 @@ impl Screen<'_> {
         };
         let answer = timeout(STEP_TIMEOUT, answer)
             .await
-            .with_context(|| format!("Probe did not answer {expected:?} in time"))?;
+            .with_context(|| format!("Probe did not return {expected:?} in time"))?;
         let time = format_rfc3339_millis(SystemTime::now()).to_string();
         match self.format {
             Format::Text => writeln!(self.out, "  {} {:<12} {answer}", &time[11..23], "Probe")?,
@@ -151,7 +153,7 @@ impl Screen<'_> {
             let next = self.events.wait_for(|events| events.len() > self.seen);
             let event = timeout(STEP_TIMEOUT, next)
                 .await
-                .with_context(|| format!("the plugin was not {last} in time"))??[self.seen]
+                .with_context(|| format!("the driver was not {last} in time"))??[self.seen]
                 .clone();
             self.seen += 1;
             let is_shown = match event.name() {

@@ -20,26 +20,26 @@ use csi_identity::PluginName;
 use self::facts::Facts;
 use crate::output::Format;
 
-/// Where `kubectl debug node/...` mounts the file system of the node.
+/// Where `kubectl debug node/...` mounts the filesystem of the node.
 const DEBUG_ROOT: &str = "/host";
 
-/// Say why a kubelet does not find a driver
+/// Find out why a kubelet does not find a driver
 ///
-/// Looks at the kubelet, at the sockets of drivers and at their answers, and says what to repair. It
-/// takes a few seconds and changes nothing. Run it as root on the node, or in a privileged pod that
-/// sees the processes and files of the node.
+/// The command inspects the kubelet, the drivers' sockets and their responses, and tells you what
+/// to fix. It takes a few seconds and changes nothing. Run it as root on the node, or in a
+/// privileged pod that can see the node's processes and files.
 #[cfg_attr(
     feature = "kubernetes",
     doc = "With access to the API server, it checks the objects of the cluster too."
 )]
 #[derive(Debug, clap::Args)]
 pub(crate) struct Doctor {
-    /// Name of the driver, such as disk.acme.io; by default, all that can be seen
+    /// Check only this driver, such as disk.acme.io; all drivers by default
     driver: Option<PluginName>,
-    /// Where the file system of the node is; by default /host if it is there, or else /
+    /// Look for the node's filesystem here [default: /host if it exists, or else /]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// Format of the result
+    /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: Format,
 }
@@ -59,7 +59,7 @@ impl Doctor {
 #[cfg(not(feature = "kubernetes"))]
 async fn gather(root: &Path) -> anyhow::Result<Facts> {
     let mut facts = sockets::ask(&node::look(root)?).await;
-    facts.unchecked.push(without_cluster("this program was built without the feature kubernetes"));
+    facts.unchecked.push(without_cluster("this binary was built without the feature kubernetes"));
     Ok(facts)
 }
 
@@ -76,7 +76,7 @@ async fn gather(root: &Path) -> anyhow::Result<Facts> {
 
 fn without_cluster(reason: &str) -> String {
     format!(
-        "the cluster: {reason}. `kubectl get csinode NODE -o yaml` has the drivers that the kubelet \
-         accepted; StorageClasses and PersistentVolumes need the same names"
+        "the cluster: {reason}. `kubectl get csinode NODE -o yaml` lists the drivers that the \
+         kubelet accepted; StorageClasses and PersistentVolumes must use the same names"
     )
 }

@@ -2,17 +2,17 @@
 # `csi-identity agent` reads checks, gate_on_readiness, publish_identity and startup_taint.
 # Quote text that looks like a number. Durations need a unit: 500ms, 5s, 2m, 1h.
 
-# Socket to serve the plugin on.
+# The socket to listen on.
 endpoint: unix:///run/csi/csi.sock
 
 # What GetPluginInfo returns.
 plugin_info:
   name: disk.example.org      # at most 63 letters, digits, '-' and '.'
   vendor_version: "1.2.3"
-  manifest:                   # optional, for people and tools
+  manifest:                   # optional, only informational
     url: https://disk.example.org
 
-# What GetPluginCapabilities returns. List what all instances of the plugin can do together.
+# What GetPluginCapabilities returns. List what all instances of the driver can do together.
 plugin_capabilities:
   capabilities:
     - {service: {type: CONTROLLER_SERVICE}}
@@ -25,14 +25,14 @@ plugin_capabilities:
 
 # What NodeGetInfo returns. Leave it out if this instance does not serve a node.
 node:
-  node_id: node-1             # as the plugin's Controller service knows the node
+  node_id: node-1             # as the driver's Controller service knows the node
   max_volumes_per_node: 16    # 0 for no limit
   accessible_topology:
     segments:
       topology.disk.example.org/zone: z1
 
-# What the plugin depends on. It is ready while all checks pass. Each check has one of tcp, http,
-# exec, path, mount, grpc and any_of. The first one shows the defaults of the other keys.
+# What the driver depends on. The driver is ready while all checks pass. Each check has one of
+# tcp, http, exec, path, mount, grpc and any_of. The first check shows the defaults of the other keys.
 # Changes of the checks apply without a restart.
 checks:
   - name: array
@@ -41,13 +41,13 @@ checks:
     timeout: 1s
     failure_threshold: 3      # failures in a row until the check fails
     success_threshold: 1      # successes in a row until it passes again
-    on_failure: not_ready     # Probe answers ready=false; no restart brings the array back
+    on_failure: not_ready     # Probe returns ready=false; a restart would not help
 
   - name: management
     http: {url: "http://array.example.org:8080/health", status: 200, body: "ok"}
 
   - name: api
-    any_of:                   # one of them is enough
+    any_of:                   # at least one entry must pass
       - http:
           url: https://192.0.2.10:8088/health
           ca_file: /etc/array/ca.crt      # the system's authorities by default
@@ -56,7 +56,7 @@ checks:
 
   - name: archive
     tcp: "archive.example.org:3260"
-    on_failure: degraded      # one of several backends: the plugin stays ready
+    on_failure: degraded      # one of several backends: the driver stays ready
 
   - name: database
     exec: [pg_isready, "-q"]  # runs without a shell and has to exit with 0
@@ -76,21 +76,21 @@ checks:
       service: health                    # grpc.health.v1; or csi, the default, for Probe
       health_service: csi.v1.Controller  # the whole server by default
 
-# A fixed answer to Probe, instead of checks:
+# A fixed result for Probe, instead of checks:
 # probe: {ready: true}
 
-# Probe fails if the plugin is still starting after this time. No limit by default.
+# Probe fails if the driver is still starting after this time. No limit by default.
 startup_timeout: 2m
 
-# What Probe answers until the plugin is ready for the first time: not_ready, for which callers
-# wait, or error.
+# What Probe returns until the driver is ready for the first time: not_ready makes callers wait,
+# and error makes the upstream sidecars exit.
 while_starting: not_ready
 
-# While the plugin is not ready, `serve` refuses storage calls, and an agent's controllers pause.
+# While the driver is not ready, `serve` rejects storage calls, and an agent's controllers pause.
 gate_on_readiness: false
 
-# For an agent that registers the plugin: publish version and readiness in the CSINode, and remove
-# a taint once the plugin is registered and ready.
+# For an agent that registers the driver: publish version and readiness in the CSINode, and remove
+# a taint once the driver is registered and ready.
 publish_identity: false
 # startup_taint: disk.example.org/not-ready
 

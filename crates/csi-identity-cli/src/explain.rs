@@ -11,15 +11,15 @@ use serde_json::{Value, json};
 use crate::output::{Format, for_terminal, printable, write_json};
 use crate::query::Query;
 
-/// Say what each caller of a plugin will do with its answers
+/// Predict how each caller will react to a driver's responses
 ///
-/// The callers are the kubelet, the sidecars of Kubernetes, Nomad and csc. The plugin is asked
-/// once, and nothing changes.
+/// The callers are the kubelet, the upstream sidecars, Nomad and csc. The command makes only calls
+/// that change nothing.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Explain {
     #[command(flatten)]
     query: Query,
-    /// All services of the plugin are on this socket, so that a declared one can be found missing
+    /// Assume that all services are on this socket, and report a declared service that is missing
     #[arg(long)]
     one_socket: bool,
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::output::printable;
 use crate::query::Query;
 
-/// Show a plugin's name, version and manifest
+/// Show a driver's name, version and manifest
 #[derive(Debug, clap::Args)]
 pub(crate) struct Info {
     #[command(flatten)]

@@ -19,36 +19,36 @@ use tokio::time::sleep;
 use crate::output::{Format, for_terminal, printable};
 use crate::serve::key_value;
 
-/// Run a simulated kubelet that registers CSI plugins
+/// Run a simulated kubelet that registers CSI drivers
 ///
-/// It finds registration sockets in DIR/plugins_registry and makes the calls of a real kubelet. Each
-/// step is printed, and at the end the Node and the CSINode as YAML.
+/// The command finds registration sockets in DIR/plugins_registry and makes the same calls as a
+/// real kubelet. It prints each step. At the end, it prints the Node and the CSINode as YAML.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Faults:
-  refuse=TEXT             refuse every plugin with this text
-  refuse-first=N          refuse the first N registrations of each plugin
+  refuse=TEXT             refuse every driver with this text
+  refuse-first=N          refuse the first N registrations of each driver
   never-notify            never tell the registrar the result
-  restart-every=DURATION  restart again and again
+  restart-every=DURATION  restart at this interval
   drop-connection         lose the connection to the registrar before telling it the result
 
 Examples:
   csi-identity kubelet --root-dir /tmp/node
   csi-identity kubelet --root-dir /tmp/node --once --expect disk.acme.io --emulate 1.28")]
 pub(crate) struct Kubelet {
-    /// Root directory of the kubelet, /var/lib/kubelet on a real node
+    /// Use this root directory; a real node has /var/lib/kubelet
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     root_dir: PathBuf,
-    /// Name of the Node [default: name of this host]
+    /// Set the name of the Node [default: name of this host]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Version of the kubelet, from 1.20
+    /// Behave like this kubelet version, 1.20 or later
     #[arg(long, value_name = "VERSION", default_value_t = Version::LATEST)]
     emulate: Version,
-    /// Label that the Node already has; can be repeated
+    /// Give the Node this label at the start; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     node_label: Vec<(String, String)>,
-    /// Fault to simulate, see below; can be repeated
+    /// Simulate a fault from the list below; can be repeated
     #[arg(long)]
     fault: Vec<Fault>,
     /// Keep the Node and the CSINode in this file, as YAML
@@ -57,16 +57,16 @@ pub(crate) struct Kubelet {
     /// Write a diagram of all calls to this Markdown file at the end
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// Stop when a plugin is registered, or refused (exit code 1)
+    /// Stop as soon as a driver is registered (exit code 0) or refused (exit code 1)
     #[arg(long)]
     once: bool,
-    /// Plugin to wait for; can be repeated to wait for all of them
-    #[arg(long, value_name = "PLUGIN", requires = "once")]
+    /// Wait for this driver; can be repeated to wait for several drivers
+    #[arg(long, value_name = "DRIVER", requires = "once")]
     expect: Vec<String>,
-    /// How long to wait for a plugin
+    /// Wait at most this long for a driver
     #[arg(long, value_name = "DURATION", requires = "once", default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Format of the events; json is one object a line
+    /// Print the events in this format; json prints one object per line
     #[arg(short, long, value_name = "FORMAT", default_value_t, value_enum)]
     output: Format,
 }
@@ -86,7 +86,7 @@ impl Kubelet {
                 events = log.wait_for(|events| events.len() > seen) => events?[seen..].to_vec(),
                 () = &mut timeout, if self.once => {
                     let plugins = Vec::from_iter(missing).join(", ");
-                    let plugins = if plugins.is_empty() { "a plugin" } else { &plugins };
+                    let plugins = if plugins.is_empty() { "a driver" } else { &plugins };
                     let timeout = format_duration(self.timeout);
                     tracing::error!("gave up waiting for {plugins} after {timeout}");
                     break false;
@@ -135,8 +135,8 @@ impl Kubelet {
     }
 }
 
-/// Whether all expected plugins are registered now, or one of them was refused. Without
-/// expectations the first plugin decides.
+/// Whether all expected drivers are registered now, or one of them was refused. Without
+/// expectations the first driver decides.
 fn result_of(event: &Event, missing: &mut BTreeSet<String>) -> Option<bool> {
     let plugin = event.driver.as_deref().unwrap_or_default();
     let is_expected = missing.is_empty() || missing.contains(plugin);

@@ -49,13 +49,13 @@ static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Log more; use twice to include the transport
+    /// Log debug messages; use twice to log the gRPC and HTTP transport too
     #[arg(short, long, global = true, action = ArgAction::Count, display_order = 900)]
     verbose: u8,
     /// Log only errors
     #[arg(short, long, global = true, conflicts_with = "verbose", display_order = 900)]
     quiet: bool,
-    /// Format of the log
+    /// Write the log in this format
     #[arg(
         long,
         global = true,
@@ -72,9 +72,9 @@ struct Cli {
 const EXIT_CODES: &str = "\
 Exit codes:
   0    success
-  1    the plugin is not ready, failed a check, or answered with an error;
+  1    the driver is not ready, failed a check, or returned an error;
        doctor or status found a problem
-  2    wrong arguments or configuration, or no connection
+  2    invalid arguments or configuration, or no connection
   130  stopped by a second signal";
 
 #[derive(Debug, Subcommand)]
@@ -158,7 +158,7 @@ async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> 
     }
 }
 
-/// How a plugin or agent ended, as an exit code.
+/// How a driver or agent ended, as an exit code.
 fn exit_code(ended: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
     use csi_identity::Error::{Aborted, Refused};
     match ended {

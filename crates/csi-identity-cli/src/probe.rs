@@ -10,17 +10,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::query::Query;
 
-/// Ask whether a plugin is ready
+/// Check whether a driver is ready
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Exit codes:
-  0  the plugin is ready
-  1  it is not ready, or answered with an error
-  2  it did not answer")]
+  0  the driver is ready
+  1  the driver is not ready, or returned an error
+  2  the driver did not respond")]
 pub(crate) struct Probe {
     #[command(flatten)]
     query: Query,
-    /// Wait until the plugin is ready, as the Kubernetes sidecars do; --timeout limits it
+    /// Retry until the driver is ready or --timeout has passed
     #[arg(long)]
     wait: bool,
 }
@@ -54,7 +54,7 @@ impl Probe {
     }
 }
 
-/// Asks again while the plugin does not answer or is starting, but not if it answers with an error.
+/// Asks again while the driver does not answer or is starting, but not if it answers with an error.
 async fn wait_until_ready(query: &Query) -> Result<(Option<bool>, Option<String>), CallError> {
     let client = query.client();
     let mut last = Err(CallError::Timeout(query.timeout));

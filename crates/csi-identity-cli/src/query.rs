@@ -1,4 +1,4 @@
-//! What the commands that ask a plugin one question have in common.
+//! What the commands that ask a driver one question have in common.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -12,13 +12,13 @@ use crate::output::{Format, printable, write_json};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Query {
-    /// Socket of the plugin, such as unix:///run/csi/csi.sock
+    /// Call the driver on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
-    /// Longest time to wait for an answer
+    /// Wait at most this long for a response
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "DURATION")]
     pub(crate) timeout: Duration,
-    /// Format of the result
+    /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     pub(crate) output: Format,
 }
@@ -28,7 +28,7 @@ impl Query {
         Client::new(self.endpoint.clone(), self.timeout)
     }
 
-    /// Prints what the plugin answered, which may be an error. Only a plugin that did not answer
+    /// Prints what the driver answered, which may be an error. Only a driver that did not answer
     /// is an error here.
     pub(crate) fn print<T>(
         &self,
@@ -63,13 +63,13 @@ impl Query {
         }
         let path = self.endpoint.path().to_string_lossy();
         if status.code() == Code::Unimplemented && path.ends_with("-reg.sock") {
-            tracing::warn!("{path} is for the kubelet's registration; use the plugin's own socket");
+            tracing::warn!("{path} is a registration socket; use the driver's own socket");
         }
         Ok(())
     }
 }
 
-/// Says which plugin did not answer.
+/// Says which driver did not answer.
 pub(crate) fn no_answer(endpoint: &Endpoint, error: CallError) -> anyhow::Error {
     match error {
         // Names the socket itself.

@@ -10,10 +10,10 @@ use grpc_socket::{BindOptions, Limits, ServeOptions};
 
 use crate::config::{Capability, File, Mode, Reload, VolumeExpansion, WhileStarting};
 
-/// Serve the Identity service of a plugin
+/// Serve the Identity service of a driver
 ///
-/// The plugin is described by a configuration file, by flags, or by both. Flags override the file.
-/// With --node-id it can be registered with a kubelet, by --register or by `csi-identity agent`.
+/// Describe the driver with a configuration file, flags, or both. Flags override the file. To
+/// register the driver with a kubelet, set --node-id, and use --register or `csi-identity agent`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -23,58 +23,58 @@ Examples:
 
 `csi-identity config example` shows a configuration file.")]
 pub(crate) struct Serve {
-    /// Configuration file, as YAML or JSON; changes of its checks apply without a restart
+    /// Read settings from this YAML or JSON file; changed checks apply without a restart
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Socket to serve the plugin on, such as unix:///run/csi/csi.sock
+    /// Listen on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT")]
     endpoint: Option<Endpoint>,
-    /// Name of the plugin, such as disk.acme.io
+    /// Report this driver name, such as disk.acme.io
     #[arg(long)]
     name: Option<PluginName>,
-    /// Version of the plugin
+    /// Report this driver version
     #[arg(long, value_name = "VERSION")]
     vendor_version: Option<String>,
-    /// Fact about the plugin, for people and tools; can be repeated
+    /// Add this entry to the manifest of GetPluginInfo; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
     manifest: Vec<(String, String)>,
-    /// What this or another instance of the plugin can do; can be repeated
+    /// Declare a capability of this or another instance of the driver; can be repeated
     #[arg(long = "capability", value_enum, value_name = "NAME")]
     capabilities: Vec<Capability>,
-    /// When volumes can be expanded
+    /// Declare when volumes can be expanded
     #[arg(long, value_enum, ignore_case = true, value_name = "WHEN")]
     expansion: Option<VolumeExpansion>,
-    /// Name of this node, as the plugin's Controller service knows it
+    /// Identify this node to the driver's Controller service by this name
     #[arg(long, value_name = "ID")]
     node_id: Option<String>,
-    /// Topology segment of this node; can be repeated
+    /// Report this topology segment for the node; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
     topology: Vec<(String, String)>,
-    /// How many volumes this node can have; no limit by default
+    /// Limit the number of volumes on this node; no limit by default
     #[arg(long, value_name = "N")]
     max_volumes: Option<u32>,
-    /// Let Probe fail if the plugin is still starting after this time; no limit by default
+    /// Make Probe fail if the driver is still starting after this time; no limit by default
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     startup_timeout: Option<Duration>,
-    /// What Probe answers until the plugin is ready for the first time [default: not_ready]
+    /// Choose what Probe returns until the driver is ready for the first time [default: not_ready]
     #[arg(long, value_enum, value_name = "ANSWER")]
     while_starting: Option<WhileStarting>,
-    /// Refuse storage calls while the plugin is not ready
+    /// Reject storage calls while the driver is not ready
     #[arg(long)]
     gate_on_readiness: bool,
     /// Serve grpc.health.v1 too
     #[arg(long)]
     grpc_health: bool,
-    /// ID of a user that may connect; can be repeated; all users by default
+    /// Accept connections from this user ID; can be repeated; all users by default
     #[arg(long = "allow-uid", value_name = "UID")]
     allow_uids: Vec<u32>,
-    /// Permissions of the socket [default: 0600]
+    /// Set the socket's permissions [default: 0600]
     #[arg(long, value_name = "MODE")]
     socket_mode: Option<Mode>,
-    /// ID of the socket's group
+    /// Set the socket's group ID
     #[arg(long, value_name = "GID")]
     socket_group: Option<u32>,
-    /// Time for calls in flight after the first signal
+    /// Give running calls this much time to finish after SIGTERM or SIGINT
     #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = parse_duration)]
     grace: Duration,
     #[command(flatten, next_help_heading = "Registration and health")]
@@ -113,7 +113,10 @@ impl Serve {
         replace(&mut settings.socket.allow_uids, allow_uids);
 
         let endpoint = settings.endpoint.take();
-        let endpoint = endpoint.context("the plugin has no socket: add --endpoint or endpoint")?;
+        let endpoint = endpoint.context(
+            "the driver has no socket: add --endpoint, or the key endpoint in the configuration \
+             file",
+        )?;
         let mut allow_uids = settings.socket.allow_uids.take();
         if let Some(uids) = &mut allow_uids {
             // The agent in this process connects too.

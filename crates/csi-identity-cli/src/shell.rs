@@ -9,12 +9,13 @@ use clap_complete::Shell;
 
 use crate::Cli;
 
-/// Write completions for a shell
+/// Print the completion script for a shell
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
   csi-identity completions bash > /etc/bash_completion.d/csi-identity")]
 pub(crate) struct Completions {
+    /// Print the script for this shell
     shell: Shell,
 }
 
@@ -28,14 +29,14 @@ impl Completions {
     }
 }
 
-/// Write the manual page
+/// Print the manual page
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   csi-identity man | man -l -
   csi-identity man serve > csi-identity-serve.1")]
 pub(crate) struct Man {
-    /// Command to describe; the whole program by default
+    /// Describe this command instead of the whole CLI
     command: Option<String>,
 }
 

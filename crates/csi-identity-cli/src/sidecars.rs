@@ -22,46 +22,46 @@ use crate::controllers::Controllers;
 use crate::output::Format;
 use crate::{Cli, Command};
 
-/// Register a CSI plugin with the kubelet
+/// Register a CSI driver with the kubelet
 #[derive(Debug, Parser)]
 #[command(name = "csi-node-driver-registrar", version, args_override_self = true)]
 struct Registrar {
-    /// Socket of the plugin
+    /// Call the driver on this socket
     #[arg(long, default_value = "/run/csi/socket")]
     csi_address: Endpoint,
-    /// Path of that socket on the host
+    /// Tell the kubelet this host path of the driver's socket
     #[arg(long)]
     kubelet_registration_path: Endpoint,
-    /// The kubelet's plugins_registry directory
+    /// Create the registration socket in this directory, which is the kubelet's plugins_registry
     #[arg(long, default_value = "/registration")]
     plugin_registration_path: PathBuf,
-    /// Time limit for a call to the plugin; at least 10s count, because NodeGetInfo is one of them
+    /// Wait at most this long for a call to the driver; a value below 10s is raised to 10s
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Address for /healthz, such as :9809
+    /// Serve /healthz on this address, such as :9809
     #[arg(long, default_value = "")]
     http_endpoint: String,
-    /// Port for /healthz, if there is no --http-endpoint; 0 for none
+    /// Serve /healthz on this port unless --http-endpoint is set; 0 turns it off
     #[arg(long, default_value_t = 0)]
     health_port: u16,
-    /// With kubelet-registration-probe, do nothing and exit with 0
+    /// Exit with 0 at once if the value is kubelet-registration-probe
     #[arg(long, default_value = "")]
     mode: String,
     #[command(flatten)]
     log: Log,
 }
 
-/// Report the health of a CSI plugin over HTTP
+/// Report the health of a CSI driver over HTTP
 #[derive(Debug, Parser)]
 #[command(name = "livenessprobe", version, args_override_self = true)]
 struct LivenessProbe {
-    /// Socket of the plugin
+    /// Call the driver on this socket
     #[arg(long, default_value = "/run/csi/socket")]
     csi_address: Endpoint,
-    /// Time limit for a Probe
+    /// Wait at most this long for a Probe call
     #[arg(long, default_value = "3s", value_parser = parse_duration)]
     probe_timeout: Duration,
-    /// Port for /healthz, if there is no --http-endpoint
+    /// Serve /healthz on this port unless --http-endpoint is set
     #[arg(long, default_value_t = 9808)]
     health_port: u16,
     #[command(flatten)]
@@ -72,13 +72,13 @@ struct LivenessProbe {
 
 #[derive(Debug, Args)]
 struct Http {
-    /// Address for health and metrics, such as :9808
+    /// Serve health checks and metrics on this address, such as :9808
     #[arg(long, default_value = "")]
     http_endpoint: String,
-    /// Address for metrics alone
+    /// Serve the metrics on this additional address
     #[arg(long, default_value = "")]
     metrics_address: String,
-    /// Path of the metrics
+    /// Serve the metrics at this HTTP path
     #[arg(long, default_value = "/metrics")]
     metrics_path: String,
 }
@@ -96,10 +96,10 @@ impl Http {
 
 #[derive(Debug, Args)]
 struct Log {
-    /// Log more from 4 on, and the transport too from 6 on
+    /// Set the log level: 4 adds debug messages, and 6 adds the transport
     #[arg(long, default_value_t = 0)]
     v: u32,
-    /// Format of the log
+    /// Write the log in this format
     #[arg(long, value_enum, default_value_t)]
     logging_format: Format,
 }

@@ -12,10 +12,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Wait until the kubelet has registered a plugin
+/// Wait until the kubelet has registered a driver
 ///
-/// For init containers and hooks that need the plugin. Asks the agent on this node, over HTTP or
-/// through its state file.
+/// Use this command in init containers and hooks that need the driver. It queries the agent on this
+/// node, over HTTP or through the agent's state file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -25,15 +25,15 @@ Examples:
 Exit codes:
   0  registered
   1  not registered within --timeout
-  2  no answer from the agent within --timeout")]
+  2  no response from the agent within --timeout")]
 pub(crate) struct WaitRegistered {
-    /// HTTP address of the agent, such as :9808
+    /// Query the agent at this HTTP address, such as :9808
     #[arg(long, value_name = "ADDRESS", required_unless_present = "state_file")]
     http_endpoint: Option<String>,
-    /// State file of the agent
+    /// Read this state file of the agent
     #[arg(long, value_name = "FILE", conflicts_with = "http_endpoint")]
     state_file: Option<PathBuf>,
-    /// Longest time to wait; no limit by default
+    /// Wait at most this long; no limit by default
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
 }
@@ -84,14 +84,14 @@ impl WaitRegistered {
                 answer
                     .map_err(Into::into)
                     .flatten()
-                    .with_context(|| format!("cannot ask {address}"))
+                    .with_context(|| format!("cannot query {address}"))
             }
             (None, None) => bail!("expected --http-endpoint or --state-file"),
         }
     }
 }
 
-/// What the agent says about the plugin.
+/// What the agent says about the driver.
 struct Answer {
     registered: bool,
     text: String,

@@ -152,7 +152,7 @@ fn the_driver_hangs() {
     fs::create_dir_all(machine.path(&format!("{ROOT}/plugins/{NAME}"))).unwrap();
     let socket = format!("{ROOT}/plugins/{NAME}/csi.sock");
     let _driver = UnixListener::bind(machine.path(&socket)).unwrap();
-    let cause = format!("disk.acme.io does not answer on {socket}: no answer within 2s.");
+    let cause = format!("disk.acme.io does not respond on {socket}: no answer within 2s.");
     machine.expect(NAME, &cause);
 }
 
@@ -272,8 +272,10 @@ fn the_cluster_is_asked() {
     output.expect(0, &["No problem found with disk.acme.io"]);
     assert!(!output.stdout.contains("Not checked"), "{output:#?}");
     serve_api(&machine, "other.acme.io");
-    machine
-        .expect("", "The kubelet has not accepted disk.acme.io, although it answers as it should.");
+    machine.expect(
+        "",
+        "The kubelet has not accepted disk.acme.io, although the driver responds correctly.",
+    );
 }
 
 #[test]

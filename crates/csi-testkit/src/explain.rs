@@ -1,6 +1,6 @@
-//! Says what each caller of a plugin does with its answers.
+//! Predicts how each caller of a driver reacts to its responses.
 //!
-//! Each function makes the calls of one program, in its order and with its timeouts.
+//! Each function follows the calls of one caller, in the same order and with the same timeouts.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,35 +13,35 @@ use tonic::Code;
 
 use crate::observation::{Answers, Failure, NoAnswer, Socket};
 
-/// What one program does with a plugin.
+/// How one caller, such as a sidecar, reacts to a driver.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Name of the program.
+    /// Name of the caller.
     pub name: &'static str,
-    /// How it ends.
+    /// The overall result.
     pub outcome: Outcome,
-    /// What the program does, and why.
+    /// What the caller does, and why.
     pub text: String,
 }
 
-/// What becomes of a program that calls a plugin.
+/// The overall result for a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It does its work.
+    /// The caller does its work.
     Works,
-    /// It asks again until the plugin answers something else.
+    /// The caller retries until the driver's response changes.
     Waits,
-    /// It exits.
+    /// The caller exits.
     Exits,
-    /// It runs, but its work fails.
+    /// The caller runs, but its work fails.
     Fails,
-    /// It gets the plugin restarted.
+    /// The caller causes a restart of the driver.
     Restarts,
-    /// It has nothing to do for this plugin.
+    /// The caller has nothing to do for this driver.
     NotNeeded,
 }
 
-/// What a program does if the plugin answers well, or what stops it or has to hold for it.
+/// What a program does if the driver answers well, or what stops it or has to hold for it.
 type Reaction = Result<&'static str, Stop>;
 
 type React = fn(&Socket) -> Reaction;
@@ -51,8 +51,8 @@ struct Stop(Outcome, String);
 
 const NO_CONTROLLER: &str = "the socket has no Controller service";
 
-/// The same as [`explain()`] for a plugin that has all its services on this socket, so that one which
-/// is declared and not there is missing.
+/// Like [`explain()`], for a driver that has all its services on this socket. A declared service
+/// that is not on the socket is considered missing.
 pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
     let mut callers = explain(plugin);
     let is_missing = plugin.capabilities.declares(Service::ControllerService) == Ok(true)
@@ -64,7 +64,7 @@ pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
     callers
 }
 
-/// What each caller does with the answers of a plugin.
+/// Predicts how each caller reacts to the responses of a driver.
 pub fn explain(plugin: &Socket) -> Vec<Caller> {
     let callers: [(_, React); 10] = [
         ("node-driver-registrar", node_driver_registrar),
@@ -89,25 +89,26 @@ pub fn explain(plugin: &Socket) -> Vec<Caller> {
 }
 
 fn node_driver_registrar(plugin: &Socket) -> Reaction {
-    needs(plugin.node_info.is_served() != Some(false), "the plugin has no Node service")?;
+    needs(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
     name(plugin, 1)?;
-    register(plugin).map_err(|reason| exits(format!("the kubelet refuses it: {reason}")))?;
-    Ok("offers the plugin to the kubelet")
+    register(plugin)
+        .map_err(|reason| exits(format!("the kubelet refuses the driver: {reason}")))?;
+    Ok("registers the driver with the kubelet")
 }
 
 fn kubelet(plugin: &Socket) -> Reaction {
-    needs(plugin.node_info.is_served() != Some(false), "the plugin has no Node service")?;
-    register(plugin).map_err(|reason| fails(format!("does not register the plugin: {reason}")))?;
+    needs(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
+    register(plugin).map_err(|reason| fails(format!("does not register the driver: {reason}")))?;
     let labels = plugin.node_info.first().map(reserved_labels).unwrap_or_default().join(" ");
     if !labels.is_empty() {
         let text =
-            format!("registers the plugin if an administrator has labelled the Node {labels}");
+            format!("registers the driver if an administrator has labelled the Node with {labels}");
         return Err(Stop(Outcome::Works, text));
     }
-    Ok("registers the plugin")
+    Ok("registers the driver")
 }
 
-/// What the kubelet does when a plugin registers, and what the API server checks then.
+/// What the kubelet does when a driver registers, and what the API server checks then.
 fn register(plugin: &Socket) -> Result<(), String> {
     let name = &plugin.info.first().map_err(|reason| reason.to_string())?.name;
     let node = plugin.node_info.first().map_err(|reason| reason.to_string())?;
@@ -121,12 +122,12 @@ fn livenessprobe(plugin: &Socket) -> Reaction {
     if within(3, &plugin.probe).map_err(restarts)?.ready == Some(false) {
         return Err(restarts(exits("Probe returns ready=false")));
     }
-    Ok("reports the plugin as healthy")
+    Ok("reports the driver as healthy")
 }
 
 /// What every sidecar of Kubernetes does when it starts.
 fn wait_until_ready(plugin: &Socket) -> Result<(), Stop> {
-    let waits = |reason: String| Stop(Outcome::Waits, format!("asks again every second: {reason}"));
+    let waits = |reason: String| Stop(Outcome::Waits, format!("retries every second: {reason}"));
     match plugin.probe.first() {
         Ok(probe) if probe.ready == Some(false) => Err(waits("Probe returns ready=false".into())),
         Ok(_) => Ok(()),
@@ -221,7 +222,7 @@ fn nomad(plugin: &Socket) -> Reaction {
         return Err(restarts(exits("Probe returns ready=false for 30 seconds")));
     }
     name(plugin, 1).map_err(restarts)?;
-    let unhealthy = |Stop(_, reason)| fails(format!("reports the plugin as unhealthy: {reason}"));
+    let unhealthy = |Stop(_, reason)| fails(format!("reports the driver as unhealthy: {reason}"));
     within(30, &plugin.capabilities).map_err(unhealthy)?;
     if controller != Some(false) {
         within(30, &plugin.controller).map_err(unhealthy)?;
@@ -232,7 +233,7 @@ fn nomad(plugin: &Socket) -> Reaction {
         }
         within(30, &plugin.node).map_err(unhealthy)?;
     }
-    Ok("uses the plugin")
+    Ok("uses the driver")
 }
 
 /// The command line client of gocsi.
@@ -242,7 +243,7 @@ fn csc(plugin: &Socket) -> Reaction {
     if within(60, &plugin.probe)?.ready.is_none() {
         return Err(exits("Probe does not set ready, which csc reads through a nil pointer"));
     }
-    Ok("prints the answers")
+    Ok("prints the responses")
 }
 
 fn needs(needed: bool, otherwise: &str) -> Result<(), Stop> {
@@ -331,7 +332,7 @@ mod tests {
             ("kubelet", no_node, NotNeeded, "no Node service"),
             ("livenessprobe", no_array, Restarts, "FAILED_PRECONDITION: no array"),
             ("livenessprobe", not_ready, Restarts, "ready=false"),
-            ("external-provisioner", not_ready, Waits, "asks again every second"),
+            ("external-provisioner", not_ready, Waits, "retries every second"),
             ("external-provisioner", |it| undeclare(it, 1), Fails, "creates no volumes"),
             ("external-provisioner", |it| undeclare(it, 2), Works, "ignores the topology"),
             (

@@ -1,4 +1,4 @@
-//! A small plugin with faults to switch on, for tests of tools that call plugins.
+//! A small driver with faults to switch on, for tests of tools that call drivers.
 
 use std::future::pending;
 use std::io;
@@ -29,35 +29,35 @@ use tonic::{Request, Response, Status};
 /// Something a [`FakePlugin`] does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The Identity service answers UNIMPLEMENTED.
+    /// The Identity service returns UNIMPLEMENTED.
     NoIdentity,
-    /// GetPluginInfo answers without a name.
+    /// GetPluginInfo returns an empty name.
     EmptyName,
     /// GetPluginInfo takes a bit more than a second, which is how long the registrar of Kubernetes
     /// waits.
     SlowInfo,
     /// GetPluginCapabilities declares volume topology, and NodeGetInfo has none.
     NoTopology,
-    /// Probe answers INTERNAL.
+    /// Probe returns INTERNAL.
     ProbeFails,
-    /// Probe never answers.
+    /// Probe never returns.
     ProbeHangs,
-    /// Probe answers `ready: false`.
+    /// Probe returns `ready: false`.
     NotReady,
-    /// NodeGetInfo answers a node ID of 257 bytes, which is one more than the API server accepts.
+    /// NodeGetInfo returns a node ID of 257 bytes, which is one more than the API server accepts.
     LongNodeId,
-    /// NodeGetInfo answers a topology key that the API server refuses.
+    /// NodeGetInfo returns a topology key that the API server refuses.
     ReservedTopology,
-    /// The plugin serves a Controller service and does not declare it.
+    /// The driver serves a Controller service and does not declare it.
     UndeclaredController,
-    /// The plugin exits when its first client disconnects. Takes effect at the start.
+    /// The driver exits when its first client disconnects. Takes effect at the start.
     DiesWithFirstClient,
-    /// The plugin is a plain tonic server, which resets calls that have the socket's path as
+    /// The driver is a plain tonic server, which resets calls that have the socket's path as
     /// `:authority`. Takes effect at the start.
     PlainTonic,
 }
 
-/// The plugin `disk.acme.io` 1.2.3 on node `node-1`, with Identity and Node service. Dropping it
+/// The driver `disk.acme.io` 1.2.3 on node `node-1`, with Identity and Node service. Dropping it
 /// stops it.
 ///
 /// ```
@@ -80,7 +80,11 @@ pub struct FakePlugin {
 }
 
 impl FakePlugin {
-    /// Starts a plugin with these faults, or a good one without any.
+    /// Starts a driver with these faults. With an empty list, the driver behaves correctly.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be bound.
     pub fn start(endpoint: &Endpoint, faults: &[Fault]) -> io::Result<Self> {
         let service = FakeService { faults: watch::Sender::new(faults.to_vec()) };
         let routes = Routes::new(IdentityServer::new(service.clone()))
@@ -102,12 +106,12 @@ impl FakePlugin {
         Ok(Self { faults: service.faults, server })
     }
 
-    /// Changes what the running plugin does wrong.
+    /// Changes what the running driver does wrong.
     pub fn set_faults(&self, faults: &[Fault]) {
         self.faults.send_replace(faults.to_vec());
     }
 
-    /// Stops the plugin at once and waits until its socket is gone.
+    /// Stops the driver at once and waits until its socket is removed.
     pub async fn stop(mut self) {
         self.server.shutdown().await;
     }

@@ -1,7 +1,8 @@
-//! A simulated kubelet: finds registration sockets, registers plugins, refuses and forgets them.
+//! A simulated kubelet that finds registration sockets, and registers, refuses or deregisters
+//! drivers.
 //!
-//! It makes the calls of a real kubelet on real sockets, with the same order, timeouts and pauses,
-//! and keeps what a real one would write to the Node and the CSINode.
+//! It makes the same calls as a real kubelet, on real sockets, with the same order, timeouts and
+//! pauses. It stores the data that a real kubelet would write to the Node and the CSINode.
 //!
 //! ```
 //! use csi_testkit::kubelet::{Kubelet, Options};
@@ -55,6 +56,10 @@ pub struct Kubelet {
 
 impl Kubelet {
     /// Starts a kubelet. It creates its directories.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory `plugins_registry` cannot be created or watched.
     pub fn start(options: Options) -> io::Result<Self> {
         let node = NodeObjects::new(&options.node_name, options.node_labels.clone());
         let state = State {
@@ -76,7 +81,7 @@ impl Kubelet {
         Ok(Self { shared, _running: running })
     }
 
-    /// Everything that happened so far, and will happen.
+    /// Returns a receiver for all past and future events.
     pub fn events(&self) -> watch::Receiver<Vec<Event>> {
         self.shared.events.subscribe()
     }
@@ -86,15 +91,15 @@ impl Kubelet {
         self.shared.state().node.clone()
     }
 
-    /// Changes what goes wrong from now on.
+    /// Replaces the simulated faults.
     pub fn set_faults(&self, faults: Vec<Fault>) {
         let mut state = self.shared.state();
         state.faults = faults;
         state.refused.clear();
     }
 
-    /// Restarts the kubelet: it forgets everything but the Node and the CSINode, and finds all
-    /// sockets again.
+    /// Restarts the kubelet. It keeps only the Node and the CSINode, and discovers all sockets
+    /// again.
     pub fn restart(&self) {
         self.shared.restart.notify_one();
     }
@@ -112,10 +117,10 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     sockets: Sockets,
-    /// The version of each plugin that is registered, or is being registered.
+    /// The version of each driver that is registered, or is being registered.
     versions: BTreeMap<String, Vec<u64>>,
     faults: Vec<Fault>,
-    /// How often each plugin was refused by [`Fault::RefuseFirst`].
+    /// How often each driver was refused by [`Fault::RefuseFirst`].
     refused: BTreeMap<String, u32>,
     node: NodeObjects,
 }
@@ -211,7 +216,7 @@ async fn run(kubelet: Arc<Shared>, mut watcher: Watcher) {
     }
 }
 
-/// Registers and forgets plugins until it is dropped or the directory cannot be watched.
+/// Registers and forgets drivers until it is dropped or the directory cannot be watched.
 async fn register_plugins(kubelet: &Arc<Shared>, mut watcher: Watcher) -> io::Result<()> {
     let mut registrations = JoinSet::new();
     let mut interval = interval(kubelet.options.interval);

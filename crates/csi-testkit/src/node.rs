@@ -1,4 +1,4 @@
-//! A simulated kubelet in a temporary folder, for a driver's own tests.
+//! A simulated kubelet in a temporary directory, for a driver's own tests.
 
 use std::io;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::kubelet::{self, Event, EventKind, Kubelet};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node with a simulated kubelet. Dropping it stops the kubelet and removes its folder.
+/// A node with a simulated kubelet. Dropping it stops the kubelet and removes its directory.
 #[derive(Debug)]
 pub struct Node {
     kubelet: Kubelet,
@@ -19,12 +19,20 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts the latest kubelet in a new temporary folder.
+    /// Starts the latest kubelet in a new temporary directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created or watched.
     pub async fn start() -> io::Result<Self> {
         Self::start_with(|_| {}).await
     }
 
     /// Starts a kubelet with other options, for example an older version or one with faults.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created or watched.
     pub async fn start_with(change: impl FnOnce(&mut kubelet::Options)) -> io::Result<Self> {
         let folder = tempfile::tempdir()?;
         let mut options = kubelet::Options::new(folder.path());
@@ -34,7 +42,7 @@ impl Node {
         Ok(Self { kubelet: Kubelet::start(options)?, folder })
     }
 
-    /// Options for [`Plugin::run`](csi_identity::Plugin::run), so that the plugin registers with
+    /// Options for [`Plugin::run`](csi_identity::Plugin::run), so that the driver registers with
     /// this kubelet.
     pub fn options(&self, plugin: &str) -> Options {
         Options {
@@ -49,27 +57,36 @@ impl Node {
         }
     }
 
-    /// Where a plugin with these options listens.
+    /// Returns the socket that [`options`](Self::options) assigns to this driver.
     ///
     /// # Panics
     ///
-    /// If the path is too long for a socket.
+    /// Panics if the path is too long for a socket.
     pub fn endpoint(&self, plugin: &str) -> Endpoint {
         let path = self.folder.path().join(format!("{plugin}.sock"));
-        Endpoint::from_path(path).expect("the temporary folder has a short path")
+        Endpoint::from_path(path).expect("the temporary directory has a short path")
     }
 
-    /// Waits until the kubelet has registered the plugin, at most 10 seconds.
+    /// Waits up to 10 seconds until the kubelet has registered the driver.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::TimedOut`] after 10 seconds. The message includes the kubelet's
+    /// last event.
     pub async fn registered(&self, plugin: &str) -> io::Result<()> {
         self.wait_for(plugin, true).await
     }
 
-    /// Waits until the kubelet has forgotten the plugin, at most 10 seconds.
+    /// Waits up to 10 seconds until the kubelet has deregistered the driver.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::TimedOut`] after 10 seconds.
     pub async fn deregistered(&self, plugin: &str) -> io::Result<()> {
         self.wait_for(plugin, false).await
     }
 
-    /// The kubelet, to look at its events and its CSINode, or to restart it.
+    /// Returns the kubelet, so that a test can read its events and its CSINode, or restart it.
     pub fn kubelet(&self) -> &Kubelet {
         &self.kubelet
     }
@@ -93,7 +110,7 @@ impl Node {
     }
 }
 
-/// Whether a plugin is registered after these events.
+/// Whether a driver is registered after these events.
 fn is_registered(events: &[Event], plugin: &str) -> bool {
     let last = events.iter().rev().find_map(|event| match event.kind {
         EventKind::Started { .. } => Some(false),

@@ -12,7 +12,7 @@ const VARIABLE: &str = "CSI_IDENTITY_CONFIG";
 const DEFAULT_DIRECTORY: &str = "/etc/csi-identity";
 const DEFAULT_NAME: &str = "config.yaml";
 
-/// The other keys describe the plugin of `serve`.
+/// The other keys describe the driver of `serve`.
 const KEYS: [&str; 4] = ["checks", "gate_on_readiness", "publish_identity", "startup_taint"];
 
 /// The file as it was when the agent started.
@@ -38,7 +38,9 @@ impl AgentConfig {
         let path = directory.join(DEFAULT_NAME);
         let file = path.exists().then(|| File::read(&path));
         if file.is_none() {
-            tracing::warn!("{DEFAULT_DIRECTORY} has no {DEFAULT_NAME}; no checks run until it has");
+            tracing::warn!(
+                "{DEFAULT_DIRECTORY} has no {DEFAULT_NAME}; no checks run until that file exists"
+            );
         }
         Some(Self { path, file })
     }
@@ -56,7 +58,10 @@ impl AgentConfig {
                 tracing::warn!(file = %name, "{key} has no effect: only `serve` reads it");
             }
             for check in file.settings.checks_that_ask_for_a_restart() {
-                tracing::warn!(check, "on_failure: error restarts nothing in an agent");
+                tracing::warn!(
+                    check,
+                    "on_failure: error restarts nothing in an agent; it acts like not_ready"
+                );
             }
         }
         let reload = Reload::new(self.path, agent.checks(), &agent.metrics());

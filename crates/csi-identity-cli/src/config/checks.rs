@@ -1,4 +1,4 @@
-//! What the plugin depends on, in the configuration file.
+//! What the driver depends on, in the configuration file.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -39,7 +39,7 @@ macro_rules! with_kinds {
             #[serde(default, deserialize_with = "short::<_, String>")]
             #[schemars(with = "String")]
             tcp: Option<Check>,
-            /// URL that has to respond, with http:// or https://
+            /// http:// or https:// URL that must respond
             #[serde(default, deserialize_with = "short::<_, Http>")]
             #[schemars(with = "Short<Http>")]
             http: Option<Check>,
@@ -49,11 +49,11 @@ macro_rules! with_kinds {
             exec: Option<Check>,
             /// File that has to exist
             path: Option<PathBuf>,
-            /// Where something has to be mounted
+            /// Path that must be a mount point
             #[serde(default, deserialize_with = "short::<_, Mount>")]
             #[schemars(with = "Short<Mount>")]
             mount: Option<Check>,
-            /// Server that has to be ready
+            /// Unix socket of a gRPC server that must be ready
             #[serde(default, deserialize_with = "short::<_, Grpc>")]
             #[schemars(with = "Short<Grpc>")]
             grpc: Option<Check>,
@@ -71,10 +71,10 @@ macro_rules! with_kinds {
 }
 
 with_kinds! {
-    /// One of tcp, http, exec, path, mount, grpc and any_of, and how to judge the results
+    /// A check. It needs exactly one of tcp, http, exec, path, mount, grpc and any_of
     struct CheckSettings {
         name: String,
-        /// Alternatives, of which one has to pass
+        /// Alternatives; at least one must pass
         any_of: Option<Vec<Alternative>>,
         #[serde(default, deserialize_with = "duration")]
         #[schemars(with = "String")]
@@ -82,13 +82,13 @@ with_kinds! {
         #[serde(default, deserialize_with = "duration")]
         #[schemars(with = "String")]
         timeout: Option<Duration>,
-        /// Failures in a row until the check fails
+        /// Number of failures in a row before the check fails
         #[serde(default, deserialize_with = "plain")]
         failure_threshold: Option<u32>,
-        /// Successes in a row until it passes again
+        /// Number of successes in a row before the check passes again
         #[serde(default, deserialize_with = "plain")]
         success_threshold: Option<u32>,
-        /// What it means; by default not_ready
+        /// What a failure means; not_ready by default
         on_failure: Option<Failure>,
     }
 }
@@ -105,7 +105,8 @@ struct Http {
     #[serde(default, deserialize_with = "plain")]
     status: Option<u16>,
     body: Option<String>,
-    /// PEM file with the authority or the server's own certificate; the system's by default
+    /// PEM file with the CA certificate or the server's own certificate; by default, the system's
+    /// CAs are trusted
     ca_file: Option<PathBuf>,
     /// Name to expect in the certificate; the host of the URL by default
     server_name: Option<String>,
@@ -125,9 +126,9 @@ struct Mount {
 #[serde(deny_unknown_fields)]
 struct Grpc {
     endpoint: String,
-    /// What to ask; by default Probe, or grpc.health.v1 if the server has no Probe
+    /// Protocol to use; by default Probe, or grpc.health.v1 if the server has no Probe
     service: Option<GrpcService>,
-    /// What to ask grpc.health.v1 about; the whole server by default
+    /// Service name to send to grpc.health.v1; the whole server by default
     health_service: Option<String>,
 }
 
@@ -143,9 +144,9 @@ enum GrpcService {
 enum Failure {
     /// A restart may help: Probe and /livez of `serve` fail. An agent restarts nothing
     Error,
-    /// The plugin is not ready
+    /// The driver is not ready
     NotReady,
-    /// The plugin stays ready, and reports this check as degraded
+    /// The driver stays ready, and reports this check as degraded
     Degraded,
 }
 

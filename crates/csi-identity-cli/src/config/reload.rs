@@ -101,9 +101,9 @@ impl Reload {
     fn report(&self, result: anyhow::Result<()>) {
         self.is_valid.store(result.is_ok(), Ordering::Relaxed);
         let fault = result.err().map(|error| {
-            tracing::error!("invalid configuration, the previous checks stay: {error:#}");
+            tracing::error!("invalid configuration, keeping the previous checks: {error:#}");
             // The error quotes the file, which not every reader of the CSINode may see.
-            Fault::Degraded(format!("{} is invalid; the log says why", self.path.display()))
+            Fault::Degraded(format!("{} is invalid; see the log for details", self.path.display()))
         });
         if let Some(faults) = &self.faults {
             faults.set_fault(PART, fault);

@@ -113,7 +113,8 @@ fn replace(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Stri
             replaced.push('$');
         } else {
             let value = variable(name);
-            replaced += &value.ok_or_else(|| format!("the environment has no {name}"))?;
+            replaced +=
+                &value.ok_or_else(|| format!("the environment variable {name} is not set"))?;
         }
         rest = &after[end..];
     }

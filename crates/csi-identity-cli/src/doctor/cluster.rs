@@ -50,8 +50,8 @@ pub(super) async fn ask(node: String) -> Result<Cluster, String> {
     });
     match timeout(TIME_LIMIT + GRACE, answer).await {
         Ok(Ok(cluster)) => cluster,
-        Ok(Err(_)) => Err("the question failed".to_owned()),
-        Err(_) => Err("no credentials in time".to_owned()),
+        Ok(Err(_)) => Err("the request failed".to_owned()),
+        Err(_) => Err("timed out while getting credentials".to_owned()),
     }
 }
 
@@ -191,5 +191,8 @@ fn describe(event: &Value) -> String {
     let object = &event["involvedObject"];
     let [kind, namespace, name] = ["kind", "namespace", "name"].map(|key| text(&object[key]));
     let reporter = event["source"]["component"].as_str().unwrap_or("an event");
-    format!("{kind} {namespace}/{name} waits, says {reporter}: {}", text(&event["message"]))
+    format!(
+        "{kind} {namespace}/{name} is waiting, according to {reporter}: {}",
+        text(&event["message"])
+    )
 }

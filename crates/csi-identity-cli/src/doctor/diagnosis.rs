@@ -78,8 +78,8 @@ pub(super) fn diagnose(facts: &Facts, driver: Option<&str>) -> Vec<Finding> {
     findings
 }
 
-const MISSING_POD: &str = "Look at the driver's DaemonSet: taints, node selectors and images that \
-                           cannot be pulled are the usual reasons for a missing pod.";
+const MISSING_POD: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
+     or an image that cannot be pulled.";
 
 impl Facts {
     /// Drivers that run here, should run here, or have left a registration socket.
@@ -146,7 +146,8 @@ fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
         (Some(false), None) => found.push(finding(
             Cause::KubeletDoesNotWatch,
             format!("The kubelet does not watch {registry}, so it finds no new drivers."),
-            "Restart the kubelet; if that does not help, its log says why it cannot watch.".into(),
+            "Restart the kubelet. If that does not help, look for the reason in the kubelet's log."
+                .into(),
         )),
         (_, Some((what, setting))) => found.push(finding(
             Cause::LimitReached,
@@ -159,7 +160,7 @@ fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
         found.push(finding(
             Cause::LimitReached,
             format!("The disk with {root} is full, so drivers cannot create their sockets."),
-            "Make space.".into(),
+            "Free some space on that disk.".into(),
         ));
     }
     let is_absent = |it: &Finding| {
@@ -168,7 +169,10 @@ fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
     if !kubelet.is_shared && findings.iter().any(is_absent) {
         found.push(finding(
             Cause::NoMountPropagation,
-            format!("{root} is not on a shared mount, and most drivers cannot start without it."),
+            format!(
+                "{root} is not on a shared mount, but most drivers need mount propagation to \
+                 start."
+            ),
             "Run `mount --make-rshared /` when the machine starts, before the container runtime."
                 .into(),
         ));

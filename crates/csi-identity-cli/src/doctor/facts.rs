@@ -213,7 +213,7 @@ impl Plugin {
         self.answer.as_ref().ok()?.name.as_deref().ok()
     }
 
-    /// Whether its folder has this name.
+    /// Whether its directory has this name.
     pub(super) fn is_in_folder(&self, name: &str) -> bool {
         self.path.parent().is_some_and(|folder| folder.ends_with(name))
     }

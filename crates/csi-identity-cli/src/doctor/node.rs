@@ -74,7 +74,7 @@ enum Directory {
     Deleted,
 }
 
-/// Looks at the node whose file system is at `root`. Asks and changes nothing.
+/// Looks at the node whose filesystem is at `root`. Asks and changes nothing.
 pub(super) fn look(root: &Path) -> anyhow::Result<Node> {
     let proc = root.join("proc");
     let processes = processes(&proc).with_context(|| format!("cannot read {}", proc.display()))?;

@@ -8,7 +8,7 @@ use rustix::fs::makedev;
 /// Flag of a Unix socket that accepts connections.
 const ACCEPTS: u32 = 1 << 16;
 
-/// A file: the device of its file system, and its inode.
+/// A file: the device of its filesystem, and its inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FileId {
     pub(super) device: u64,

@@ -18,7 +18,7 @@ const KUBELETS: [&str; 5] = ["kubelet", "kubelite", "k3s-server", "k3s-agent", "
 pub(super) struct Process {
     pub(super) pid: u32,
     name: String,
-    /// Its folder in /proc.
+    /// Its directory in /proc.
     folder: PathBuf,
 }
 
@@ -77,7 +77,7 @@ pub(super) fn listeners(processes: &[Process]) -> Vec<Listener<'_>> {
     listeners
 }
 
-/// A kubelet has a socket in this folder of its root directory. Its file is renamed afterwards.
+/// A kubelet has a socket in this directory of its root directory. Its file is renamed afterwards.
 pub(super) fn is_of_kubelet(socket: &Path) -> bool {
     socket.parent().is_some_and(|folder| folder.ends_with("pod-resources"))
 }
@@ -113,12 +113,12 @@ pub(super) fn find_kubelet<'a>(
              hostPID",
             processes.len()
         ),
-        [..] => bail!("{} kubelets found; run this inside of one node", found.len()),
+        [..] => bail!("{} kubelets found; run this inside one node", found.len()),
     }
 }
 
 impl Process {
-    /// A file in its folder. Empty if it cannot be read.
+    /// A file in its directory. Empty if it cannot be read.
     pub(super) fn read(&self, file: &str) -> String {
         let bytes = fs::read(self.folder.join(file)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()

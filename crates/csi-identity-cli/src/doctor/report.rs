@@ -19,7 +19,10 @@ pub(super) fn write(
     let mut unchecked: Vec<_> = facts.unchecked.iter().chain(of_cluster).cloned().collect();
     if !findings.is_empty() {
         // One mistake hides others of the same driver.
-        unchecked.insert(0, "what depends on this; run it again after the repair".to_owned());
+        unchecked.insert(
+            0,
+            "problems that this one may hide; run doctor again after the fix".to_owned(),
+        );
     }
     let notes = facts.notes();
     if format == Format::Json {

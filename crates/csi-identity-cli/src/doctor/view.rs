@@ -1,4 +1,4 @@
-//! The file system as another process sees it.
+//! The filesystem as another process sees it.
 
 use std::fs;
 use std::io;

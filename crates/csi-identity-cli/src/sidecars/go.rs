@@ -99,7 +99,7 @@ pub(super) fn translate(command: &Command, args: Vec<String>, notes: &mut Notes)
         }
     }
     if words.iter().any(|word| !["", "--"].contains(&&**word)) {
-        notes.warnings.push(format!("ignoring arguments, as the original does: {words:?}"));
+        notes.warnings.push(format!("ignoring arguments, as the upstream sidecar does: {words:?}"));
     }
     flags
 }

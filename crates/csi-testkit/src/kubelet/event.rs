@@ -1,4 +1,4 @@
-//! What a kubelet sees and does, for people and for programs.
+//! The events of a simulated kubelet, as text and as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,22 +14,22 @@ use tonic::{Code, Status};
 
 use super::{CsiNodeDriver, Version};
 
-/// Something a kubelet saw or did. Displayed, it is a line for people.
+/// Something that a kubelet saw or did. `Display` formats it as one human-readable line.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// When it was over.
+    /// When the event ended.
     pub time: SystemTime,
     /// How long the call took.
     pub duration: Option<Duration>,
     /// The registration socket.
     pub socket: Option<PathBuf>,
-    /// Name of the plugin, once the kubelet knows it.
+    /// Name of the driver, once the kubelet knows it.
     pub driver: Option<String>,
-    /// What it was.
+    /// What happened.
     pub kind: EventKind,
 }
 
-/// What a kubelet saw or did. The calls have what was answered.
+/// What a kubelet saw or did. Variants for calls contain the response.
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "the fields are those of the calls")]
 pub enum EventKind {
@@ -37,44 +37,46 @@ pub enum EventKind {
     Started { version: Version, directory: PathBuf },
     /// A socket appeared.
     Discovered,
-    /// The kubelet leaves a file in its directory alone.
+    /// The kubelet ignored a file in its directory.
     Ignored { reason: String },
     /// A socket was removed.
     Removed,
     /// The kubelet connected to the registration socket.
     Dial(Result<(), Status>),
-    /// The kubelet asked the registrar about the plugin.
+    /// The kubelet asked the registrar about the driver.
     GetInfo(Result<PluginInfo, Status>),
     /// The kubelet accepts what the registrar says.
     Validated,
-    /// The kubelet called the plugin.
+    /// The kubelet called the driver.
     NodeGetInfo { endpoint: PathBuf, result: Result<NodeGetInfoResponse, Status> },
-    /// The Node has the plugin's node ID and topology. The labels are those that were added.
+    /// The Node has the driver's node ID and topology. The labels are those that were added.
     Node { node_id: String, labels: BTreeMap<String, String> },
-    /// The CSINode lists the plugin.
+    /// The CSINode lists the driver.
     CsiNode(CsiNodeDriver),
     /// The kubelet sent the result to the registrar. No error means registered.
     Notified { error: Option<String>, result: Result<(), Status> },
-    /// The plugin can mount volumes.
+    /// The driver can mount volumes.
     Registered,
     /// The registration failed.
     Refused { reason: String },
-    /// The CSINode no longer lists the plugin.
+    /// The CSINode no longer lists the driver.
     Deregistered,
     /// The kubelet will try this socket again.
     NextRetry { pause: Duration },
-    /// The kubelet will not try this socket again, only another one in its place.
+    /// The kubelet will not retry this socket. Only a new socket starts another attempt.
     NoRetry,
 }
 
 impl Event {
-    /// What it is called in the output, such as `registered`. Calls have the name of their RPC.
+    /// Returns the event's name in the output, such as `registered`. A call has the name of its
+    /// RPC.
     pub fn name(&self) -> &'static str {
         self.describe().0
     }
 
-    /// The event as an object for programs: `time`, `event` and `message`; where they apply,
-    /// `socket`, `driver`, `code` and `duration_ms`; and what was asked and answered.
+    /// Returns the event as a JSON object with `time`, `event` and `message`. Where they apply, the
+    /// object also has `socket`, `driver`, `code`, `duration_ms`, and the fields of the request and
+    /// the response.
     pub fn to_json(&self) -> Value {
         let (name, message, details) = self.describe();
         let mut event = json!({
@@ -115,7 +117,7 @@ impl Event {
             ),
             EventKind::Discovered => ("discovered", "new socket".to_owned(), none()),
             EventKind::Ignored { reason } => ("ignored", reason.clone(), none()),
-            EventKind::Removed => ("removed", "socket is gone".to_owned(), none()),
+            EventKind::Removed => ("removed", "socket was removed".to_owned(), none()),
             EventKind::Dial(Ok(())) => ("dial", "connected".to_owned(), none()),
             EventKind::Dial(Err(status)) => ("dial", status.message().to_owned(), none()),
             EventKind::GetInfo(Ok(info)) => {
@@ -163,7 +165,7 @@ impl Event {
             }
             EventKind::CsiNode(driver) => (
                 "csinode",
-                format!("CSINode lists the plugin with node ID {}", driver.node_id),
+                format!("CSINode lists the driver with node ID {}", driver.node_id),
                 json!({
                     "node_id": driver.node_id,
                     "topology_keys": driver.topology_keys,

@@ -20,10 +20,10 @@ pub struct Options {
     pub node_labels: BTreeMap<String, String>,
     /// The simulated version.
     pub version: Version,
-    /// What goes wrong.
+    /// The faults to simulate.
     pub faults: Vec<Fault>,
-    /// How often the kubelet looks for sockets to register or to forget. Real ones do once a
-    /// second.
+    /// How often the kubelet looks for sockets to register or deregister. A real kubelet looks once
+    /// a second.
     pub interval: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Options {
 pub struct Version(u8);
 
 impl Version {
-    /// The latest one.
+    /// The latest supported version.
     pub const LATEST: Self = Self(38);
     const OLDEST: Self = Self(20);
 
@@ -59,12 +59,12 @@ impl Version {
         if self.0 >= 29 { Authority::EncodedPath } else { Authority::Path }
     }
 
-    /// What the kubelet sends as `:authority` to a plugin.
+    /// What the kubelet sends as `:authority` to a driver.
     pub fn plugin_authority(self) -> Authority {
         if self.0 >= 26 { Authority::Localhost } else { Authority::Path }
     }
 
-    /// Whether a plugin that failed to register is tried again on the same socket. Before, only a
+    /// Whether a driver that failed to register is tried again on the same socket. Before, only a
     /// new socket helps.
     pub(super) fn retries_registration(self) -> bool {
         self.0 >= 36
@@ -92,13 +92,13 @@ impl fmt::Display for Version {
 /// Something a kubelet does that a registrar has to survive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// `refuse=TEXT`: refuses every plugin with this text.
+    /// `refuse=TEXT`: refuses every driver with this text.
     Refuse(String),
-    /// `refuse-first=N`: refuses the first N registrations of each plugin.
+    /// `refuse-first=N`: refuses the first N registrations of each driver.
     RefuseFirst(u32),
     /// `never-notify`: never tells the registrar the result.
     NeverNotify,
-    /// `restart-every=DURATION`: restarts again and again.
+    /// `restart-every=DURATION`: restarts at this interval.
     RestartEvery(Duration),
     /// `drop-connection`: loses the connection to the registrar before telling it the result.
     DropConnection,

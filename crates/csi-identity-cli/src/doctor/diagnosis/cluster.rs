@@ -24,7 +24,7 @@ pub(super) fn check(
 pub(super) fn evidence(cluster: &Cluster, driver: &str) -> Vec<String> {
     let pods = cluster.missing_pods.iter().filter(|pod| pod.template.contains(driver));
     let pods = pods.map(|pod| match &pod.waits_for {
-        Some(reason) => format!("the pod of DaemonSet {} waits: {reason}", pod.daemon_set),
+        Some(reason) => format!("the pod of DaemonSet {} is waiting: {reason}", pod.daemon_set),
         None => format!("DaemonSet {} has no pod on this node", pod.daemon_set),
     });
     let events = cluster.events.iter().filter(|event| event.contains(driver));
@@ -64,10 +64,15 @@ fn check_csinode(
     let finding = |name: &&str| Finding {
         cause: Cause::KubeletRefuses,
         driver: Some((*name).to_owned()),
-        problem: format!("The kubelet has not accepted {name}, although it answers as it should."),
+        problem: format!(
+            "The kubelet has not accepted {name}, although the driver responds correctly."
+        ),
         fix: "Restart the driver's pod on this node: before 1.36, kubelets try each socket once."
             .to_owned(),
-        evidence: vec![format!("the CSINode {node} does not have it"), facts.kubelet_evidence()],
+        evidence: vec![
+            format!("the CSINode {node} does not list the driver"),
+            facts.kubelet_evidence(),
+        ],
     };
     refused.map(finding).collect()
 }
@@ -84,7 +89,7 @@ fn check_pods(cluster: &Cluster, findings: &[Finding]) -> Vec<Finding> {
         driver: None,
         problem: format!("The pod of DaemonSet {daemon_set} does not run here: {reason}."),
         fix: "Look at its events with `kubectl describe pod`.".to_owned(),
-        evidence: vec![format!("it is for a driver on the node {}", cluster.node)],
+        evidence: vec![format!("the pod belongs to a driver on the node {}", cluster.node)],
     };
     waiting.map(|(pod, reason)| finding(&pod.daemon_set, reason)).collect()
 }
@@ -106,7 +111,7 @@ pub(super) fn check_users(cluster: &Cluster, checked: &BTreeSet<&str>) -> Vec<Fi
         evidence: objects
             .iter()
             .take(MAX_NAMED)
-            .map(|object| format!("{object} needs it"))
+            .map(|object| format!("{object} needs this driver"))
             .collect(),
     };
     users.into_iter().map(finding).collect()

@@ -64,10 +64,10 @@ impl<'a> Driver<'a> {
             return Some(self.finding(
                 Cause::KubeletRefuses,
                 format!(
-                    "The kubelet cannot open the registration socket of {name}: its path has {len} \
-                     bytes, and {MAX_PATH_LEN} are possible."
+                    "The kubelet cannot open the registration socket of {name}: its path has \
+                     {len} bytes, but the limit is {MAX_PATH_LEN}."
                 ),
-                "Use a shorter driver name, or a shorter root directory of the kubelet.".into(),
+                "Use a shorter driver name, or give the kubelet a shorter root directory.".into(),
             ));
         }
         if let Some(error) = &socket.refuses_kubelets {
@@ -77,7 +77,9 @@ impl<'a> Driver<'a> {
             let fix = "Register the driver with `csi-identity agent`, or serve that socket with the \
                        crate grpc-socket.";
             let finding = self.finding(Cause::AuthorityRefused, problem, fix.into());
-            return Some(finding.because(format!("{path} answers to localhost only: {error}")));
+            return Some(
+                finding.because(format!("{path} accepts only localhost as :authority: {error}")),
+            );
         }
         if let Err(error) = offer.name.parse::<PluginName>() {
             return Some(self.finding(
@@ -91,7 +93,7 @@ impl<'a> Driver<'a> {
             return Some(self.finding(
                 Cause::KubeletRefuses,
                 format!("The kubelet refuses {name}, which offers the CSI versions {versions:?}."),
-                "Let the registrar offer version 1.0.0.".into(),
+                "Make the registrar offer version 1.0.0.".into(),
             ));
         }
         None
@@ -123,7 +125,10 @@ impl<'a> Driver<'a> {
         };
         Some(self.finding(
             Cause::WrongEndpoint,
-            format!("The kubelet is sent to {:?} for {name}, which {fault}.", offer.endpoint),
+            format!(
+                "The registrar of {name} gives the kubelet the path {:?}, which {fault}.",
+                offer.endpoint
+            ),
             fix,
         ))
     }
@@ -136,7 +141,10 @@ impl<'a> Driver<'a> {
                 return Some(self.finding(
                     Cause::OtherName,
                     format!("The driver that is registered as {name} calls itself {other}."),
-                    format!("Use one name everywhere; volumes of {other} are not found."),
+                    format!(
+                        "Use the same name everywhere. The kubelet finds no driver for volumes \
+                         that reference {other}."
+                    ),
                 ));
             }
             // The kubelet does not ask for it.
@@ -158,7 +166,7 @@ impl<'a> Driver<'a> {
             Err(fault @ Fault::Silent(_)) => {
                 return Some(self.finding(
                     Cause::KubeletRefuses,
-                    format!("{name} is slow to answer NodeGetInfo: {fault}."),
+                    format!("{name} responds slowly to NodeGetInfo: {fault}."),
                     "Find out what the driver waits for; the kubelet gives up after two minutes."
                         .into(),
                 ));
@@ -170,7 +178,7 @@ impl<'a> Driver<'a> {
             return Some(self.finding(
                 Cause::KubeletRefuses,
                 format!("The kubelet cannot register {name}: {}.", shorten(&reason)),
-                "Correct what the driver answers to NodeGetInfo; its log may say more.".into(),
+                "Fix the driver's NodeGetInfo response. The driver's log may have details.".into(),
             ));
         }
         // Only the API server can show whether a reserved label is in the way.
@@ -183,7 +191,10 @@ impl<'a> Driver<'a> {
             let node = &cluster.node;
             return Some(self.finding(
                 Cause::KubeletRefuses,
-                format!("The kubelet has not accepted {name}. It may not add the labels {labels}."),
+                format!(
+                    "The kubelet has not accepted {name}. It is not allowed to add the labels \
+                     {labels}."
+                ),
                 format!("Run `kubectl label node {node} {labels}`, and restart the driver's pod."),
             ));
         }
@@ -231,9 +242,9 @@ impl<'a> Driver<'a> {
         if let Some(other) = self.similar() {
             return self.finding(
                 Cause::OtherName,
-                format!("This node has no driver {name}, but {other}."),
+                format!("This node has no driver {name}, but it has {other}."),
                 format!(
-                    "Write {other} in StorageClasses and PersistentVolumes, or rename the driver."
+                    "Use {other} in StorageClasses and PersistentVolumes, or rename the driver."
                 ),
             );
         }
@@ -244,7 +255,7 @@ impl<'a> Driver<'a> {
         );
         match self.facts.folders.iter().find(|(folder, _)| folder == name) {
             Some((_, age)) => finding.because(format!(
-                "it was here before: {} changed {} ago",
+                "the driver ran here before: {} changed {} ago",
                 root.join("plugins").join(name).display(),
                 format_duration(*age)
             )),
@@ -273,11 +284,11 @@ impl<'a> Driver<'a> {
             Cause::OtherRootDirectory,
             format!("{name} registers in {other}, but the kubelet's root directory is {root}."),
             format!(
-                "Put {root} in place of {other} in the driver's DaemonSet: in its volumes, and in \
-                 --kubelet-registration-path."
+                "Replace {other} with {root} in the driver's DaemonSet, both in its volumes and \
+                 in --kubelet-registration-path."
             ),
         );
-        finding.because(format!("{} answers", socket.display()))
+        finding.because(format!("{} responds", socket.display()))
     }
 
     fn dead_registration(&self, socket: &Registration) -> Finding {
@@ -314,7 +325,8 @@ impl<'a> Driver<'a> {
             return self.finding(
                 Cause::OtherName,
                 format!("{name} is registered under another name, {other}."),
-                "Let the registrar ask the driver for its name, and use that everywhere.".into(),
+                "Make the registrar get the name from the driver, and use that name everywhere."
+                    .into(),
             );
         }
         if answers.name_took > REGISTRAR_TIMEOUT {
@@ -322,7 +334,8 @@ impl<'a> Driver<'a> {
             return self.finding(
                 Cause::DriverUnreachable,
                 format!("{name} takes {took:.1} s for GetPluginInfo, and registrars wait 1 s."),
-                "Answer GetPluginInfo from memory, or give the registrar a longer --timeout."
+                "Return the GetPluginInfo response from memory, or give the registrar a longer \
+                 --timeout."
                     .into(),
             );
         }
@@ -332,7 +345,8 @@ impl<'a> Driver<'a> {
                 Cause::NoRegistrar,
                 format!("{name} runs, but no registrar offers it to the kubelet."),
                 format!(
-                    "Look at the registrar's container in the driver's pod; it needs {} of the node.",
+                    "Check the registrar container in the driver's pod. It must mount the node's \
+                     {}.",
                     self.facts.kubelet.root.join("plugins_registry").display()
                 ),
             )
@@ -343,7 +357,7 @@ impl<'a> Driver<'a> {
         let fault = shorten(&fault.to_string());
         self.finding(
             Cause::DriverUnreachable,
-            format!("{} does not answer on {}: {fault}.", self.name, path.display()),
+            format!("{} does not respond on {}: {fault}.", self.name, path.display()),
             "Look at the log of the driver's container on this node, and restart its pod.".into(),
         )
     }

@@ -108,7 +108,8 @@ fn each_cause_is_named() {
         (
             |it| it.plugins[0].answer = Err(Fault::Dead),
             Cause::DriverUnreachable,
-            "disk.acme.io does not answer on /var/lib/kubelet/plugins/disk.acme.io/csi.sock: no process",
+            "disk.acme.io does not respond on /var/lib/kubelet/plugins/disk.acme.io/csi.sock: no \
+             process",
         ),
         (
             |it| answers(it).name = Err(Fault::Silent(Duration::from_secs(2))),
@@ -177,7 +178,7 @@ fn each_cause_is_named() {
                 it.plugins.clear();
             },
             Cause::OtherName,
-            "This node has no driver disk.acme.io, but disk.acme.com",
+            "This node has no driver disk.acme.io, but it has disk.acme.com",
         ),
         (
             |it| it.plugins[0].answer = Err(Fault::Missing),
@@ -207,7 +208,7 @@ fn each_cause_is_named() {
         (
             |it| answers(it).node = Err(Fault::Silent(Duration::from_secs(2))),
             Cause::KubeletRefuses,
-            "disk.acme.io is slow to answer NodeGetInfo: no answer within 2s.",
+            "disk.acme.io responds slowly to NodeGetInfo: no answer within 2s.",
         ),
         (
             |it| offer(it).name.clear(),
@@ -224,7 +225,7 @@ fn each_cause_is_named() {
                 it.registrations[0].path = format!("/{}/{NAME}-reg.sock", "x".repeat(100)).into();
             },
             Cause::KubeletRefuses,
-            "has 123 bytes, and 107 are possible",
+            "has 123 bytes, but the limit is 107",
         ),
         (
             |it| it.registrations.extend(it.registrations.clone()),
@@ -333,6 +334,28 @@ fn what_only_the_cluster_knows() {
         let evidence = &diagnose(&facts, Some("other.acme.io"))[0].evidence;
         assert!(evidence[0].contains("DaemonSet kube-system/other"), "{evidence:?}");
     }
+}
+
+#[test]
+fn missing_mount_propagation_is_reported_only_with_an_absent_driver() {
+    let causes = |facts: &Facts| {
+        Vec::from_iter(diagnose(facts, Some(NAME)).iter().map(|finding| finding.cause))
+    };
+    let mut facts = healthy();
+    facts.kubelet.is_shared = false;
+    // A driver that runs has its mounts, so they do not explain its other problems.
+    answers(&mut facts).is_ready = Ok(false);
+    assert_eq!(causes(&facts), [Cause::DriverNotReady]);
+
+    facts.registrations.clear();
+    facts.plugins.clear();
+    assert_eq!(causes(&facts), [Cause::NotOnThisNode, Cause::NoMountPropagation]);
+    let finding = &diagnose(&facts, Some(NAME))[1];
+    assert!(finding.problem.starts_with("/var/lib/kubelet is not on a shared mount"));
+    assert!(finding.fix.contains("mount --make-rshared /"));
+
+    facts.kubelet.is_shared = true;
+    assert_eq!(causes(&facts), [Cause::NotOnThisNode]);
 }
 
 #[test]

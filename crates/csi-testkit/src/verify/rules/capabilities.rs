@@ -1,4 +1,4 @@
-//! What the plugin declares, and whether it is true.
+//! What the driver declares, and whether it is true.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Advice,
         source: "csi.proto, PluginCapability",
         reason: "An entry without a type means nothing, and csi-sanity fails.",
-        fix: "Set the type of each capability. UNKNOWN is what an unset type looks like.",
+        fix: "Set the type of each capability. An unset type appears as UNKNOWN.",
         test: Socket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
             let empty = capabilities.iter().any(|capability| name(capability) == "UNKNOWN(0)");
@@ -37,11 +37,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-031",
-        title: "Each capability of Controller and Node is one of CSI 1.14",
+        title: "Each Controller and Node capability is defined in CSI 1.14",
         severity: Advice,
         source: "csi.proto, ControllerServiceCapability and NodeServiceCapability",
-        reason: "UNKNOWN means nothing, and CSI has withdrawn VOLUME_CONDITION, which was 11 in \
-            Controller and 4 in Node. Current callers ignore them.",
+        reason: "UNKNOWN has no meaning, and CSI has removed VOLUME_CONDITION (11 in the \
+                 Controller service, 4 in the Node service). Current callers ignore these values.",
         fix: "Leave out UNKNOWN. Report the health of volumes with GET_VOLUME_HEALTH.",
         test: Socket(|plugin| {
             let controller = plugin.controller.good().take(1).flat_map(|it| &it.capabilities);
@@ -61,11 +61,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-032",
-        title: "Each capability is one of CSI 1.14",
+        title: "Each capability is defined in CSI 1.14",
         severity: Advice,
         source: "csi.proto, PluginCapability",
-        reason: "No known caller reads it, and csi-sanity fails. A newer specification may define \
-            it.",
+        reason: "No known caller reads this capability, and csi-sanity fails. A newer \
+                 specification may define it.",
         fix: "Use the constants that are generated from csi.proto.",
         test: Socket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
@@ -79,8 +79,9 @@ pub(super) static RULES: &[Rule] = &[
         title: "No capability is listed twice",
         severity: Advice,
         source: "csi.proto, PluginCapability",
-        reason: "It is harmless, but often the plugin appends to the same list in each call.",
-        fix: "Build the list once, when the plugin starts.",
+        reason: "Duplicates are harmless, but often mean that the driver appends to the same list \
+                 in each call.",
+        fix: "Build the list once, when the driver starts.",
         test: Socket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
             let different: BTreeSet<_> = capabilities.iter().map(name).collect();
@@ -93,8 +94,10 @@ pub(super) static RULES: &[Rule] = &[
         title: "The capabilities do not change",
         severity: Must,
         source: "CSI specification, GetPluginCapabilities",
-        reason: "Callers ask once, when they start. What they do then depends on when they asked.",
-        fix: "Decide the list when the plugin starts, not by the state of the storage system.",
+        reason: "Callers read the capabilities once, at startup. Their behaviour would depend on \
+                 when they started.",
+        fix: "Build the list when the driver starts, regardless of the state of the storage \
+              system.",
         test: Plugin(|seen| {
             on_each_socket(seen, |plugin| unchanged(&plugin.capabilities, names))?;
             let Ok(after) = process(seen).and_then(restart) else { return Ok(()) };
@@ -103,22 +106,23 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-036",
-        title: "Node and controller plugin declare the same capabilities",
+        title: "The node and controller instances declare the same capabilities",
         severity: Must,
         source: "CSI specification, GetPluginCapabilities",
-        reason: "A caller may ask any instance. If a node plugin does not declare \
-            CONTROLLER_SERVICE, Nomad uses no controller.",
-        fix: "Use one list for both programs: what all instances serve together.",
+        reason: "A caller may ask any instance. If the node instance does not declare \
+                 CONTROLLER_SERVICE, Nomad uses no controller.",
+        fix: "Use the same list in both binaries. It must cover what all instances serve together.",
         test: Plugin(|seen| {
             let controller = controller_plugin(seen)?;
             if seen.plugin.info.first()?.vendor_version != controller.info.first()?.vendor_version {
-                return not_tested("the two have different versions");
+                return not_tested("the two instances have different versions");
             }
             let node = names(seen.plugin.capabilities.first()?);
             let controller = names(controller.capabilities.first()?);
             fails_if!(
                 node != controller,
-                "the node plugin declares {node}, the controller {controller}"
+                "the node instance declares {node}, but the controller instance declares \
+                 {controller}"
             )
         }),
     },
@@ -127,8 +131,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "GetPluginInfo and GetPluginCapabilities always work",
         severity: Breaks(&[Kubernetes]),
         source: "csi-lib-utils 0.24",
-        reason: "A sidecar that asks at the wrong moment exits, and its pod restarts.",
-        fix: "Answer from memory.",
+        reason: "A sidecar exits if its call fails, and its container restarts.",
+        fix: "Return both responses from memory.",
         test: Socket(|plugin| {
             needs_no_abort(plugin)?;
             plugin.info.first()?;
@@ -138,7 +142,7 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-040",
-        title: "CONTROLLER_SERVICE is declared only if the plugin has a Controller service",
+        title: "CONTROLLER_SERVICE is declared only if the driver has a Controller service",
         severity: Must,
         source: "csi.proto, PluginCapability.Service",
         reason: "external-provisioner, external-attacher and external-resizer call the Controller \
@@ -155,8 +159,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "A Controller service is declared",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "external-provisioner, external-attacher, external-resizer, Nomad",
-        reason: "Its callers ignore the service: volumes are not created, and seem attached when \
-            they are not.",
+        reason: "Callers ignore the service. Volumes are not created, and they appear attached \
+                 when they are not.",
         fix: "Return CONTROLLER_SERVICE from GetPluginCapabilities.",
         test: Socket(|plugin| {
             served_is_declared(&plugin.controller, plugin, Service::ControllerService)
@@ -164,11 +168,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-042",
-        title: "GROUP_CONTROLLER_SERVICE is declared only if the plugin has a GroupController \
-            service",
+        title: "GROUP_CONTROLLER_SERVICE is declared only if the driver has a GroupController \
+                service",
         severity: Must,
         source: "csi.proto, PluginCapability.Service",
-        reason: "Snapshots of volume groups fail when somebody needs them.",
+        reason: "Volume group snapshots fail.",
         fix: "Register the GroupController service on the gRPC server, or do not declare it.",
         test: Plugin(|seen| {
             declared_exists(seen, Service::GroupControllerService, |socket| {
@@ -189,11 +193,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-044",
-        title: "SNAPSHOT_METADATA_SERVICE is declared only if the plugin has a SnapshotMetadata \
-            service",
+        title: "SNAPSHOT_METADATA_SERVICE is declared only if the driver has a SnapshotMetadata \
+                service",
         severity: Must,
         source: "csi.proto, PluginCapability.Service",
-        reason: "external-snapshot-metadata starts, and all its calls end with UNIMPLEMENTED.",
+        reason: "external-snapshot-metadata starts, but all its calls return UNIMPLEMENTED.",
         fix: "Register the SnapshotMetadata service on the gRPC server, or do not declare it.",
         test: Plugin(|seen| {
             declared_exists(seen, Service::SnapshotMetadataService, |socket| {
@@ -214,7 +218,7 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-046",
-        title: "A plugin with topology declares VOLUME_ACCESSIBILITY_CONSTRAINTS",
+        title: "A driver with topology declares VOLUME_ACCESSIBILITY_CONSTRAINTS",
         severity: Must,
         source: "csi.proto, NodeGetInfoResponse.accessible_topology",
         reason: "Volumes get no node affinity, so pods start on nodes that cannot reach them.",
@@ -232,13 +236,13 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-047",
-        title: "A plugin that declares VOLUME_ACCESSIBILITY_CONSTRAINTS has a topology",
+        title: "A driver that declares VOLUME_ACCESSIBILITY_CONSTRAINTS has a topology",
         severity: Advice,
         source: "external-provisioner, topology.go",
         reason: "With its default flags, external-provisioner creates no volumes: \"no topology \
             key found\".",
-        fix: "Return accessible_topology from NodeGetInfo, do not declare the capability, or give \
-            the provisioner --feature-gates=Topology=false.",
+        fix: "Return accessible_topology from NodeGetInfo, remove the capability, or run the \
+              provisioner with --feature-gates=Topology=false.",
         test: Socket(|plugin| {
             let declared = plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
             let topology = &plugin.node_info.first()?.accessible_topology;
@@ -248,10 +252,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-048",
-        title: "A plugin that declares ONLINE expansion can expand volumes",
+        title: "A driver that declares ONLINE expansion can expand volumes",
         severity: Must,
         source: "csi.proto, PluginCapability.VolumeExpansion",
-        reason: "Users expect to expand volumes in use, and no service can do it.",
+        reason: "Users expect to expand volumes that are in use, but neither service can expand a \
+                 volume.",
         fix: "Declare EXPAND_VOLUME in the Controller or Node service, or do not declare ONLINE.",
         test: Plugin(|seen| {
             if !seen.plugin.capabilities.declares_expansion(Expansion::Online)? {
@@ -267,12 +272,13 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-049",
-        title: "A plugin that declares OFFLINE expansion can expand volumes in its Controller \
-            service",
+        title: "A driver that declares OFFLINE expansion can expand volumes in its Controller \
+                service",
         severity: Must,
         source: "csi.proto, PluginCapability.VolumeExpansion",
-        reason: "Only the controller can expand a volume that is on no node.",
-        fix: "Declare EXPAND_VOLUME in the Controller service, or ONLINE instead of OFFLINE.",
+        reason: "Only the Controller service can expand a volume that no node uses.",
+        fix: "Declare EXPAND_VOLUME in the Controller service, or declare ONLINE instead of \
+              OFFLINE.",
         test: Plugin(|seen| {
             if !seen.plugin.capabilities.declares_expansion(Expansion::Offline)? {
                 return Ok(());
@@ -288,7 +294,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "ControllerGetCapabilities does not fail",
         severity: Breaks(&[Kubernetes]),
         source: "external-provisioner, external-attacher, external-resizer, external-snapshotter",
-        reason: "The sidecars call it when they start, and exit.",
+        reason: "The sidecars call it at startup, and exit if it fails.",
         fix: "Return the list from memory.",
         test: Socket(|plugin| {
             needs(&plugin.controller)?;
@@ -304,7 +310,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Implement the RPC, or do not declare its capability.",
         test: Socket(|plugin| {
             if plugin.declared_rpcs.is_empty() {
-                return not_tested("needs --empty-requests, and a plugin with storage RPCs");
+                return not_tested("needs --empty-requests, and a driver with storage RPCs");
             }
             let missing =
                 plugin.declared_rpcs.iter().find(|(_, answers)| answers.is_served() == Some(false));
@@ -322,13 +328,17 @@ pub(super) static RULES: &[Rule] = &[
         title: "A Controller service implements ValidateVolumeCapabilities",
         severity: Must,
         source: "CSI specification, ValidateVolumeCapabilities",
-        reason: "It belongs to no capability, so callers expect it from every Controller service.",
-        fix: "Implement it. A volume that does not exist is NOT_FOUND.",
+        reason: "This RPC needs no capability, so callers expect every Controller service to \
+                 implement it.",
+        fix: "Implement ValidateVolumeCapabilities. Return NOT_FOUND if the volume does not exist.",
         test: Socket(|plugin| {
             if plugin.with_secret.calls.is_empty() {
                 return not_tested("the socket has no Controller service");
             }
-            fails_if!(plugin.with_secret.is_served() == Some(false), "it is not implemented")
+            fails_if!(
+                plugin.with_secret.is_served() == Some(false),
+                "ValidateVolumeCapabilities is not implemented"
+            )
         }),
     },
 ];
@@ -343,13 +353,13 @@ fn name(capability: &PluginCapability) -> String {
     if name == "UNKNOWN" { format!("UNKNOWN({number})") } else { name.to_owned() }
 }
 
-/// All capabilities, in an order that does not depend on the plugin.
+/// All capabilities, in an order that does not depend on the driver.
 fn names(answer: &GetPluginCapabilitiesResponse) -> String {
     let names: BTreeSet<_> = answer.capabilities.iter().map(name).collect();
     format!("[{}]", Vec::from_iter(names).join(", "))
 }
 
-/// Fails if a service is declared, but is on no socket of the plugin.
+/// Fails if a service is declared, but is on no socket of the driver.
 fn declared_exists(
     seen: &Observation,
     service: Service,

@@ -14,10 +14,10 @@ pub(super) static RULES: &[Rule] = &[
         title: "GetPluginInfo is implemented",
         severity: Must,
         source: "CSI specification, GetPluginInfo",
-        reason: "Without a name nothing works: node-driver-registrar, livenessprobe and all \
-            sidecars exit.",
-        fix: "Implement GetPluginInfo, and register the Identity service on the plugin's gRPC \
-            server.",
+        reason: "node-driver-registrar, livenessprobe and all other sidecars exit if they cannot \
+                 get the driver's name.",
+        fix: "Implement GetPluginInfo, and register the Identity service on the driver's gRPC \
+              server.",
         test: Socket(|plugin| implemented(&plugin.info)),
     },
     Rule {
@@ -25,10 +25,10 @@ pub(super) static RULES: &[Rule] = &[
         title: "GetPluginCapabilities is implemented",
         severity: Must,
         source: "CSI specification, GetPluginCapabilities",
-        reason: "external-provisioner, external-attacher, external-resizer and Nomad stop without \
-            an answer.",
-        fix: "Implement GetPluginCapabilities. A plugin without capabilities returns an empty \
-            list.",
+        reason: "external-provisioner, external-attacher, external-resizer and Nomad stop if this \
+                 call is not implemented.",
+        fix: "Implement GetPluginCapabilities. A driver without capabilities returns an empty \
+              list.",
         test: Socket(|plugin| implemented(&plugin.capabilities)),
     },
     Rule {
@@ -36,9 +36,9 @@ pub(super) static RULES: &[Rule] = &[
         title: "Probe is implemented",
         severity: Must,
         source: "CSI specification, Probe",
-        reason: "Every sidecar calls Probe when it starts, and exits. livenessprobe gets the \
-            plugin restarted.",
-        fix: "Implement Probe. A plugin that has nothing to check returns ready=true.",
+        reason: "Every sidecar calls Probe at startup, and exits if Probe is not implemented. \
+                 livenessprobe makes the kubelet restart the driver.",
+        fix: "Implement Probe. A driver that has nothing to check returns ready=true.",
         test: Socket(|plugin| implemented(&plugin.probe)),
     },
     Rule {
@@ -47,8 +47,8 @@ pub(super) static RULES: &[Rule] = &[
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "node-driver-registrar 2.17, livenessprobe 2.19, csi-lib-utils 0.24, Nomad",
         reason: "Callers give up after one error: the sidecars exit, and Nomad restarts the \
-            plugin.",
-        fix: "Return name and version from memory, without asking the storage system.",
+                 driver.",
+        fix: "Return the name and version from memory, without calling the storage system.",
         test: Socket(|plugin| no_error(&plugin.info)),
     },
     Rule {
@@ -56,17 +56,16 @@ pub(super) static RULES: &[Rule] = &[
         title: "GetPluginCapabilities does not fail",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "csi-lib-utils 0.24, Nomad",
-        reason: "The sidecars exit, and Nomad reports the plugin as unhealthy.",
-        fix: "Return the list from memory. It depends only on the plugin's version.",
+        reason: "The sidecars exit, and Nomad reports the driver as unhealthy.",
+        fix: "Return the list from memory. It depends only on the driver's version.",
         test: Socket(|plugin| no_error(&plugin.capabilities)),
     },
     Rule {
         id: "CSI-ID-006",
-        title: "The Identity service answers in time",
+        title: "The Identity service responds in time",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "node-driver-registrar 2.17, livenessprobe 2.19, csi-lib-utils 0.24, Nomad",
-        reason: "Registration, provisioning and health checks wait until their time is up, and \
-            then fail.",
+        reason: "Registration, provisioning and health checks time out.",
         fix: "Do not wait for locks or for the storage system in these RPCs.",
         test: Socket(|plugin| {
             never(plugin.identity_failures(), |failure| matches!(failure, Failure::TimedOut(_)))
@@ -77,9 +76,9 @@ pub(super) static RULES: &[Rule] = &[
         title: "The socket speaks HTTP/2",
         severity: Must,
         source: "CSI specification, Configuration and Operation",
-        reason: "No gRPC client can call the plugin.",
-        fix: "Serve gRPC on the socket, without TLS. If it does, find out why the server does not \
-            accept connections.",
+        reason: "No gRPC client can call the driver.",
+        fix: "Serve gRPC on the socket, without TLS. If the driver already does this, find out \
+              why its server does not accept connections.",
         test: Plugin(|seen| {
             if matches!(seen.process, Some(Err(_))) {
                 return process(seen).map(drop);
@@ -90,13 +89,13 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-008",
-        title: "The plugin does not abort calls",
+        title: "The driver does not abort calls",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "gRPC over HTTP/2",
         reason: "Callers get UNAVAILABLE or INTERNAL, and the sidecars exit when they lose their \
             connection.",
-        fix: "Look for a crash in the plugin's log, and for timeouts in the settings of its \
-            server.",
+        fix: "Look for a crash in the driver's log, and for timeouts in the settings of its \
+              server.",
         test: Socket(|plugin| {
             never(plugin.identity_failures(), |failure| matches!(failure, Failure::Lost(_)))
         }),
@@ -107,7 +106,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "CSI specification, GetPluginInfo",
         reason: "node-driver-registrar and the sidecars exit with \"driver name is empty\". Nomad \
-            refuses the plugin.",
+                 refuses the driver.",
         fix: "Return a name in your domain, such as disk.example.com.",
         test: Info(|info| fails_if!(info.name.is_empty(), "the name is empty")),
     },
@@ -131,7 +130,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "CSI specification, GetPluginInfo",
         reason: "The API server refuses other names in CSINode, so the kubelet does not register \
-            the plugin.",
+                 the driver.",
         fix: "Choose another name, and change it in the CSIDriver object and in StorageClasses \
             too.",
         test: Info(|info| {
@@ -149,7 +148,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Breaks(&[Kubernetes]),
         source: "Kubernetes, validation of CSINode",
         reason: "The API server refuses the name in CSINode, so the kubelet does not register the \
-            plugin.",
+                 driver.",
         fix: "Remove double dots, and dashes next to dots.",
         test: Info(|info| {
             let bad = ["..", ".-", "-."].iter().any(|bad| info.name.contains(bad));
@@ -186,7 +185,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "CSI specification, GetPluginInfo",
         reason: "Users cannot see which version runs on a node.",
-        fix: "Return the version of the build as vendor_version.",
+        fix: "Return the build's version as vendor_version.",
         test: Info(|info| fails_if!(info.vendor_version.is_empty(), "vendor_version is empty")),
     },
     Rule {
@@ -194,7 +193,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "The version has at most 128 bytes",
         severity: Must,
         source: "CSI specification, Size Limits",
-        reason: "Callers may refuse longer texts.",
+        reason: "Callers may reject a longer version.",
         fix: "Return the version alone, and put the rest into the manifest.",
         test: Info(|info| {
             let len = info.vendor_version.len();
@@ -219,7 +218,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "CSI specification, Size Limits",
         reason: "Callers may refuse larger maps.",
-        fix: "Put less into the manifest: a link instead of the text.",
+        fix: "Shorten the manifest, for example by replacing long text with a link.",
         test: Info(|info| {
             let len: usize = info.manifest.iter().map(|(key, value)| key.len() + value.len()).sum();
             fails_if!(len > 4096, "the manifest has {len} bytes")
@@ -231,7 +230,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Advice,
         source: "unix(7): a path has at most 107 bytes, and microk8s uses 68 of them",
         reason: "On some distributions the path of the registration socket is too long, so the \
-            plugin cannot register.",
+                 driver cannot register.",
         fix: "Choose a name of at most 39 characters.",
         test: Info(|info| {
             let len = info.name.len();
@@ -243,8 +242,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "The name does not change",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "Kubernetes, CSINode and PersistentVolume",
-        reason: "Volumes belong to a driver by its name. With another name, they cannot be \
-            attached or mounted.",
+        reason: "A volume refers to its driver by name. If the name changes, existing volumes \
+                 cannot be attached or mounted.",
         fix: "Return a constant.",
         test: Socket(|plugin| unchanged(&plugin.info, |info| info.name.clone())),
     },
@@ -259,19 +258,20 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-027",
-        title: "Node and controller plugin have the same name",
+        title: "The node and controller instances have the same name",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "Kubernetes, CSINode and PersistentVolume",
-        reason: "Volumes get the controller's name, and the kubelet finds no driver with this name \
-            on the node.",
-        fix: "Use one constant for both programs.",
+        reason: "Volumes get the controller's driver name, and the kubelet finds no driver with \
+                 that name on the node.",
+        fix: "Use the same constant in both binaries.",
         test: Plugin(|seen| {
             let controller = controller_plugin(seen)?;
             let (node, controller) =
                 (&seen.plugin.info.first()?.name, &controller.info.first()?.name);
             fails_if!(
                 node != controller,
-                "the node plugin says {node:?}, the controller {controller:?}"
+                "the node instance returns {node:?}, but the controller instance returns \
+                 {controller:?}"
             )
         }),
     },

@@ -1,4 +1,4 @@
-//! What the kubelet needs to register a plugin.
+//! What the kubelet needs to register a driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "A Node service implements NodeGetInfo",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "CSI specification, NodeGetInfo; kubelet",
-        reason: "The kubelet calls it when a plugin registers, and refuses the plugin without an \
-            answer.",
+        reason: "The kubelet calls NodeGetInfo during registration, and refuses the driver if the \
+                 call fails.",
         fix: "Implement NodeGetInfo, and return at least node_id.",
         test: Node(|plugin| {
             needs(&plugin.node)?;
@@ -30,7 +30,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "A Node service implements NodeGetCapabilities",
         severity: Breaks(&[Kubernetes]),
         source: "kubelet",
-        reason: "The kubelet calls it before it mounts a volume, so no mount works.",
+        reason: "The kubelet calls NodeGetCapabilities before each mount, so all mounts fail.",
         fix: "Implement NodeGetCapabilities. An empty list is fine.",
         test: Node(|plugin| {
             plugin.node_info.first()?;
@@ -42,7 +42,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "The node ID is not empty",
         severity: Must,
         source: "csi.proto, NodeGetInfoResponse.node_id",
-        reason: "The kubelet refuses the plugin: \"driverNodeID must not be empty\".",
+        reason: "The kubelet refuses the driver: \"driverNodeID must not be empty\".",
         fix: "Return the node's name. In a DaemonSet, pass spec.nodeName as an environment \
             variable.",
         test: NodeInfo(|node| fails_if!(node.node_id.is_empty(), "node_id is empty")),
@@ -52,7 +52,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "The node ID has at most 256 bytes",
         severity: Must,
         source: "csi.proto, NodeGetInfoResponse.node_id",
-        reason: "The API server refuses the CSINode, so the kubelet does not register the plugin.",
+        reason: "The API server refuses the CSINode, so the kubelet does not register the driver.",
         fix: "Return a shorter node ID.",
         test: NodeInfo(|node| {
             let len = node.node_id.len();
@@ -64,7 +64,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "The node ID has at most 128 bytes",
         severity: Advice,
         source: "csi.proto, NodeGetInfoResponse.node_id",
-        reason: "The specification recommends it, and older callers refuse more.",
+        reason: "The specification recommends this limit, and older callers reject longer IDs.",
         fix: "Return a shorter node ID.",
         test: NodeInfo(|node| {
             let len = node.node_id.len();
@@ -73,11 +73,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-083",
-        title: "The limit of volumes is not negative",
+        title: "The volume limit is not negative",
         severity: Must,
         source: "csi.proto, NodeGetInfoResponse.max_volumes_per_node",
-        reason: "The kubelet logs an error, and puts any number of volumes on the node.",
-        fix: "Return 0 for an unlimited number.",
+        reason: "The kubelet logs an error, and the node gets no volume limit.",
+        fix: "Return 0 for no limit.",
         test: NodeInfo(|node| {
             let max = node.max_volumes_per_node;
             fails_if!(max < 0, "max_volumes_per_node is {max}")
@@ -88,7 +88,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "All topology keys have the same prefix",
         severity: Must,
         source: "csi.proto, Topology",
-        reason: "Orchestrators recognise a plugin's keys by their prefix.",
+        reason: "Orchestrators recognise a driver's keys by their prefix.",
         fix: "Use one prefix for all keys, such as topology.example.com/zone.",
         test: NodeInfo(|node| {
             let prefix =
@@ -102,7 +102,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "No two topology keys differ only in case",
         severity: Must,
         source: "csi.proto, Topology",
-        reason: "Case does not matter in keys, so one key has two values.",
+        reason: "Keys are case-insensitive, so the same key has two values.",
         fix: "Use one spelling for each key.",
         test: NodeInfo(|node| {
             let different: BTreeSet<_> = keys(node).map(|key| key.to_lowercase()).collect();
@@ -118,7 +118,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "The prefix of a topology key has at most 63 characters",
         severity: Must,
         source: "csi.proto, Topology",
-        reason: "Orchestrators may refuse longer ones. Kubernetes does not.",
+        reason: "Orchestrators may reject a longer prefix, although Kubernetes accepts it.",
         fix: "Use a shorter domain, such as topology.example.com/zone.",
         test: NodeInfo(|node| {
             let long = keys(node).find(|key| key.rfind('/').is_some_and(|len| len > 63));
@@ -130,7 +130,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "Topology values are not empty",
         severity: Must,
         source: "csi.proto, Topology",
-        reason: "Orchestrators may take an empty value for a missing one. Kubernetes does not.",
+        reason: "Orchestrators may treat an empty value as missing, although Kubernetes accepts \
+                 it.",
         fix: "Leave the key out, or return a value such as none.",
         test: NodeInfo(|node| {
             let mut segments = node.accessible_topology.iter().flat_map(|it| &it.segments);
@@ -143,9 +144,10 @@ pub(super) static RULES: &[Rule] = &[
         title: "Kubernetes accepts the topology as labels of the node",
         severity: Breaks(&[Kubernetes]),
         source: "Kubernetes, validation of labels",
-        reason: "The kubelet copies the topology to labels of its Node. If the API server refuses \
-            one, the plugin is not registered.",
-        fix: "Use your domain as prefix, and letters, digits, dashes, underscores and dots.",
+        reason: "The kubelet adds the topology to its Node as labels. If the API server rejects a \
+                 label, the driver is not registered.",
+        fix: "Use your domain as the prefix. Use only letters, digits, dashes, underscores and \
+              dots.",
         test: NodeInfo(|node| {
             let segments = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
             let refused =
@@ -158,9 +160,9 @@ pub(super) static RULES: &[Rule] = &[
         title: "The topology has no key that Kubernetes reserves",
         severity: Advice,
         source: "Kubernetes, admission plugin NodeRestriction",
-        reason: "A kubelet may not add such a label to its Node. The plugin is registered only on \
-            nodes that an administrator has labelled.",
-        fix: "Use your domain as prefix, or label each node before the plugin starts on it.",
+        reason: "A kubelet may not add such a label to its Node. The driver is registered only on \
+                 nodes that an administrator has labelled.",
+        fix: "Use your domain as prefix, or label each node before the driver starts on it.",
         test: NodeInfo(|node| {
             let labels = reserved_labels(node);
             fails_if!(!labels.is_empty(), "the Node needs the labels {}", labels.join(" "))
@@ -173,7 +175,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "Kubernetes, CSINode cannot be changed",
         reason: "When the kubelet restarts, the API server refuses the change. Before Kubernetes \
             1.36 the node then stays without the driver.",
-        fix: "Find out both when the plugin starts, and keep them.",
+        fix: "Determine the node ID and the topology when the driver starts, and do not change \
+              them.",
         test: Node(|plugin| {
             unchanged(&plugin.node_info, |node| {
                 let topology = node.accessible_topology.iter().flat_map(|it| &it.segments);
@@ -186,8 +189,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "NodeGetInfo does not fail",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "kubelet, Nomad",
-        reason: "The kubelet refuses the plugin, and before Kubernetes 1.36 it does not ask again.",
-        fix: "Do not serve before the answer is known, and return it from memory.",
+        reason: "The kubelet refuses the driver. Before Kubernetes 1.36, it does not retry.",
+        fix: "Get the node information before you start serving, and return it from memory.",
         test: Node(|plugin| {
             needs(&plugin.node_info)?;
             never(plugin.node_info.failures(), |failure| matches!(failure, Failure::Error { .. }))

@@ -19,8 +19,8 @@ pub(super) static RULES: &[Rule] = &[
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "CSI specification, Probe; csi-lib-utils 0.24; livenessprobe 2.19",
         reason: "The sidecars exit. They retry only after DEADLINE_EXCEEDED.",
-        fix: "Return ready=false while the plugin starts, and FAILED_PRECONDITION with a reason if \
-            it is broken.",
+        fix: "Return ready=false while the driver starts, and FAILED_PRECONDITION with a reason \
+              if it is broken.",
         test: Socket(|plugin| {
             never(plugin.probe.first().err().into_iter(), |failure| {
                 use Code::{FailedPrecondition, Unimplemented};
@@ -30,12 +30,12 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-061",
-        title: "The plugin is healthy",
+        title: "The driver is healthy",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "csi-lib-utils 0.24, livenessprobe 2.19, Nomad",
-        reason: "The sidecars exit, and livenessprobe gets the plugin restarted.",
-        fix: "Fix the problem named in the message. If the plugin only needs time, return ready=false \
-            instead of an error.",
+        reason: "The sidecars exit, and livenessprobe makes the kubelet restart the driver.",
+        fix: "Fix the problem that the message describes. If the driver only needs more time, \
+              return ready=false instead of an error.",
         test: Socket(|plugin| {
             never(plugin.probe.first().err().into_iter(), |failure| {
                 matches!(failure, Failure::Error { code: Code::FailedPrecondition, .. })
@@ -44,11 +44,13 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-062",
-        title: "The plugin becomes ready",
+        title: "The driver becomes ready",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "csi-lib-utils 0.24, livenessprobe 2.19, Nomad",
-        reason: "The sidecars keep waiting, and livenessprobe gets the plugin restarted.",
-        fix: "Return ready=true once the plugin has started, and FAILED_PRECONDITION if it cannot.",
+        reason: "The sidecars keep waiting, and livenessprobe makes the kubelet restart the \
+                 driver.",
+        fix: "Return ready=true once the driver has started, or FAILED_PRECONDITION if it cannot \
+              start.",
         test: Socket(|plugin| {
             plugin.probe.first()?;
             let ready = plugin.probe.good().any(|answer| answer.ready != Some(false));
@@ -60,7 +62,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "Probe sets ready",
         severity: Advice,
         source: "csc, the command line client of gocsi",
-        reason: "Callers take an unset field for true, but csc fails with a nil pointer.",
+        reason: "Most callers treat an unset field as true, but csc crashes on a nil pointer.",
         fix: "Return ready=true.",
         test: Socket(|plugin| {
             fails_if!(plugin.probe.first()?.ready.is_none(), "Probe does not set ready")
@@ -71,7 +73,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "Probe takes less than 3 seconds",
         severity: Breaks(&[Kubernetes]),
         source: "livenessprobe 2.17 and later",
-        reason: "livenessprobe gets the plugin restarted, although it works.",
+        reason: "livenessprobe makes the kubelet restart the driver, although the driver works.",
         fix: "Check the storage system in the background, and let Probe return the last result.",
         test: Socket(|plugin| faster_than(&plugin.probe, 3)),
     },
@@ -80,7 +82,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "Probe takes less than 1 second",
         severity: Advice,
         source: "livenessprobe before 2.17",
-        reason: "Older versions of livenessprobe get the plugin restarted, although it works.",
+        reason: "Older versions of livenessprobe make the kubelet restart the driver, although \
+                 the driver works.",
         fix: "Check the storage system in the background, and let Probe return the last result.",
         test: Socket(|plugin| {
             plugin.probe.first()?;
@@ -90,35 +93,35 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-066",
-        title: "The plugin does not switch between ready and not ready",
+        title: "The driver does not switch between ready and not ready",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "csi-lib-utils 0.24, livenessprobe 2.19, Nomad",
-        reason: "Callers that ask at the wrong moment exit, or get the plugin restarted.",
+        reason: "A caller that sees a failure exits, or causes a restart of the driver.",
         fix: "Report a failure only after the check behind Probe failed several times in a row.",
         test: Socket(|plugin| {
             needs_no_abort(plugin)?;
             let changes = readiness_changes(&plugin.probe);
             fails_if!(
                 changes > 1,
-                "it changed {changes} times in {} calls",
+                "readiness changed {changes} times in {} calls",
                 plugin.probe.calls.len()
             )
         }),
     },
     Rule {
         id: "CSI-ID-067",
-        title: "Probe works however often it is called",
+        title: "Probe keeps working after many calls",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "CSI specification, Probe",
-        reason: "Several callers call Probe every few seconds. After some time the plugin fails on \
-            every node.",
-        fix: "Find out what each call opens and does not close: connections, files, threads.",
+        reason: "Several callers call Probe every few seconds. After some time the driver fails \
+                 on every node.",
+        fix: "Look for connections, files or threads that each call leaks.",
         test: Socket(|plugin| {
             needs_no_abort(plugin)?;
             let calls = &plugin.probe.calls;
             let bad = calls.iter().position(|call| !is_ready(call)).unwrap_or_default();
             let worn_out = bad > 0 && readiness_changes(&plugin.probe) == 1;
-            fails_if!(worn_out, "Probe was good {bad} times, and never after that")
+            fails_if!(worn_out, "Probe reported ready {bad} times, and never again")
         }),
     },
     Rule {
@@ -126,9 +129,9 @@ pub(super) static RULES: &[Rule] = &[
         title: "Probe returns ready as a BoolValue",
         severity: Must,
         source: "csi.proto, ProbeResponse",
-        reason: "Callers in Go always see ready=true, and others cannot read the answer.",
-        fix: "Generate the code from the original csi.proto, where ready is a \
-            google.protobuf.BoolValue.",
+        reason: "Go callers always see ready=true, and other callers cannot decode the response.",
+        fix: "Generate the code from the official csi.proto, where ready is a \
+              google.protobuf.BoolValue.",
         test: Socket(|plugin| {
             never(plugin.probe.failures(), |failure| is_malformed(failure, "wire type"))
         }),
@@ -138,15 +141,19 @@ pub(super) static RULES: &[Rule] = &[
         title: "Callers of Probe do not wait for each other",
         severity: Advice,
         source: "livenessprobe and each sidecar call Probe at the same time",
-        reason: "A Probe that is just fast enough is too slow for the third caller.",
-        fix: "Do not hold a lock while Probe asks the storage system.",
+        reason: "Concurrent Probe calls queue up, so later callers can time out.",
+        fix: "Do not hold a lock while Probe calls the storage system.",
         test: Socket(|plugin| {
             let alone = plugin.probe.fastest().unwrap_or_default();
             let slowest =
                 plugin.probe_at_once.calls.iter().map(|call| call.took).max().unwrap_or_default();
             // Less than this can be the machine.
             let slow = alone > Duration::from_millis(100) && slowest > alone * 4;
-            fails_if!(slow, "one Probe takes {alone:.1?}, the slowest of 8 at once {slowest:.1?}")
+            fails_if!(
+                slow,
+                "one Probe takes {alone:.1?}, but the slowest of 8 concurrent calls takes \
+                 {slowest:.1?}"
+            )
         }),
     },
     Rule {
@@ -154,7 +161,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "A slow Probe does not delay other calls",
         severity: Advice,
         source: "node-driver-registrar and the sidecars call while livenessprobe calls Probe",
-        reason: "Calls that do not need the storage system wait for one that does.",
+        reason: "Calls that do not need the storage system have to wait for Probe.",
         fix: "Do not let Probe and other RPCs share a lock, and do not block the server's threads.",
         test: Socket(|plugin| {
             let probe = plugin.probe.fastest().unwrap_or_default();
@@ -168,8 +175,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "GetPluginInfo takes less than 1 second",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "node-driver-registrar 2.17, external-attacher, Nomad",
-        reason: "node-driver-registrar and external-attacher exit, and Nomad restarts the plugin.",
-        fix: "Answer from memory.",
+        reason: "node-driver-registrar and external-attacher exit, and Nomad restarts the driver.",
+        fix: "Return the response from memory.",
         test: Socket(|plugin| faster_than(&plugin.info, 1)),
     },
     Rule {
@@ -179,12 +186,12 @@ pub(super) static RULES: &[Rule] = &[
         severity: Breaks(&[Kubernetes]),
         source: "external-attacher",
         reason: "external-attacher exits.",
-        fix: "Answer both from memory.",
+        fix: "Return both responses from memory.",
         test: Socket(|plugin| {
             plugin.controller.first()?;
             let took = plugin.capabilities.fastest().unwrap_or_default()
                 + plugin.controller.fastest().unwrap_or_default();
-            fails_if!(took > Duration::from_secs(1), "they took {took:.1?}")
+            fails_if!(took > Duration::from_secs(1), "the two calls took {took:.1?}")
         }),
     },
 ];
@@ -193,7 +200,7 @@ fn is_ready(call: &Call<ProbeResponse>) -> bool {
     call.result.as_ref().is_ok_and(|answer| answer.ready != Some(false))
 }
 
-/// How often the answers changed. A plugin that becomes ready changes them once.
+/// How often the answers changed. A driver that becomes ready changes them once.
 fn readiness_changes(probe: &Answers<ProbeResponse>) -> usize {
     probe.calls.windows(2).filter(|pair| is_ready(&pair[0]) != is_ready(&pair[1])).count()
 }

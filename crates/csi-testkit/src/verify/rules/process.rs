@@ -1,4 +1,4 @@
-//! The socket's file, and how the plugin starts and stops.
+//! The socket's file, and how the driver starts and stops.
 
 use std::time::Duration;
 
@@ -11,20 +11,22 @@ use crate::verify::Profile::{Kubernetes, Nomad};
 pub(super) static RULES: &[Rule] = &[
     Rule {
         id: "CSI-ID-160",
-        title: "The path ends in .sock",
+        title: "The socket's path ends in .sock",
         severity: Must,
         source: "CSI specification, Configuration and Operation",
-        reason: "Tools that look for sockets look for this name.",
+        reason: "Tools find sockets by this extension.",
         fix: "Set CSI_ENDPOINT to a path such as unix:///csi/csi.sock.",
-        test: Socket(|plugin| fails_if!(!plugin.path.ends_with(".sock"), "it is {}", plugin.path)),
+        test: Socket(|plugin| {
+            fails_if!(!plugin.path.ends_with(".sock"), "the path is {}", plugin.path)
+        }),
     },
     Rule {
         id: "CSI-ID-161",
-        title: "Only some users may connect",
+        title: "Not every user can connect to the socket",
         severity: Advice,
         source: "unix(7)",
-        reason: "Every local user may call the plugin, which works as root: publish volumes, \
-            delete data.",
+        reason: "Any local user can call the driver, which runs as root, to publish volumes or \
+                 delete data.",
         fix: "Bind the socket with mode 0600, or 0660 and a group.",
         test: Socket(|plugin| {
             let mode = plugin.mode.unwrap_or_default();
@@ -33,12 +35,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-163",
-        title: "Only some users may replace the socket",
+        title: "Not every user can replace the socket",
         severity: Advice,
         source: "path_resolution(7)",
-        reason: "Every local user may put another socket in its place, and get the secrets of \
-            volumes.",
-        fix: "Give the directory mode 0755 or less.",
+        reason: "Any local user can replace the socket, and then receive the secrets of volumes.",
+        fix: "Give the directory mode 0755 or a stricter mode.",
         test: Socket(|plugin| {
             let mode = plugin.directory_mode.unwrap_or_default();
             // With the sticky bit, as on /tmp, only the owner may replace a file.
@@ -47,11 +48,12 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-170",
-        title: "The plugin starts and listens at CSI_ENDPOINT",
+        title: "The driver starts and listens at CSI_ENDPOINT",
         severity: Must,
         source: "CSI specification, Configuration and Operation",
-        reason: "Callers look for the plugin there.",
-        fix: "Listen on the socket that the environment variable CSI_ENDPOINT names: unix:///path.",
+        reason: "Callers connect to the driver at this address.",
+        fix: "Read the environment variable CSI_ENDPOINT, and listen on that socket. The value \
+              has the form unix:///path.",
         test: Plugin(|seen| match &seen.process {
             Some(Err(reason)) => failed(reason),
             _ => process(seen).map(drop),
@@ -59,61 +61,66 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-171",
-        title: "The plugin answers within 2 seconds after its start",
+        title: "The driver responds within 2 seconds after it starts",
         severity: Advice,
         source: "Sidecars wait for a connection",
-        reason: "The node has no driver until then.",
-        fix: "Listen first, return ready=false from Probe, and do the rest afterwards.",
+        reason: "The node has no working driver until the driver responds.",
+        fix: "Listen first, and return ready=false from Probe until the rest of the startup is \
+              done.",
         test: Process(|process| {
             let took = process.started_after;
-            fails_if!(took > Duration::from_secs(2), "it answered after {took:.1?}")
+            fails_if!(took > Duration::from_secs(2), "the driver responded after {took:.1?}")
         }),
     },
     Rule {
         id: "CSI-ID-172",
-        title: "SIGTERM stops the plugin",
+        title: "SIGTERM stops the driver",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "Kubernetes, Pod termination",
-        reason: "Each update and each drained node waits 30 seconds, and then calls are cut off.",
+        reason: "Each update and each node drain waits 30 seconds. The driver is then killed, \
+                 even during a call.",
         fix: "Handle SIGTERM. Without a handler, process 1 of a container ignores it.",
         test: Process(|process| {
-            fails_if!(process.exit_status.is_none(), "it still ran 5 s after SIGTERM")
+            fails_if!(
+                process.exit_status.is_none(),
+                "the driver was still running 5 s after SIGTERM"
+            )
         }),
     },
     Rule {
         id: "CSI-ID-173",
-        title: "The plugin removes its socket when it stops",
+        title: "The driver removes its socket when it stops",
         severity: Advice,
         source: "CSI specification, Configuration and Operation",
-        reason: "Callers try again and again to connect to a socket without a server.",
+        reason: "Callers keep trying to connect to a socket that has no server.",
         fix: "Remove the socket after the server has stopped.",
         test: Process(|process| {
             let left = !process.left_files.is_empty() && process.exit_status.is_some();
-            fails_if!(left, "it left {}", process.left_files.join(", "))
+            fails_if!(left, "the driver left {} behind", process.left_files.join(", "))
         }),
     },
     Rule {
         id: "CSI-ID-174",
-        title: "The plugin creates no files next to its socket",
+        title: "The driver creates no files next to its socket",
         severity: Must,
         source: "CSI specification, Configuration and Operation",
-        reason: "Others mount the directory, and look for sockets in it.",
+        reason: "Other containers mount the directory and look for sockets in it.",
         fix: "Put lock, PID and log files into another directory.",
         test: Process(|process| {
             fails_if!(
                 !process.extra_files.is_empty(),
-                "it created {}",
+                "the driver created {}",
                 process.extra_files.join(", ")
             )
         }),
     },
     Rule {
         id: "CSI-ID-175",
-        title: "The plugin starts after a crash",
+        title: "The driver starts after a crash",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "unix(7): a socket's file stays after a crash",
         reason: "After a crash or a power failure somebody has to remove the socket by hand.",
-        fix: "Remove the old socket before binding a new one, if no process listens on it.",
+        fix: "If no process listens on the old socket, remove it before you bind the new socket.",
         test: Process(|process| {
             restart(process)?.after_crash.as_ref().err().map_or(Ok(()), failed)
         }),
@@ -123,8 +130,9 @@ pub(super) static RULES: &[Rule] = &[
         title: "Name, version and node ID are the same after a restart",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "Kubernetes, CSINode and PersistentVolume",
-        reason: "Volumes belong to a driver and a node by their names.",
-        fix: "Derive them from constants and the machine, not from random numbers or the time.",
+        reason: "Volumes refer to their driver and their node by name.",
+        fix: "Derive these values from constants and from the machine, not from random numbers or \
+              the time.",
         test: Plugin(|seen| {
             let (before, after) = (&seen.plugin, &restart(process(seen)?)?.socket);
             same(&before.info, &after.info, |it| format!("{} {}", it.name, it.vendor_version))?;
@@ -134,45 +142,48 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-177",
-        title: "A second instance does not take the socket",
+        title: "A second instance does not take over the socket",
         severity: Advice,
         source: "Kubernetes: pods overlap during updates",
         reason: "The first instance still runs, but cannot be reached.",
-        fix: "Connect to the socket before replacing it, and exit if somebody answers.",
+        fix: "Connect to the socket before you replace it, and exit if the connection succeeds.",
         test: Process(|process| {
-            fails_if!(!restart(process)?.kept_socket, "it took the socket of one that was running")
+            fails_if!(
+                !restart(process)?.kept_socket,
+                "a second instance replaced the socket of a running instance"
+            )
         }),
     },
     Rule {
         id: "CSI-ID-178",
-        title: "The plugin exits with status 0 after SIGTERM",
+        title: "The driver exits with status 0 after SIGTERM",
         severity: Advice,
         source: "Kubernetes, Pod termination",
         reason: "The pod seems to have failed, which hides real failures.",
         fix: "Return from main after the server has stopped.",
         test: Process(|process| {
             let status = process.exit_status.unwrap_or_default();
-            fails_if!(!status.success(), "it ended with {status}")
+            fails_if!(!status.success(), "the driver exited with {status}")
         }),
     },
     Rule {
         id: "CSI-ID-179",
-        title: "The plugin starts a second time",
+        title: "The driver starts a second time",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "Kubernetes restarts containers",
-        reason: "The plugin never runs again after its first restart.",
-        fix: "Look for what the first run leaves: lock files, ports, mounts.",
+        reason: "The driver never runs again after its first restart.",
+        fix: "Look for lock files, ports or mounts that the first run leaves behind.",
         test: Process(|process| process.restart.as_ref().err().map_or(Ok(()), failed)),
     },
 ];
 
 pub(super) fn restart(process: &Started) -> Result<&Restart, Problem> {
-    let reason = |_| Problem::NotTested("the plugin did not start again".to_owned());
+    let reason = |_| Problem::NotTested("the driver did not start again".to_owned());
     process.restart.as_ref().map_err(reason)
 }
 
 /// Fails if an answer changed with a restart.
 pub(super) fn same<T>(before: &Answers<T>, after: &Answers<T>, part: fn(&T) -> String) -> Outcome {
     let (rpc, before, after) = (before.name(), part(before.first()?), part(after.first()?));
-    fails_if!(before != after, "{rpc} returned {before} before, and {after} after")
+    fails_if!(before != after, "{rpc} returned {before} before the restart, and {after} after it")
 }

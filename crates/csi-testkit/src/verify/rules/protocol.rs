@@ -29,7 +29,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "Errors have no details",
         severity: Must,
         source: "CSI specification, Error Scheme",
-        reason: "The specification does not allow them, and callers do not show them.",
+        reason: "The specification does not allow error details, and callers do not show them.",
         fix: "Put everything into the message.",
         test: Socket(|plugin| {
             never(plugin.failures(), |failure| {
@@ -43,7 +43,7 @@ pub(super) static RULES: &[Rule] = &[
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "CSI specification, Security, which recommends it; events of Kubernetes and Nomad",
         reason: "Callers write error messages to logs and events, where anybody can read them.",
-        fix: "Name the field that is wrong, and never print a whole request.",
+        fix: "Mention only the name of the invalid field, and never print a whole request.",
         test: Socket(|plugin| {
             if plugin.with_secret.calls.is_empty() {
                 return not_tested("the socket has no Controller service");
@@ -53,11 +53,11 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-110",
-        title: "Answers are protobuf messages",
+        title: "Responses are protobuf messages",
         severity: Must,
         source: "protobuf, Encoding",
-        reason: "No caller can read the answer.",
-        fix: "Generate the code from the original csi.proto.",
+        reason: "No caller can decode the response.",
+        fix: "Generate the code from the official csi.proto.",
         test: Socket(|plugin| {
             never(plugin.failures(), |failure| {
                 is_malformed(failure, "")
@@ -71,8 +71,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "Fields have the types of csi.proto",
         severity: Must,
         source: "csi.proto",
-        reason: "Callers in Go do not see the field, and others cannot read the answer.",
-        fix: "Generate the code from the original csi.proto.",
+        reason: "Go callers do not see the field, and other callers cannot decode the response.",
+        fix: "Generate the code from the official csi.proto.",
         test: Socket(|plugin| {
             let others = plugin.failures().filter(|it| it.rpc != plugin.probe.rpc);
             never(others, |failure| is_malformed(failure, "wire type"))
@@ -80,37 +80,38 @@ pub(super) static RULES: &[Rule] = &[
     },
     Rule {
         id: "CSI-ID-112",
-        title: "Texts are UTF-8",
+        title: "Strings are valid UTF-8",
         severity: Must,
         source: "protobuf, Scalar Value Types",
-        reason: "Callers cannot read the answer.",
-        fix: "Convert what comes from outside, such as serial numbers and host names.",
+        reason: "Callers cannot decode the response.",
+        fix: "Convert external data, such as serial numbers and host names, to UTF-8.",
         test: Socket(|plugin| never(plugin.failures(), |failure| is_malformed(failure, "UTF-8"))),
     },
     Rule {
         id: "CSI-ID-114",
-        title: "Answers are gRPC",
+        title: "Responses use the gRPC protocol",
         severity: Must,
         source: "gRPC over HTTP/2, Responses",
-        reason: "Callers get an error of their gRPC library, and never see the plugin's answer.",
-        fix: "Let a gRPC server answer, without an HTTP server or proxy in front of it that \
-            answers instead.",
+        reason: "Callers get an error from their gRPC library, and never see the driver's \
+                 response.",
+        fix: "Serve the socket with a gRPC server. Remove any HTTP server or proxy that responds \
+              in its place.",
         test: Socket(|plugin| {
             never(plugin.identity_failures(), |failure| matches!(failure, Failure::NotGrpc(_)))
         }),
     },
     Rule {
         id: "CSI-ID-124",
-        title: "The plugin keeps connections open",
+        title: "The driver keeps connections open",
         severity: Breaks(&[Kubernetes]),
         source: "csi-lib-utils 0.24",
-        reason: "Every sidecar exits when it loses its connection, so its pod restarts again and \
-            again.",
+        reason: "Every sidecar exits when it loses its connection, so its container keeps \
+                 restarting.",
         fix: "Set no maximum age and no idle timeout for connections.",
         test: Socket(|plugin| {
             needs_no_abort(plugin)?;
             let lost = plugin.lost_connections;
-            fails_if!(lost > 0, "it closed {lost} connections")
+            fails_if!(lost > 0, "the driver closed {lost} connections")
         }),
     },
     Rule {
@@ -118,10 +119,10 @@ pub(super) static RULES: &[Rule] = &[
         title: "Clients may send the socket's path as authority",
         severity: Advice,
         source: "kubelet before 1.26, Nomad before 1.3",
-        reason: "Kubelets before 1.26 and Nomad before 1.3 cannot call the plugin, and it logs \
-            nothing. Later versions send a host name.",
-        fix: "Only for these versions: in Rust, serve with grpc-socket. In Node, put a proxy in front \
-            of grpc-js that replaces the authority.",
+        reason: "Kubelets before 1.26 and Nomad before 1.3 cannot call the driver, and the driver \
+                 logs nothing. Later versions send a host name.",
+        fix: "You need a fix only for these versions. In Rust, serve with grpc-socket. In \
+              Node.js, put a proxy that replaces the authority in front of grpc-js.",
         test: Socket(|plugin| still_works(&plugin.path_authority, &plugin.info)),
     },
     Rule {
@@ -129,37 +130,38 @@ pub(super) static RULES: &[Rule] = &[
         title: "Clients may send the socket's path percent-encoded as authority",
         severity: Breaks(&[Kubernetes]),
         source: "gRPC clients in Python, C++, Ruby and Java",
-        reason: "Servers that expect a host name reset the call, and the plugin logs nothing.",
-        fix: "In Rust, serve with grpc-socket. In other languages, update the gRPC library, or put a \
-            proxy in front of it that replaces the authority.",
+        reason: "Servers that expect a host name reset the call, and the driver logs nothing.",
+        fix: "In Rust, serve with grpc-socket. In other languages, update the gRPC library, or \
+              add a proxy that replaces the authority.",
         test: Socket(|plugin| still_works(&plugin.encoded_authority, &plugin.info)),
     },
     Rule {
         id: "CSI-ID-141",
-        title: "The plugin works after calls were cancelled",
+        title: "The driver works after calls were cancelled",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "gRPC, Cancellation",
-        reason: "Callers cancel calls when they restart or run out of time. After that, the plugin \
-            stops answering.",
+        reason: "Callers cancel calls when they restart or time out. After that, the driver stops \
+                 responding.",
         fix: "Release locks when a call is cancelled.",
         test: Socket(|plugin| still_works(&plugin.probe_after_cancel, &plugin.probe)),
     },
     Rule {
         id: "CSI-ID-142",
-        title: "The plugin works after it lost clients",
+        title: "The driver works after a client disconnects",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "gRPC over HTTP/2",
-        reason: "When one caller crashes, all others lose the plugin.",
+        reason: "When one caller crashes, the driver becomes unavailable to all other callers.",
         fix: "Do not exit when a connection fails, and ignore SIGPIPE.",
         test: Socket(|plugin| still_works(&plugin.probe_after_lost_client, &plugin.probe)),
     },
     Rule {
         id: "CSI-ID-144",
-        title: "An unfinished call does not stop others",
+        title: "An unfinished call does not block other calls",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "gRPC over HTTP/2",
-        reason: "One slow caller stops all others.",
-        fix: "Handle more than one call at a time: more threads, or no limit of concurrent calls.",
+        reason: "One slow caller blocks all other callers.",
+        fix: "Handle several calls at a time. Add threads, or remove the limit on concurrent \
+              calls.",
         test: Socket(|plugin| still_works(&plugin.probe_during_open_call, &plugin.probe)),
     },
     Rule {
@@ -167,7 +169,7 @@ pub(super) static RULES: &[Rule] = &[
         title: "Several callers can call Probe at once",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "livenessprobe and each sidecar call Probe at the same time",
-        reason: "Some of the callers get an error, and exit or get the plugin restarted.",
+        reason: "Some callers get an error. They exit, or cause a restart of the driver.",
         fix: "Do not refuse a call because another one is running.",
         test: Socket(|plugin| still_works(&plugin.probe_at_once, &plugin.probe)),
     },
