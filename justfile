@@ -68,7 +68,7 @@ cluster *OPTIONS:
 platform NAME *OPTIONS:
     name=$1; shift; "interop/platforms/$name" "$@"
 
-# Measures the agent; writes the first section of docs/benchmarks.md with `just bench --write`
+# Measures the agent; writes its section of docs/benchmarks.md with `just bench --write`
 bench *OPTIONS:
     interop/bench {{OPTIONS}}
 

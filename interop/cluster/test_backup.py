@@ -1,4 +1,7 @@
-"""The steps of docs/loop-backup.md: a backup over SSH, its restore, and a move from local-path-provisioner."""
+"""The steps of docs/loop-backup.md: a backup over SSH, its restore, and a move from local-path-provisioner.
+
+The steps also run with a truncated archive and with a new volume that is too small. No test uses LUKS.
+"""
 
 import os
 import shutil

@@ -182,13 +182,13 @@ def restart_kubelet() -> None:
 CAUSES: dict[str, tuple[Callable[[ExitStack], None], str]] = {
     "other root directory": (use_other_root, f"registers in {OTHER_ROOT}, but the kubelet's root directory is"),
     "refused by the kubelet": (answer_wrong_node_id, f"The kubelet cannot register {NAME}: invalid node ID"),
-    "driver killed": (kill_driver, f"{NAME} does not answer on {SOCKET}: no process listens"),
-    "driver hangs": (stop_driver, f"{NAME} does not answer on {SOCKET}: no answer within"),
+    "driver killed": (kill_driver, f"{NAME} does not respond on {SOCKET}: no process listens"),
+    "driver hangs": (stop_driver, f"{NAME} does not respond on {SOCKET}: no answer within"),
     "no pod on the node": (start_nothing, f"{NAME} does not run on this node"),
     "registration socket deleted": (delete_socket, f"The registration socket of {NAME} was deleted"),
     "registrar killed": (kill_registrar, f"The registration socket of {NAME} was left behind"),
-    "other name": (rename_driver, f"This node has no driver {NAME}, but disk2.example.org"),
-    "endpoint of the container": (send_kubelet_into_container, 'The kubelet is sent to "/csi/csi.sock"'),
+    "other name": (rename_driver, f"This node has no driver {NAME}, but it has disk2.example.org"),
+    "endpoint of the container": (send_kubelet_into_container, 'gives the kubelet the path "/csi/csi.sock"'),
     "authority refused": (refuse_authority, f"The registration socket of {NAME} rejects the :authority"),
 }
 

@@ -126,8 +126,8 @@ def test_first_pod_comes_after_the_registration(driver):
     driver.start()
     until("the driver is registered", lambda: is_registered(driver.name), 60)
     until("the pod gets the node", lambda: "nodeName" in api(f"{PODS}/first")["spec"], 30)
-    events = re.findall("plugin registered|startup taint removed", log(driver))
-    assert events[:2] == ["plugin registered", "startup taint removed"], log(driver)
+    events = re.findall("driver registered|startup taint removed", log(driver))
+    assert events[:2] == ["driver registered", "startup taint removed"], log(driver)
     # This fails if the other taint is gone too.
     kubectl(f"taint node {NODE} other-")
     kubectl("delete pod first --force")
@@ -183,7 +183,7 @@ def test_driver_is_killed_and_loses_its_rights(driver):
 
     def has_restarted(report: Json) -> bool:
         assert report["ready"] == 0 and "readiness: ready" in annotation(driver.name), report
-        return "was restarted" in json.dumps(report["problems"]) and "plugin registered" in log(driver)
+        return "was restarted" in json.dumps(report["problems"]) and "driver registered" in log(driver)
 
     wait_for_report(driver.name, "the next process registers without rights", has_restarted)
     api(BINDINGS, binding)

@@ -19,7 +19,7 @@ CLAIM = {"persistentVolumeClaim": {"claimName": "first"}}
 def test_new_pod_waits_while_the_file_system_is_shut_down():
     cluster.shell(f"xfs_io -x -c shutdown {start_first_pod()}")
     start_pod("second", CLAIM)
-    wait_for_event("second", "the file system has stopped working")
+    wait_for_event("second", "the filesystem has stopped working")
     kubectl("delete pod first")
     expect_data("second")
 

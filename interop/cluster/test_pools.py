@@ -109,7 +109,7 @@ def test_the_kubelet_shows_the_health_of_volumes_and_disks():
 
     mount = next(it for it in cluster.mounts() if it.endswith(f"{get('stopped')['spec']['volumeName']}/mount"))
     shell(f"xfs_io -x -c shutdown {mount}")
-    until("the pod shows the fault", lambda: "the file system has stopped working" in health_of("stopped"))
+    until("the pod shows the fault", lambda: "the filesystem has stopped working" in health_of("stopped"))
     assert "Inaccessible" not in health_of("orphan")
 
     disk.shell(f"umount --lazy {disk.dir}")

@@ -1,6 +1,5 @@
 """Kubernetes' own tests that deploy the CSI sidecars, with csi-identity in the images of all six."""
 
-import re
 import shutil
 from collections import Counter
 
@@ -15,13 +14,11 @@ RESULTS = RUN / "sidecar-suite"
 PAGE = """\
 ## Kubernetes' tests of the sidecars
 
-The tests of Kubernetes that deploy a driver with its sidecars ({version}), with csi-identity in all six
-sidecar images. Flags and RBAC rules are those of Kubernetes' manifests. In place of csi-driver-host-path runs
-Kubernetes' mock driver, extended with data and group snapshots (`interop/programs/hostpathplugin`).
+`interop/cluster/run sidecar-suite` runs the sidecar tests of {version}, with csi-identity in all six images and
+with unchanged flags and RBAC rules. An [extended mock driver](../interop/programs/hostpathplugin) replaces csi-driver-host-path.
 
-Serial, disruptive, SELinux and alpha tests are left out. Of the csi-hostpath tests, those of provisioning, snapshots,
-expansion, modification and ReadWriteOncePod run, without raw block volumes, NTFS and volume populators.
-`interop/cluster/run sidecar-suite --write` repeats this and writes this section.
+Serial, disruptive, SELinux and alpha tests are excluded. The csi-hostpath tests cover provisioning, snapshots, expansion,
+modification and ReadWriteOncePod, without raw block volumes, NTFS or populators.
 
 | tests | number | result |
 | --- | --- | --- |
@@ -102,8 +99,7 @@ def subject(result: ginkgo.Result) -> str:
 
 
 def outcome(result: ginkgo.Result) -> str:
-    reason = re.sub(r"[ ,-]+skipping.*", "", result.message.partition("\n")[0])
-    return "pass" if result.state == "passed" else f"skipped by the suite: {reason}"
+    return "pass" if result.state == "passed" else "skipped by the suite"
 
 
 def import_images() -> None:

@@ -14,11 +14,8 @@ RESULTS = RUN / "storage-suite"
 PAGE = """\
 ## Kubernetes' storage tests with csi-driver-loop
 
-What Kubernetes tests of storage drivers ("External Storage", {version}), except for what needs SSH to
-the node. `interop/cluster/run storage-suite --write` repeats this and writes this section.
+`interop/cluster/run storage-suite` runs the "External Storage" tests of {version}, except for tests that need SSH.
 
-| tests | number | result |
-| --- | --- | --- |
 {rows}"""
 
 # Root cannot grow a mounted ext4 on every machine that runs tests. These get XFS.
@@ -40,10 +37,10 @@ IMAGES = {
 # What the suite says of tests that it skips, and why that is right
 SKIPPED = {
     "VolumeAttributesClass": ("VolumeAttributesClass", "there is nothing to change"),
-    "singleNodeVolume|RWX|ROX|topologies": ("several nodes", "a volume can only be used on its node"),
+    "singleNodeVolume|RWX|ROX|topologies": ("volumes on several nodes", "a volume can only be used on its node"),
     "immediate": ("ephemeral volumes with immediate binding", "those of a pod could be on several nodes"),
     "performance test options": ("performance at scale", "the suite has no limits for other drivers"),
-    "ephemeral|[Bb]lock|not support snapshots": ("other combinations", "the suite does not have them"),
+    "ephemeral|[Bb]lock|not support snapshots": ("combinations that the suite lacks", "the suite does not have them"),
 }
 # Names of tests that are known to fail, and why
 FAILING = {
@@ -63,7 +60,7 @@ def test_storage_suite(pytestconfig):
         start("loop-xfs", f"--focus={growing}"),
     ]
     results = count_results([test for tests in runs for test in tests.wait()])
-    rows = "".join(f"| {what} | {number} | {result} |\n" for (what, result), number in results.most_common())
+    rows = "".join(f"- {number} {what}\n" for what, number in results.most_common())
     text = PAGE.format(version=ginkgo.version(), rows=rows)
     print(text)
     if pytestconfig.option.write:
@@ -82,17 +79,17 @@ def start(storage_class: str, *selection: str) -> ginkgo.Run:
     return ginkgo.Run(results, flags, [f"--storage.testdriver={driver}"])
 
 
-def count_results(tests: list[ginkgo.Result]) -> Counter[tuple[str, str]]:
+def count_results(tests: list[ginkgo.Result]) -> Counter[str]:
     """The number of tests for each result. Fails if one fails, or is skipped, for an unknown reason."""
-    results: Counter[tuple[str, str]] = Counter()
+    results: Counter[str] = Counter()
     unknown = []
     for test in tests:
         reasons, text = (SKIPPED, test.message) if test.state == "skipped" else (FAILING, test.name)
         if test.state == "passed":
-            results["all others", "pass"] += 1
+            results["passed"] += 1
         elif known := [reason for words, reason in reasons.items() if re.search(words, text)]:
             what, why = known[0]
-            results[what, f"{'skipped' if test.state == 'skipped' else 'fail'}: {why}"] += 1
+            results[f"skipped: {what}" if test.state == "skipped" else f"failed: {what}, because {why}"] += 1
         else:
             unknown.append(str(test))
     if unknown:

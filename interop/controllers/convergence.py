@@ -1,4 +1,7 @@
-"""Finds the objects that have not reached the state that their users ask for."""
+"""Finds the objects that have not reached the state that their users ask for.
+
+Time spent waiting for Kubernetes' PV binder is not counted, because the binder has one worker for all seeds.
+"""
 
 from collections.abc import Iterator
 

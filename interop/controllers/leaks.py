@@ -1,4 +1,8 @@
-"""Finds what the storage has although no object needs it, and decides whether a controller could have avoided that."""
+"""Finds what the storage has although no object needs it, and decides whether a controller could have avoided that.
+
+An exit or a lost Lease excuses a leak only if the replica did not have 12 s without a fault after the call. With
+`--state-dir`, an exit never excuses a leaked disk.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""Compares the driver and its disks with the model, after each round and after the faults have ended."""
+"""Compares the driver and its disks with the model, after each round and after the faults have ended.
+
+Foreign files and thin volumes can take any free space. On a disk that has them, `keep-free` does not apply, and
+`space` does not apply to volumes that share blocks or that `cp` has made sparse. Recovery may take 30 s.
+"""
 
 import re
 from collections import Counter

@@ -1,4 +1,7 @@
-"""A release can use the pools that this version has written, and this version can then use them again."""
+"""A release can use the pools that this version has written, and this version can then use them again.
+
+The test is skipped until `interop/disks/run --release d5bd879` has built that release.
+"""
 
 import pytest
 

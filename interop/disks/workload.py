@@ -1,4 +1,7 @@
-"""The users of a seed: concurrent operations on volumes, which are retried as Kubernetes retries them."""
+"""The users of a seed: concurrent operations on volumes, which are retried as Kubernetes retries them.
+
+Mounted ext4 volumes are expanded only if root has CAP_SYS_RESOURCE.
+"""
 
 import itertools
 import os

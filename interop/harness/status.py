@@ -24,8 +24,13 @@ def log_in(account: str) -> None:
 
 
 def grant_rights(account: str) -> None:
-    """Creates all ClusterRoles of the page, and gives an account that of `status`."""
-    roles = [block for block in blocks(ROOT / "docs/status.md", "yaml") if "kind: ClusterRole" in block]
+    """Creates all ClusterRoles of the docs, and gives an account that of `status`."""
+    roles = [
+        block
+        for page in ("status", "node-readiness")
+        for block in blocks(ROOT / f"docs/{page}.md", "yaml")
+        if "kind: ClusterRole" in block
+    ]
     options = f"--clusterrole=csi-identity-status --serviceaccount=default:{account} --dry-run=client --output=yaml"
     kubectl("apply -f -", input="---\n".join([*roles, kubectl(f"create clusterrolebinding {account} {options}")]))
 

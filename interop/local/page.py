@@ -15,11 +15,14 @@ class Page:
         self.rows: dict[tuple[str, tuple[str, ...]], list[Sequence[str]]] = defaultdict(list)
 
     def add(self, text: str, header: Sequence[str], *rows: Sequence[str]) -> None:
-        """Adds rows to the table below a text. The text starts with the heading of its section."""
-        self.rows[text, tuple(header)] += rows
+        """Adds new rows to the table below a text that starts with its heading. Without a header there is no table."""
+        known = self.rows[text, tuple(header)]
+        known += [row for row in rows if row not in known]
 
     def __str__(self) -> str:
-        return "\n".join(f"{text}\n{table(header, *rows)}" for (text, header), rows in self.rows.items())
+        return "\n".join(
+            f"{text}\n{table(header, *rows)}" if header else text for (text, header), rows in self.rows.items()
+        )
 
 
 def table(header: Sequence[str], *rows: Sequence[str]) -> str:

@@ -10,12 +10,11 @@ INFO = "/csi.v1.Identity/GetPluginInfo"
 DIALLING = """\
 ## gRPC clients
 
-The `:authority` of an HTTP/2 request names a host. A Unix socket has none, so many clients send its path instead, and
-so does every kubelet that registers a plugin. HTTP/2 servers in Rust reset such requests. csi-identity answers them:
-each client made 1,000 calls with changing metadata on one connection to the plugin, and as many to the registration
-socket. The last column is a tonic server without csi-identity (`interop/programs/stock-tonic`).
+Many clients send the socket's path as the HTTP/2 `:authority`, including the kubelet when it registers a driver. A plain
+tonic server rejects such requests. **csi-identity accepts every form below**, in 1,000 calls each to the CSI socket and
+the registration socket.
 """
-HEADER = ["client", "dials", "`:authority`", "csi-identity", "plain tonic"]
+HEADER = ["client", "`:authority`", "plain tonic"]
 WAYS = [
     pytest.param(client, way, id=f"{client.name}-{way}", marks=pytest.mark.needs(client.needs))
     for client in clients.ALL.values()
@@ -40,5 +39,5 @@ def test_dial(client, way, ours, stock, folder, page):
             assert b"disk.example.org" in bytes.fromhex(text)
         version, _, code, text = client.call(way, plain, INFO)
     assert (code != 0) == ("/" in authority or "%" in authority), f"plain tonic answers {authority} with {code} {text}"
-    answer = "**refuses**" if code else "answers"
-    page.add(DIALLING, HEADER, [f"{client.name} {version}", f"`{way}`", f"`{authority}`", "answers", answer])
+    answer = "**rejects**" if code else "accepts"
+    page.add(DIALLING, HEADER, [f"{client.name} {version}", f"`{authority}`", answer])

@@ -21,10 +21,10 @@ from local.disk_node import SIZE, Node, output
 PAGE = """\
 ## Disks that fail
 
-An ext4 volume with files is staged during a fault, by `csi-node` and by `FormatAndMount` of {version}. Then
-the fault ends, and the file hashes and the UUID are compared. The driver gives `csi-node` a serial number and a record;
-mount-utils takes neither, and leaves such checks to each driver. The zeros come from a second device, so what is
-written to it does not reach the data.
+This test stages an ext4 volume during a failure, with `csi-node` and with `FormatAndMount` from {version}.
+`csi-node` also gets the disk's serial number and a record of whether it is blank, while mount-utils leaves such checks to
+each driver. The data stays intact unless the table says otherwise. In the third case, an empty device takes the place
+of the real one, so formatting does not reach the data.
 """
 INTACT = "the data is intact"
 
@@ -102,8 +102,9 @@ def other_volume(node: Node) -> Generator[None]:
 def test_stage_during_fault(name, fault, expected, driver, page):
     theirs, ours = (outcome(program, fault) for program in (None, driver))
     assert ours == f"{expected}; {INTACT}"
+    results = [result.removesuffix(f"; {INTACT}") for result in (theirs, ours)]
     text = PAGE.format(version=pinned("k8s.io/mount-utils"))
-    page.add(text, ["fault", "mount-utils", "csi-node"], [name, theirs, ours])
+    page.add(text, ["failure", "mount-utils", "csi-node"], [name, *results])
 
 
 @pytest.mark.parametrize("calls", ["memfd_create", "wait4", "fsync", "pwrite64"])

@@ -5,7 +5,6 @@ these cases with a complete, current kubelet.
 """
 
 import json
-import time
 from contextlib import ExitStack
 
 import pytest
@@ -15,8 +14,7 @@ from harness.processes import agent, go, pinned, running, serve, wait_for
 KUBELET = """\
 ## Kubelet
 
-An older kubelet's code for plugins ({}) with `csi-identity agent`. It leaves a
-refused plugin alone until there is a new socket. `interop/cluster/run` does the same with a whole kubelet of today.
+This test runs `csi-identity agent` with the kubelet's registration code from {}.
 """
 
 pytestmark = pytest.mark.needs("go version")
@@ -47,13 +45,11 @@ class Node(ExitStack):
 
     def expect(self, event, state):
         """Waits for the last thing that the kubelet does, and then for the agent's state. Returns cells of the page."""
-        begin = time.monotonic()
         wait_for(f"kubelet: {event}", lambda: self.events.read_text().endswith(f"{event} disk.example.org\n"))
-        took = f"{time.monotonic() - begin:.1f} s"
         if state:
             wait_for(f"agent: {state}", lambda: json.loads(self.state.read_text())["state"] == state)
         self.events.write_text("")
-        return [event, took, state]
+        return [event]
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +60,7 @@ def kubelet_program():
 @pytest.fixture(scope="module")
 def record(page):
     text = KUBELET.format(pinned("k8s.io/kubernetes/pkg/kubelet/pluginmanager/reconciler", "kubelet"))
-    return lambda cause, cells: page.add(text, ["what happens", "kubelet", "after", "agent"], [cause, *cells])
+    return lambda cause, cells: page.add(text, ["event", "the driver is"], [cause, *cells])
 
 
 @pytest.fixture
@@ -95,7 +91,7 @@ def test_registers_after_refusal(node, ours, record):
     node.start(ours)
     node.refuse.touch()
     node.registration.unlink()
-    record("the kubelet refuses the plugin", node.expect("refused", "refused"))
+    record("the kubelet refuses the driver", node.expect("refused", "refused"))
     node.refuse.unlink()
     record("the kubelet accepts it again", node.expect("registered", "registered"))
 

@@ -19,10 +19,11 @@ from harness.processes import cargo, go, pinned
 TEXT = """\
 ## In-tree volumes
 
-Generated volumes and StorageClasses of AWS EBS, GCE PD and Azure Disk, many of them invalid, translated by our controllers
-and by Kubernetes ({}). Only we refuse an empty volume ID or disk name, a partition
-number beyond 32 bits, an `aws://` ID with characters that no zone or volume has, and a class with both `zone` and `zones`,
-of which the library picks one at random.
+This test translates generated AWS EBS, GCE PD and Azure Disk objects with our controllers and with
+{version}. Both return the same result for {same:,} inputs, and both reject {both:,} inputs.
+
+Only our controllers reject the remaining {ours:,} inputs. These have an empty volume ID or disk name, a partition number
+beyond 32 bits, invalid characters in an `aws://` ID, or both `zone` and `zones`.
 """
 SAME, BOTH_REFUSE, WE_REFUSE = OUTCOMES = ["same result", "both refuse", "only we refuse"]
 
@@ -92,8 +93,9 @@ def test_translate_in_tree_volumes(translation, judge, page):
         as_expected = ours == theirs if outcome == SAME else "Err" in ours
         assert as_expected, f"{call} of {driver}: expected: {outcome}\ninput: {given}\nours: {ours}\ntheirs: {theirs}"
         counts[call][outcome] += 1
-    rows = [[f"`{call}`", *(str(count[outcome]) for outcome in OUTCOMES)] for call, count in counts.items()]
-    page.add(TEXT.format(pinned("k8s.io/csi-translation-lib", "translation")), ["function", *OUTCOMES], *rows)
+    same, both, ours = (sum(count[outcome] for count in counts.values()) for outcome in OUTCOMES)
+    version = pinned("k8s.io/csi-translation-lib", "translation")
+    page.add(TEXT.format(version=version, same=same, both=both, ours=ours), [])
 
 
 def ask(program: Path, requests: Sequence[object]) -> list[Any]:

@@ -10,9 +10,10 @@ import pytest
 from harness.processes import accepts, go, pinned, running, wait_for
 
 TEXT = """\
-## Plugins
+## Other drivers
 
-`csi-identity info` and `csi-identity verify` on plugins that were made with other libraries.
+`csi-identity info` and `explain` work with these drivers, which use other libraries. Rule CSI-ID-057 requires
+ValidateVolumeCapabilities.
 """
 
 
@@ -61,11 +62,11 @@ def test_ask_plugin(plugin, program, ours, folder, page):
     arguments = [*plugin.arguments, f"unix://{socket}"] if plugin.arguments else []
     with running(program, *arguments, env=os.environ | {"CSI_ENDPOINT": str(socket)}):
         wait_for("the plugin starts", lambda: accepts(socket))
-        info = json.loads(ask("info", 0))
+        assert {"name", "vendor_version"} <= json.loads(ask("info", 0)).keys()
         ask("explain", 0, 1)
         rules = json.loads(ask("verify", 0, 1))["rules"]
     failed = tuple(rule["id"] for rule in rules if rule["result"] == "failed" and rule["severity"] != "ADVICE")
     assert failed == plugin.broken_rules
     module = pinned(plugin.package, f"plugins/{plugin.name}")
     result = f"fails {', '.join(failed)}" if failed else "passes"
-    page.add(TEXT, ["plugin", "`info`", "`verify`"], [module, f"{info['name']} {info['vendor_version']}", result])
+    page.add(TEXT, ["driver", "`csi-identity verify`"], [module, result])

@@ -12,8 +12,7 @@ from local import clients
 SIDECARS = """\
 ## Sidecars
 
-Every Kubernetes sidecar first waits for the plugin with `ProbeForever` of csi-lib-utils
-({}). The gRPC clients above see the same answer.
+The upstream sidecars wait for the driver with `ProbeForever` from {}.
 """
 
 
@@ -76,4 +75,4 @@ def test_sidecar_reacts_to_state(sidecars, state, socket, page):
         reaction = "waits"
     assert reaction == state.reaction
     text = SIDECARS.format(pinned("github.com/kubernetes-csi/csi-lib-utils/rpc"))
-    page.add(text, ["plugin", "answer to Probe", "sidecar"], [state.name, f"`{state.shown}`", reaction])
+    page.add(text, ["driver", "Probe returns", "sidecar"], [state.name, f"`{state.shown}`", reaction])

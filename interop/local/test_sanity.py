@@ -11,12 +11,14 @@ from local.sanity import PACKAGE, sanity
 SANITY = """\
 ## csi-sanity
 
-The community's test suite ({}) on `csi-identity serve`, which has no volumes.
+`csi-identity serve` passes the {passed} tests of {version} that cover the Identity service, NodeGetInfo and
+NodeGetCapabilities.
 """
 DRIVER = """\
 ## csi-sanity with csi-driver-loop
 
-All tests, with volumes on loop devices.
+{passed} tests pass and none fail. The suite skips {skipped} tests of features that this driver does not offer:
+{features}. The Node service expands volumes and reports their health.
 """
 # What csi-sanity says of tests that it skips, and why that is right for volumes that stay on their node.
 SKIPPED = {
@@ -24,8 +26,8 @@ SKIPPED = {
     "expand": ("ControllerExpandVolume", "NodeExpandVolume does everything"),
     "modify": ("ControllerModifyVolume", "there is nothing to change"),
     "group": ("group snapshots", "the volumes of a node have no common state"),
-    "health": ("health of volumes in the Controller service", "the Node service reports it"),
-    "accessibility": ("topology of snapshots", "alpha; the ID of a snapshot names its node"),
+    "health": ("volume health in the Controller service", "the Node service reports it"),
+    "accessibility": ("snapshot topology", "alpha; the ID of a snapshot names its node"),
 }
 
 pytestmark = pytest.mark.needs("go version")
@@ -48,8 +50,7 @@ def test_sanity_of_serve(program, ours, folder, page):
         output = sanity(program, socket, "--ginkgo.focus=Identity Service|NodeGetInfo|NodeGetCapabilities")
     passed = re.search(r"(\d+) Passed.* 0 Failed", output)
     assert passed, output
-    row = ["Identity, NodeGetInfo, NodeGetCapabilities", passed[1]]
-    page.add(SANITY.format(pinned(PACKAGE)), ["tests", "passed"], row)
+    page.add(SANITY.format(passed=passed[1], version=pinned(PACKAGE)), [])
 
 
 @pytest.mark.needs("test $(id -u) = 0", "mkfs.xfs -V")
@@ -70,5 +71,6 @@ def test_sanity_of_loop_driver(program, driver, folder, page):
             known = [skipped for word, skipped in SKIPPED.items() if word in message]
             assert known, f"csi-sanity skips {test['LeafNodeText']}: {message}"
             counts[known[0]] = counts.get(known[0], 0) + 1
-    rows = [[what, str(count), f"skipped: {why}" if why else "pass"] for (what, why), count in counts.items()]
-    page.add(DRIVER, ["tests", "number", "result"], *rows)
+    passed = counts.pop(("all others", ""))
+    features = ", ".join(feature[0] for feature in SKIPPED.values() if feature in counts)
+    page.add(DRIVER.format(passed=passed, skipped=sum(counts.values()), features=features), [])

@@ -35,7 +35,12 @@ NUMBERS = itertools.count(1)
 def version(request):
     with control_plane(request.param):
         assert get("/version")["minor"].rstrip("+") == str(minor(request.param))
-        roles = [block for block in blocks(ROOT / "docs/status.md", "yaml") if "kind: ClusterRole" in block]
+        roles = [
+            block
+            for page in ("status", "node-readiness")
+            for block in blocks(ROOT / f"docs/{page}.md", "yaml")
+            if "kind: ClusterRole" in block
+        ]
         for role in [*roles, Path(__file__).with_name("controllers.yaml").read_text()]:
             create(f"{RBAC}/clusterroles", role)
         for role, user in {
@@ -114,7 +119,7 @@ def driver(version):
         driver = Driver(version, stack)
         yield driver
     print(driver.log())
-    assert not re.findall(".*(?:is forbidden|the object is gone|panicked).*", driver.log())
+    assert not re.findall(".*(?:is forbidden|the object was deleted|panicked).*", driver.log())
 
 
 def named(name, **fields):

@@ -1,4 +1,8 @@
-"""Records what a side has done, without what differs between any two runs: names, UIDs, versions and times."""
+"""Records what a side has done, without what differs between any two runs: names, UIDs, versions and times.
+
+Requests are compared in every field, including secrets, and identical requests count once. Objects are compared
+without `managedFields` and `generation`. Events are compared by type and reason, without their messages.
+"""
 
 import json
 import re

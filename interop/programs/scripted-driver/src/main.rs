@@ -17,7 +17,7 @@ use std::{env, fs, io};
 
 use anyhow::Context;
 use clap::Parser;
-use csi_controllers::{Local, Reach, Shared};
+use csi_controllers::{Local, Shared, VolumeScope};
 use csi_identity::Plugin;
 use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
@@ -32,7 +32,7 @@ const LARGEST_VOLUME: u64 = 10 << 30;
 const TOPOLOGY_KEY: &str = "topology.scripted.example.org/node";
 
 #[derive(Parser)]
-struct Args<R: Reach> {
+struct Args<R: VolumeScope> {
     #[command(flatten)]
     csi: csi_controllers::Args<R>,
     #[arg(long, default_value = "scripted.example.org")]
@@ -63,7 +63,7 @@ async fn main() -> anyhow::Result<()> {
     }
 }
 
-async fn serve(args: Args<impl Reach>) -> anyhow::Result<()> {
+async fn serve(args: Args<impl VolumeScope>) -> anyhow::Result<()> {
     for folder in ["volumes", "unfinished", "attached", "snapshots"] {
         fs::create_dir_all(args.dir.join(folder))?;
     }
