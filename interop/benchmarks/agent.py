@@ -48,8 +48,8 @@ per second, reconnect for each request, and wait 3 s for a dead driver. The agen
 The `csi-identity` binary is {size:.1f} MB. GetPluginInfo takes {latencies[1]:.1f} µs on `csi-identity serve`, and {latencies[0]:.1f} µs on a
 plain tonic server with Cargo's default release settings.
 
-The figures are medians of {rounds} alternating rounds ({starts} for registration) on {machine}, with a prior load
-average of {load:.1f}. The command needs Rust's musl target, `musl-gcc`, Go and Python.
+The figures are medians of {rounds} alternating rounds ({starts} for registration) on {machine}. Before the run, the load
+average was {load:.1f}. The command needs Rust's musl target, `musl-gcc`, Go and Python.
 """
 
 # Starts the sidecars or the agent, given the plugin's socket, the folder of the registry and the address for /healthz
@@ -176,8 +176,8 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
         ["idle heap and stacks (`RssAnon`)", *(f"{it.rest_anonymous_mb:.1f} MB" for it in lives)],
         [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
         [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
-        ["registration socket ready, after startup", *medians(early)],
-        ["registration socket ready, after a late driver starts", *medians(late)],
+        ["time from startup until the registration socket is ready", *medians(early)],
+        ["time from a delayed driver start until that socket is ready", *medians(late)],
         ["`/healthz` requests per second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
         ["`/healthz` requests per second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
         ["time until `/healthz` reports a killed driver", *(f"{it.death_ms:,.0f} ms" for it in lives)],

@@ -27,7 +27,7 @@ CROWDS = {"silent": b"", "idle after one request": b"GET /none HTTP/1.1\r\nhost:
 PAGE = """\
 ## Checks and the health port
 
-`interop/bench --checks` measures only the static agent, with one check of two addresses every 100 ms.
+`interop/bench --checks` measures only the statically linked agent. The agent runs one check, which tests two addresses every 100 ms.
 
 | | measured | limit |
 | --- | --- | --- |

@@ -35,7 +35,7 @@ PAGE = """\
 | | local-path-provisioner | csi-driver-loop |
 | --- | --- | --- |
 {rows}
-Runs alternate, and times include the scheduler. Both sides have 100 workers and unlimited API requests, although
+The two drivers run in turn, and the times include pod scheduling. Both sides have 100 workers and unlimited API requests, although
 local-path-provisioner defaults to 4 workers and 5 requests per second. Its helper pods are not included in its memory.
 
 The command also runs `fio` in a volume and in a directory on the same disk. These are medians of {rounds} runs with direct I/O:

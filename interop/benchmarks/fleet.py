@@ -33,11 +33,11 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 | | {sizes} | {large:,} nodes (estimate) |
 | --- | --- | --- | --- |
 {rows}
-The figures are means over {rounds} PVCs and over {minutes} idle minutes without a resync. Each PVC causes two more requests that
-update the capacity, and every node receives every PVC change.
+The figures are means over {rounds} PVCs and over {minutes} idle minutes without a resync. The table omits two requests per PVC that
+update the capacity. Every node also receives every PVC change.
 
 The last column is extrapolated. Above 300 nodes, it assumes that you raise `--node-deployment-max-delay` to 200 ms per
-node. Otherwise, several nodes can compete for one PVC, with two requests each.
+node. Otherwise, several nodes can compete for one PVC, and each of them sends two requests.
 """
 
 

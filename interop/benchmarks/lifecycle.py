@@ -19,13 +19,13 @@ PAGE = """\
 ## {count:,} volumes from creation to deletion
 
 `interop/cluster/run lifecycle` compares our controllers with {versions}.
-Each cell shows upstream / ours, as means of two runs.
+Each cell shows the upstream value, then our value. Each value is the mean of two runs.
 
 | step | seconds | API requests | CPU seconds | peak memory (`VmHWM`), MB |
 | --- | --- | --- | --- | --- |
 {rows}
-Time runs from the first driver call to the last saved result. Requests and CPU seconds include startup. The delete step
-sums the provisioner and the attacher. Both sides have {workers} workers and unlimited API requests, and drop events under
+Time is measured from the first driver call until the API server has the last result. Requests and CPU seconds include startup. The delete row
+is the total for the provisioner and the attacher. Both sides have {workers} workers and unlimited API requests. Both drop Kubernetes events under
 load. They share {cores} cores with only the API server, etcd and a driver that responds immediately.
 """
 

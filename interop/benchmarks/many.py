@@ -36,7 +36,7 @@ PAGE = """\
 | --- | --- | --- |
 {rows}
 Times are medians from {rounds} alternating runs, and include the scheduler, controller manager and kubelet. Both sides use
-their defaults, except for `--strict-topology` and unlimited API requests. Memory is measured {pause} s after startup, with
+their defaults, except that `--strict-topology` is on and API requests have no rate limit. Memory is measured {pause} s after startup, with
 volumes that are bound but not attached.
 """
 

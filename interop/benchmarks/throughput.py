@@ -42,7 +42,7 @@ calls no driver.
 
 {sizes}
 
-Time runs from the first driver call to the last saved result. Requests and CPU seconds include startup. Both provisioners
+Time is measured from the first driver call until the API server has the last result. Requests and CPU seconds include startup. Both provisioners
 have {workers} workers and unlimited API requests, and drop events under load. They share {cores} cores with only the API
 server, etcd and a driver that responds immediately.
 """

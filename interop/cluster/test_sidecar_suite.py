@@ -14,11 +14,11 @@ RESULTS = RUN / "sidecar-suite"
 PAGE = """\
 ## Kubernetes' tests of the sidecars
 
-`interop/cluster/run sidecar-suite` runs the sidecar tests of {version}, with csi-identity in all six images and
-with unchanged flags and RBAC rules. An [extended mock driver](../interop/programs/hostpathplugin) replaces csi-driver-host-path.
+`interop/cluster/run sidecar-suite` runs the sidecar tests of {version}. csi-identity replaces all six sidecar images.
+The flags and RBAC rules are unchanged. An [extended mock driver](../interop/programs/hostpathplugin) replaces csi-driver-host-path.
 
 Serial, disruptive, SELinux and alpha tests are excluded. The csi-hostpath tests cover provisioning, snapshots, expansion,
-modification and ReadWriteOncePod, without raw block volumes, NTFS or populators.
+modification and ReadWriteOncePod. They do not cover raw block volumes, NTFS or volume populators.
 
 | tests | number | result |
 | --- | --- | --- |

@@ -40,7 +40,10 @@ SKIPPED = {
     "singleNodeVolume|RWX|ROX|topologies": ("volumes on several nodes", "a volume can only be used on its node"),
     "immediate": ("ephemeral volumes with immediate binding", "those of a pod could be on several nodes"),
     "performance test options": ("performance at scale", "the suite has no limits for other drivers"),
-    "ephemeral|[Bb]lock|not support snapshots": ("combinations that the suite lacks", "the suite does not have them"),
+    "ephemeral|[Bb]lock|not support snapshots": (
+        "combinations not tested by the suite",
+        "the suite does not have them",
+    ),
 }
 # Names of tests that are known to fail, and why
 FAILING = {

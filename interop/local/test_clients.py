@@ -10,8 +10,8 @@ INFO = "/csi.v1.Identity/GetPluginInfo"
 DIALLING = """\
 ## gRPC clients
 
-Many clients send the socket's path as the HTTP/2 `:authority`, including the kubelet when it registers a driver. A plain
-tonic server rejects such requests. **csi-identity accepts every form below**, in 1,000 calls each to the CSI socket and
+Many clients send the socket's path in the HTTP/2 header `:authority`. The kubelet does so when it registers a driver. A plain
+server built with tonic, the Rust gRPC library, rejects such requests. **csi-identity accepts every value below.** Each value is tested with 1,000 calls to the CSI socket, and again with
 the registration socket.
 """
 HEADER = ["client", "`:authority`", "plain tonic"]

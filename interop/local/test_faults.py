@@ -22,9 +22,9 @@ PAGE = """\
 ## Disks that fail
 
 This test stages an ext4 volume during a failure, with `csi-node` and with `FormatAndMount` from {version}.
-`csi-node` also gets the disk's serial number and a record of whether it is blank, while mount-utils leaves such checks to
-each driver. The data stays intact unless the table says otherwise. In the third case, an empty device takes the place
-of the real one, so formatting does not reach the data.
+`csi-node` also gets the disk's serial number and a record of whether it is blank. mount-utils leaves such checks to
+each driver. The data stays intact unless the table says otherwise. In the third row, an empty device replaces
+the real device, so only the empty device is formatted.
 """
 INTACT = "the data is intact"
 

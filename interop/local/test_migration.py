@@ -19,7 +19,7 @@ from harness.processes import cargo, go, pinned
 TEXT = """\
 ## In-tree volumes
 
-This test translates generated AWS EBS, GCE PD and Azure Disk objects with our controllers and with
+This test generates in-tree objects for AWS EBS, GCE PD and Azure Disk. It translates them to CSI with our controllers and with
 {version}. Both return the same result for {same:,} inputs, and both reject {both:,} inputs.
 
 Only our controllers reject the remaining {ours:,} inputs. These have an empty volume ID or disk name, a partition number

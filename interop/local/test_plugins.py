@@ -12,7 +12,7 @@ from harness.processes import accepts, go, pinned, running, wait_for
 TEXT = """\
 ## Other drivers
 
-`csi-identity info` and `explain` work with these drivers, which use other libraries. Rule CSI-ID-057 requires
+`csi-identity info` and `csi-identity explain` work with these drivers, which use other libraries. Rule CSI-ID-057 requires a driver to implement
 ValidateVolumeCapabilities.
 """
 

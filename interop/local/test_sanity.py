@@ -18,7 +18,7 @@ DRIVER = """\
 ## csi-sanity with csi-driver-loop
 
 {passed} tests pass and none fail. The suite skips {skipped} tests of features that this driver does not offer:
-{features}. The Node service expands volumes and reports their health.
+{features}. In this driver, the Node service handles expansion and volume health instead.
 """
 # What csi-sanity says of tests that it skips, and why that is right for volumes that stay on their node.
 SKIPPED = {
