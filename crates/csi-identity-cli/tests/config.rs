@@ -77,7 +77,7 @@ fn what_could_be_misread_is_refused() {
         (
             "node: {node_id: $NO_SUCH_NAME}",
             "line 2 column 17",
-            "the environment has no NO_SUCH_NAME",
+            "the environment variable NO_SUCH_NAME is not set",
         ),
         ("node:\n  node_id:", "line 3 column 10", "expected the name of the node"),
         ("socket:\n  allow_uids:", "line 3 column 13", "expected a list"),

@@ -185,7 +185,8 @@ fn the_driver_is_not_there() {
     machine.expect("", "No CSI driver runs on this node.");
     let _driver = machine.driver(ROOT);
     machine.expect("efs.csi.aws.com", "efs.csi.aws.com does not run on this node.");
-    machine.expect("disk.amce.io", "This node has no driver disk.amce.io, but disk.acme.io.");
+    machine
+        .expect("disk.amce.io", "This node has no driver disk.amce.io, but it has disk.acme.io.");
 }
 
 #[test]
@@ -194,7 +195,7 @@ fn the_kubelet_is_sent_to_a_path_of_the_container() {
     let _driver = machine.driver_at(ROOT, "/csi/csi.sock");
     let output = machine.doctor("");
     let expected = format!("Set --kubelet-registration-path to {ROOT}/plugins/{NAME}/csi.sock.");
-    output.expect(1, &["\"/csi/csi.sock\" for disk.acme.io, which does not exist", &expected]);
+    output.expect(1, &["\"/csi/csi.sock\", which does not exist", &expected]);
 }
 
 #[test]

@@ -98,7 +98,7 @@ fn the_timeout_counts_for_a_login() {
     let output = Home::new(&listen().0, plugin("exec /bin/sleep 600"))
         .start("status --timeout 100ms", &[])
         .wait();
-    output.expect(2, &["login plugin /bin/sh: no answer within 100ms"]);
+    output.expect(2, &["login plugin /bin/sh: no response within 100ms"]);
 }
 
 #[test]

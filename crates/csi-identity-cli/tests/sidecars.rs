@@ -141,7 +141,7 @@ fn the_log_of_a_controller_names_what_is_not_obeyed() {
     let flags =
         "--master=http://cluster.invalid --logtostderr --worker-threads=many --feature-gates=A=1";
     let attacher = start("csi-attacher", &format!("--csi-address={} {flags}", node.socket()));
-    wait_for(|| attacher.stderr().contains("controllers wait for the plugin"));
+    wait_for(|| attacher.stderr().contains("controllers wait for the driver"));
     for text in ["--logtostderr", "--worker-threads", "gate A=1", "without --leader-election"] {
         assert_eq!(attacher.stderr().matches(text).count(), 1, "{}", attacher.stderr());
     }

@@ -327,7 +327,7 @@ mod tests {
     fn callers_react_to_faults() {
         let cases: &[(_, fn(&mut Observation), _, _)] = &[
             ("node-driver-registrar", slow_info, Exits, "takes 2.0s"),
-            ("node-driver-registrar", |it| node_id(it, 257), Exits, "the kubelet refuses it"),
+            ("node-driver-registrar", |it| node_id(it, 257), Exits, "refuses the driver"),
             ("kubelet", |it| node_id(it, 257), Fails, "invalid node ID"),
             ("kubelet", no_node, NotNeeded, "no Node service"),
             ("livenessprobe", no_array, Restarts, "FAILED_PRECONDITION: no array"),

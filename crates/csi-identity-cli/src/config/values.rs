@@ -143,7 +143,7 @@ mod tests {
         ] {
             assert_eq!(example(text).unwrap(), expected);
         }
-        assert_eq!(example("$NODES").unwrap_err(), "the environment has no NODES");
+        assert_eq!(example("$NODES").unwrap_err(), "the environment variable NODES is not set");
         assert_eq!(example("${NODE").unwrap_err(), "\"${NODE\" has no '}'");
     }
 
