@@ -1,4 +1,4 @@
-"""`verify --volumes` finds each fault of a faulty driver, and none in our drivers.
+"""`verify --volumes` finds each bug of a faulty driver, and none in our drivers.
 
 These tests need root. They also check that Ctrl-C leaves nothing behind. `ROUNDS=10` repeats each test.
 """
@@ -13,43 +13,76 @@ import time
 import pytest
 
 from harness.build import tutorial_driver
-from harness.processes import accepts, cargo, running, wait_for
+from harness.processes import cargo
+from local.volume_runs import QUICK, faulty, files, results, verify
 
-# The rule that finds each fault, and words of its finding
+# The rule that finds each bug, and words of its finding
 FAULTS = {
     "unstage-loses-data": (200, "4 are missing"),
     "one-directory-for-all": (201, "files of the first"),
-    "leaves-target": (202, "the target is left"),
+    "leaves-target": (202, "the target path still exists"),
     "ignores-readonly": (203, "a write succeeds"),
     "ignores-options": (204, "accepted and ignored"),
     "reader-makes-all-read-only": (205, "Read-only file system"),
     "accepts-second-pod": (206, "second target"),
-    "does-not-grow": (207, "no new room"),
+    "does-not-grow": (207, "no free space"),
     "leaves-inline-mount": (208, "leaves a mount"),
+    "does-not-delete": (209, "ListVolumes still finds it after 3s"),
     "lists-no-volume": (210, "does not have"),
     "lists-no-snapshot": (211, "does not show"),
     "has-no-capacity": (212, "reports 0 bytes"),
     "stats-of-the-disk": (213, "a total of 1099511627776"),
     "health-fails": (214, "INTERNAL"),
     "logs-secrets": (215, "in the log"),
+    "does-not-detach": (216, "still has the node"),
+    "detaches-from-any-node": (217, "not attached"),
     "no-content-source": (220, "no content_source"),
     "loses-owners": (221, "had owner 999:998, and has 0:0"),
     "loses-times": (222, "had time 1000000000"),
-    "copy-keeps-size": (223, "no more room"),
+    "copy-keeps-size": (223, "no more free space"),
     "deletes-snapshots-too": (224, "after DeleteVolume of its source"),
+    "does-not-delete-snapshots": (225, "ListSnapshots still finds it"),
     "mounts-again": (230, "add 1 mounts"),
-    "delete-fails-the-second-time": (231, "repeated: DeleteVolume"),
+    "delete-fails-the-second-time": (231, "on a retry: DeleteVolume"),
     "copies-again": (232, "what a pod has written"),
     "snapshots-again": (233, "second CreateSnapshot"),
     "no-lock-to-create": (234, "IDs"),
     "no-lock-to-mount": (235, "mount"),  # What is left differs from run to run.
+    "shares-a-path-to-stage": (236, "three volumes"),
     "ok-while-copying": (240, "are missing"),
     "done-before-copy": (241, "are missing"),
     "trusts-its-notes": (242, "leaves a mount"),
-    "data-in-home": (243, "new container"),
+    "data-in-home": (243, "without $HOME/"),
     "staged-once-for-ever": (244, "are missing"),
+    "leaks-anonymous-volumes": (250, "in ListVolumes"),
 }
-QUICK = ["--volume-size=32", "--retry-for=100ms", "--inline"]
+MORE_FAULTS = {"block-is-a-directory": 200, "lists-no-node": 210, "one-writer": 205, "copies-are-empty": 220}
+# What these drivers leave behind has to be in the report.
+LEAKING = {"does-not-delete", "does-not-delete-snapshots", "leaks-anonymous-volumes"}
+
+# For each row that can be proved: a driver that only pretends to have the capability, and the rules that prove it
+PRETENDERS = {
+    "Plugin ONLINE expansion": ("expands-only-offline", 207),
+    "Controller CREATE_DELETE_VOLUME": ("deletes-on-second-call", 209),
+    "Controller PUBLISH_UNPUBLISH_VOLUME": ("attach-does-nothing", 216),
+    "Controller LIST_VOLUMES": ("lists-no-volume", 210),
+    "Controller GET_CAPACITY": ("constant-capacity", 212),
+    "Controller CREATE_DELETE_SNAPSHOT": ("copies-are-empty", 220, 225),
+    "Controller LIST_SNAPSHOTS": ("lists-no-snapshot", 211),
+    "Controller CLONE_VOLUME": ("copies-are-empty", 220, 225),
+    "Controller EXPAND_VOLUME": ("does-not-grow", 207),
+    "Controller LIST_VOLUMES_PUBLISHED_NODES": ("lists-every-node", 210),
+    "Controller GET_VOLUME": ("finds-any-volume", 210),
+    "Controller SINGLE_NODE_MULTI_WRITER": ("one-writer", 205),
+    "Controller GET_SNAPSHOT": ("finds-any-snapshot", 211),
+    "Node STAGE_UNSTAGE_VOLUME": ("stage-does-nothing", 200),
+    "Node GET_VOLUME_STATS": ("constant-stats", 213),
+    "Node EXPAND_VOLUME": ("grows-in-controller", 207),
+    "Node SINGLE_NODE_MULTI_WRITER": ("one-writer", 205),
+    "raw block volumes": ("block-is-a-directory", 200),
+    "inline volumes": ("inline-is-empty", 208),
+    "mount options": ("options-fail", 204),
+}
 # `ROUNDS=10` for the races, and `ROUNDS=20` for Ctrl-C
 ROUNDS = range(int(os.environ.get("ROUNDS", "1")))
 
@@ -67,20 +100,6 @@ def tutorial():
     return tutorial_driver("images")
 
 
-def verify(ours, command, *flags):
-    """Returns the exit code, the report, and what was seen by each rule that has failed."""
-    where = [f"--command={command}"] if command else []
-    arguments = [ours, "verify", "--volumes", "--format=json", *where, *flags]
-    ended = subprocess.run(arguments, stdout=subprocess.PIPE, check=False)
-    report = json.loads(ended.stdout)
-    return ended.returncode, report, {it["id"]: it["seen"] for it in report["rules"] if it["result"] == "failed"}
-
-
-def faulty(programs, folder, fault):
-    (folder / "data").mkdir(exist_ok=True)
-    return f"{programs}/faulty-driver --node-id=node-1 --dir={folder}/data --fault={fault}"
-
-
 def loop_driver(programs, folder):
     return f"{programs}/csi-driver-loop --node-id=node-1 --data-dir={folder}/data --keep-free=0"
 
@@ -93,58 +112,60 @@ def storage_class(folder, driver, fs_type):
     return f"--class={folder}/class.json"
 
 
-def results(report):
-    return {it["name"]: it["result"] for it in report["capabilities"]}
-
-
-def files(folder):
-    return [path for path in folder.rglob("*") if path.is_file() and path.name not in ("disk-id", "generation")]
+def unproved(report):
+    """The rows that a rule could have proved."""
+    return [name for name, result in results(report).items() if result != "proved" and name in PRETENDERS]
 
 
 def test_each_rule_has_a_fault(ours):
-    rules = subprocess.check_output([ours, "verify", "--list"], text=True).split("with --volumes")[1].split()
-    assert [word for word in rules if word.startswith("CSI-ID-")] == [f"CSI-ID-{rule}" for rule, _ in FAULTS.values()]
+    rules = subprocess.check_output([ours, "verify", "--list"], text=True).split()
+    rules = [word for word in rules if word.startswith("CSI-ID-2")]
+    assert rules == [f"CSI-ID-{rule}" for rule, _ in FAULTS.values()]
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_fault_is_found_by_its_rule_alone(ours, programs, folder, fault):
     rule, words = f"CSI-ID-{FAULTS[fault][0]}", FAULTS[fault][1]
     for _ in ROUNDS:
+        before = set(folder.glob("data/[!.]*"))
         code, report, failed = verify(ours, faulty(programs, folder, fault), f"--only={rule}", "--strict", *QUICK)
         assert (code, list(failed)) == (1, [rule]) and words in failed[rule], report
-        assert not report["left"] and not files(folder / "data")
+        left = sorted(path.name for path in set(folder.glob("data/[!.]*")) - before)
+        assert sorted(line.split()[1] for line in report["left"]) == left and bool(left) == (fault in LEAKING)
 
 
-def test_without_a_fault_each_capability_is_proved(ours, programs, folder):
-    code, report, failed = verify(ours, faulty(programs, folder, "none"), *QUICK)
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [*FAULTS, *MORE_FAULTS])
+def test_one_bug_gives_one_finding_in_a_full_run(ours, programs, folder, fault):
+    _, _, failed = verify(ours, faulty(programs, folder, fault), *QUICK)
+    expected = [MORE_FAULTS.get(fault) or FAULTS[fault][0]]
+    # It has no locks, and it marks a copy as complete too early.
+    expected += [241] if fault == "ok-while-copying" else []
+    assert [rule for rule in failed if rule >= "CSI-ID-200"] == [f"CSI-ID-{rule}" for rule in expected], failed
+
+
+def test_without_a_fault_each_row_with_a_pretender_is_proved(ours, programs, folder):
+    announced = folder / "stderr"
+    with announced.open("w") as stderr:
+        command = faulty(programs, folder, "none")
+        code, report, failed = verify(ours, command, *QUICK, f"--log={folder}/log", stderr=stderr)
     assert code == 0 and not [rule for rule in failed if rule >= "CSI-ID-200"], failed
-    assert set(results(report).values()) == {"proved"} and len(results(report)) == 16
+    others = {row["name"]: row["seen"] for row in report["capabilities"] if row["result"] != "proved"}
+    assert set(results(report)) - set(others) == set(PRETENDERS), others
+    assert others["Controller MODIFY_VOLUME"] == "verify has no rule for it"
+    assert "cannot break the storage" in others["Node GET_VOLUME_HEALTH"]
+    estimate = int(announced.read_text().split("about ")[1].split()[0])
+    created = {line for line in (folder / "log").read_text().splitlines() if line.startswith("creating ")}
+    assert 0.8 < estimate / len(created) < 1.25
 
 
-def test_what_cannot_be_deleted_is_listed_without_secrets(ours, programs, folder):
-    (folder / "secrets.yaml").write_text("password: exit status\n")
-    flags = ["--only=CSI-ID-241", f"--secrets={folder}/secrets.yaml", *QUICK]
-    code, report, failed = verify(ours, faulty(programs, folder, "cannot-delete"), *flags)
-    assert (code, list(failed)) == (1, ["CSI-ID-200"]) and "sh: ***: 1" in failed["CSI-ID-200"]
-    assert report["left"] == [f"volume {volume.name}" for volume in (folder / "data").iterdir()]
-
-
-def test_a_volume_with_foreign_files_is_left_alone(ours, programs, folder):
-    (folder / "data/all/data").mkdir(parents=True)
-    (folder / "data/all/data/database").write_text("theirs")
-    code, report, _ = verify(ours, faulty(programs, folder, "one-directory-for-all"), "--only=CSI-ID-241", *QUICK)
-    assert (code, report["left"]) == (1, ["volume all"])
-    assert [file.name for file in files(folder / "data/all/data")] == ["database"]
-
-
-def test_a_running_driver_is_not_killed(ours, programs, folder):
-    socket = folder / "csi.sock"
-    with running(*faulty(programs, folder, "none").split(), f"--endpoint={socket}") as driver:
-        wait_for("the driver starts", lambda: accepts(socket))
-        rules = "--only=CSI-ID-220,CSI-ID-241,CSI-ID-242,CSI-ID-243,CSI-ID-244"
-        code, report, _ = verify(ours, None, f"--endpoint={socket}", rules, *QUICK)
-        assert code == 0 and driver.poll() is None
-    assert [it["seen"] for it in report["rules"]] == [None, *["needs --command, to kill the plugin"] * 4]
+@pytest.mark.parametrize("pretender", dict.fromkeys(PRETENDERS.values()), ids=lambda pretender: pretender[0])
+def test_a_pretended_capability_is_not_proved(ours, programs, folder, pretender):
+    fault, *rules = pretender
+    only = ",".join(f"CSI-ID-{rule}" for rule in rules)
+    _, report, _ = verify(ours, faulty(programs, folder, fault), f"--only={only}", *QUICK)
+    rows = [row for row in report["capabilities"] if PRETENDERS.get(row["name"]) == pretender]
+    assert rows and all(row["result"] != "proved" and "not selected" not in row["seen"] for row in rows), rows
 
 
 @pytest.mark.needs("mkfs.xfs -V")
@@ -153,7 +174,7 @@ def test_loop_driver_has_no_finding(ours, programs, folder, fs_type):
     for _ in ROUNDS:
         flags = [storage_class(folder, "loop.csi.internal", fs_type), "--strict"]
         code, report, failed = verify(ours, loop_driver(programs, folder), *flags)
-        assert code == 0 and set(results(report).values()) == {"proved"}, (failed, results(report))
+        assert code == 0 and not unproved(report), (failed, report["capabilities"])
         assert not files(folder / "data")
         print(f"{report['seconds']:.0f} s")
 
@@ -163,8 +184,7 @@ def test_loop_driver_has_no_finding(ours, programs, folder, fs_type):
 def test_driver_of_the_tutorial_has_no_finding(ours, tutorial, folder):
     for _ in ROUNDS:
         code, report, failed = verify(ours, f"{tutorial} --node-id=node-1 --data-dir={folder}/data", "--strict")
-        open_ones = [name for name, result in results(report).items() if result != "proved"]
-        assert (code, open_ones) == (0, ["raw block volumes"]), failed
+        assert (code, unproved(report)) == (0, ["raw block volumes"]), failed
 
 
 def test_driver_that_attaches_has_no_finding(ours, programs, folder):
@@ -192,5 +212,5 @@ def test_nothing_is_left_after_ctrl_c(ours, programs, folder):
             time.sleep(moments.uniform(0, 2))
             os.killpg(check.pid, signal.SIGINT)
             report, _ = check.communicate(timeout=60)
-        assert check.returncode == 130 and "stopped before its end" in report and "Could not" not in report, report
+        assert check.returncode == 130 and "stopped before its end" in report and "Left in" not in report, report
         assert not files(folder / "data") and not list(folder.glob("csi-verify-*"))

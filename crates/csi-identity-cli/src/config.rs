@@ -3,7 +3,7 @@
 mod checks;
 mod file;
 mod reload;
-mod text;
+pub(crate) mod text;
 mod values;
 
 use std::collections::BTreeMap;

@@ -1,78 +1,88 @@
 //! `csi-identity verify`
 
+mod manifests;
+mod reports;
+mod selection;
 mod volumes;
 
-use std::fmt::Display;
-use std::fs;
-use std::io::{ErrorKind, Write, stderr};
+use std::io::{self, ErrorKind, Write, stderr};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use csi_identity::{Endpoint, parse_duration};
-use csi_testkit::verify::volumes::{self as with_volumes, verify_volumes_until};
-use csi_testkit::verify::{Problem, Profile, RULES, Rule, rules_as_markdown, rules_as_text};
-use csi_testkit::{ObserveOptions, Report, observe};
-use tokio::signal::unix::{SignalKind, signal};
+use csi_testkit::verify::manifests::{self as with_manifests, Manifests};
+use csi_testkit::verify::volumes::{self as with_volumes, Run};
+use csi_testkit::verify::{
+    Incomplete, Notes, Problem, Profile, Verdict, rules_as_markdown, rules_as_text,
+};
+use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, observe_with};
+use tokio::net::UnixStream;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use self::reports::{Format, Output, Reports, Results};
+use self::selection::Selection;
 use self::volumes::Volumes;
-use crate::output::{for_terminal, write_json};
 
-const INTERRUPTED: u8 = 130;
-
-/// Check a plugin against the rules of CSI and its callers
+/// Check a driver or its manifests against the rules of CSI and Kubernetes
 ///
-/// A rule is a MUST if the specification says so, BREAKS if it causes trouble with callers, or ADVICE.
-/// It takes several hundred calls and about a second. None of the calls changes data,
-/// unless you add --volumes.
+/// A rule is a MUST if the specification demands it, BREAKS if a caller of the driver needs it, and
+/// otherwise ADVICE. The check makes several hundred calls and takes about a second. It changes no
+/// data unless you add --volumes.
+///
+/// The exit code is 0 if the driver passed, 1 if it failed, 2 if it could not be checked, and 130 if
+/// the run was stopped.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   csi-identity verify -e unix:///run/csi/csi.sock
   csi-identity verify --command './my-driver --node-id n1' -o text -o junit=report.xml
-  csi-identity verify --command './my-driver --node-id n1' --volumes --class storageclass.yaml")]
+  csi-identity verify --command './my-driver --node-id n1' --volumes --class storageclass.yaml
+  helm template ./chart | csi-identity verify --manifests -")]
 pub(crate) struct Verify {
-    /// Socket of the plugin, such as unix:///run/csi/csi.sock
-    #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present_any = ["command", "list"])]
+    /// Call the driver at this socket, such as unix:///run/csi/csi.sock
+    #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present_any = ["command", "list", "manifests"])]
     endpoint: Option<Endpoint>,
-    /// Socket with the Controller service, which may be the same
+    /// Call the Controller service at this socket
     ///
-    /// All instances of a plugin declare the same services. A missing one can only be found if all
-    /// sockets are known.
+    /// All instances of a driver declare the same services, so a missing service can be found only
+    /// if all sockets are known. --command gets this socket in CSI_CONTROLLER_ENDPOINT.
     #[arg(long, value_name = "ENDPOINT")]
     controller_endpoint: Option<Endpoint>,
-    /// All services of the plugin are on one socket, so that a declared one can be found missing
+    /// Expect all services on one socket, and report a declared service that is missing there
     #[arg(long, conflicts_with = "controller_endpoint")]
     one_socket: bool,
-    /// Start the plugin with this shell command, and check how it starts and stops too
+    /// Start the driver with this shell command, and also check how it starts and stops
     ///
-    /// CSI_ENDPOINT tells it where to listen: at --endpoint, or in a temporary directory.
+    /// The driver has to listen at CSI_ENDPOINT, which is --endpoint or a temporary socket. To start
+    /// two processes, join them with &.
     #[arg(long)]
     command: Option<String>,
-    /// Set of rules to apply
+    /// Wait this long for the driver to start [default: 1m with --command, otherwise no wait]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    start_timeout: Option<Duration>,
+    /// Write the output of --command to this file [default: a temporary file, kept unless the driver passes]
+    #[arg(long, value_name = "FILE", requires = "command")]
+    log: Option<PathBuf>,
+    /// Apply this set of rules
     #[arg(long, value_enum, default_value = "kubernetes")]
     profile: ProfileArg,
-    /// Check only these rules
-    #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = rule_id)]
-    only: Vec<&'static str>,
-    /// Leave out these rules
-    #[arg(long, value_name = "ID,...", value_delimiter = ',', value_parser = rule_id)]
-    skip: Vec<&'static str>,
+    #[command(flatten)]
+    selection: Selection,
     /// Also fail on ADVICE
     #[arg(long)]
     strict: bool,
-    /// Longest time to wait for an answer
+    /// Wait this long for each response
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Call the storage RPCs that the plugin declares, with empty requests
+    /// Call the storage RPCs that the driver declares, with empty requests
     ///
-    /// A good plugin refuses them. Use only with a test storage system.
+    /// A correct driver rejects them. Use this only with a storage system for tests.
     #[arg(long)]
     empty_requests: bool,
-    /// Format of the report: text, json, junit or markdown, with =FILE to write it to a file
+    /// Write the report as text, json, junit or markdown; add =FILE to write it to a file
     #[arg(
         short = 'o',
         long = "format",
@@ -86,6 +96,8 @@ pub(crate) struct Verify {
     list: bool,
     #[command(flatten)]
     volumes: Volumes,
+    #[command(flatten)]
+    manifests: manifests::Args,
 }
 
 /// See [`Profile`].
@@ -93,42 +105,201 @@ pub(crate) struct Verify {
 enum ProfileArg {
     /// The CSI specification
     Spec,
-    /// The same, and what Kubernetes needs
+    /// The specification, and what Kubernetes needs
     Kubernetes,
     /// The specification, and what Nomad needs
     Nomad,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum ReportFormat {
-    Text,
-    Json,
-    Junit,
-    Markdown,
+/// What the user's files say, and where the driver's output goes.
+struct Inputs {
+    manifests: Option<Manifests>,
+    volumes: Option<with_volumes::Options>,
+    launch: Launch,
 }
 
-/// A format, and the file for it if that is not standard output.
-#[derive(Clone, Debug)]
-struct Output(ReportFormat, Option<PathBuf>);
+/// The signals by which people and CI systems stop a job.
+struct Signals([Signal; 3]);
 
 impl Verify {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         if self.list {
-            for output in &self.formats {
-                let rules = match output.0 {
-                    ReportFormat::Text => rules_as_text(),
-                    ReportFormat::Markdown => rules_as_markdown(),
-                    _ => bail!("--list writes text or markdown"),
-                };
-                output.write(out, rules.as_bytes())?;
-            }
-            return Ok(ExitCode::SUCCESS);
+            return self.list_rules(out).map(|()| ExitCode::SUCCESS);
         }
-        let folder = tempfile::tempdir()?;
+        // An input may also be an output, so it is read first.
+        let inputs = self.inputs();
+        let mut reports = Reports::open(&self.formats, out)?;
+        let mut plain = Report {
+            plugin: "verify".into(),
+            rows: Vec::new(),
+            strict: self.strict,
+            took: Duration::ZERO,
+        };
+        let checked = match &inputs {
+            Ok(inputs) => self.check(inputs, &mut plain, &mut reports).await,
+            Err(error) => Err(anyhow::anyhow!("{error:#}")),
+        };
+        let has_rows = !plain.rows.is_empty();
+        let (mut results, error) = match checked {
+            Ok(results) => (results, None),
+            Err(error) => {
+                let reason = inputs
+                    .iter()
+                    .fold(format!("{error:#}"), |text, inputs| inputs.hide_secrets(&text));
+                (incomplete(plain, Incomplete::NotChecked(reason.clone())), Some(reason))
+            }
+        };
+        let verdict = results.verdict();
+        if verdict != Verdict::Passed {
+            results.notes().log =
+                inputs.iter().find_map(|inputs| inputs.launch.log.as_ref()?.keep());
+        }
+        if error.is_some() && !has_rows {
+            reports.write_files(&results);
+            if let Some(log) = &results.notes().log {
+                let _ = writeln!(stderr(), "the driver's log is in {}", log.display());
+            }
+        } else {
+            reports.write(|format| results.render(format))?;
+        }
+        match (error, verdict) {
+            (Some(reason), _) => bail!(reason),
+            (None, Verdict::Passed) => Ok(ExitCode::SUCCESS),
+            (None, Verdict::Failed) => Ok(ExitCode::from(1)),
+            (None, Verdict::Stopped) => Ok(ExitCode::from(130)),
+            (None, _) => Ok(ExitCode::from(2)),
+        }
+    }
+
+    fn list_rules(&self, out: &mut dyn Write) -> anyhow::Result<()> {
+        let is_readable =
+            |output: &Output| matches!(output.format, Format::Text | Format::Markdown);
+        ensure!(self.formats.iter().all(is_readable), "--list writes text or markdown");
+        let render =
+            |format| if format == Format::Text { rules_as_text() } else { rules_as_markdown() };
+        Reports::open(&self.formats, out)?.write(render)
+    }
+
+    fn has_driver(&self) -> bool {
+        self.endpoint.is_some() || self.command.is_some()
+    }
+
+    fn inputs(&self) -> anyhow::Result<Inputs> {
+        let manifests = self.manifests.read()?;
+        let mut volumes = self.volumes.options()?;
+        let calls_driver = volumes.is_some()
+            || self.controller_endpoint.is_some()
+            || self.start_timeout.is_some()
+            || self.one_socket
+            || self.empty_requests;
+        ensure!(
+            self.has_driver() || !calls_driver,
+            "the flags about a running driver need --endpoint or --command"
+        );
+        self.selection.check(self.has_driver(), volumes.is_some(), manifests.is_some())?;
+
+        let mut launch = Launch::default();
+        launch.timeout = self.start_timeout.unwrap_or(launch.timeout.max(self.timeout));
+        launch.is_isolated = volumes.is_some();
+        launch.log = match &self.log {
+            Some(path) => Some(
+                DriverLog::create(path)
+                    .with_context(|| format!("cannot write {}", path.display()))?,
+            ),
+            None => self.command.as_ref().map(|_| DriverLog::temporary()).transpose()?,
+        };
+        if let Some(options) = &mut volumes {
+            options.command = self.command.clone();
+            options.controller = self.controller_endpoint.clone();
+            options.launch = launch.clone();
+            options.profile = self.profile.into();
+            options.only = self.selection.only.clone();
+            options.skip = self.selection.skip.clone();
+        }
+        Ok(Inputs { manifests, volumes, launch })
+    }
+
+    /// The rules without volumes go to `plain`, so that a later error does not lose their results.
+    async fn check(
+        &self,
+        inputs: &Inputs,
+        plain: &mut Report,
+        reports: &mut Reports<'_>,
+    ) -> anyhow::Result<Results> {
+        if !self.has_driver() {
+            self.judge(None, inputs, plain)?;
+            return Ok(Results::Plain(plain.clone(), Notes::default()));
+        }
+        let directory = tempfile::tempdir()?;
         let endpoint = match &self.endpoint {
             Some(endpoint) => endpoint.clone(),
-            None => Endpoint::from_path(folder.path().join("csi.sock"))?,
+            None => Endpoint::from_path(directory.path().join("csi.sock"))?,
         };
+        plain.plugin = endpoint.path().display().to_string();
+        let mut signals = Signals::new()?;
+        let seen = tokio::select! {
+            seen = self.observe(&endpoint, inputs) => seen?,
+            // Dropping the observation stops the driver.
+            () = signals.next() => return Ok(incomplete(plain.clone(), Incomplete::Stopped)),
+        };
+        self.judge(seen.as_ref(), inputs, plain)?;
+        let Some(options) = inputs.volumes.clone() else {
+            return Ok(Results::Plain(plain.clone(), Notes::default()));
+        };
+        if let Some(reason) = seen.and_then(|seen| seen.plugin.unusable) {
+            let reason = format!("no volume could be tested: {}", inputs.hide_secrets(&reason));
+            return Ok(incomplete(plain.clone(), Incomplete::NotChecked(reason)));
+        }
+
+        let with_plain = |mut report: with_volumes::Report| {
+            report.rules.rows.extend(plain.rows.iter().cloned());
+            report.rules.rows.sort_by_key(|row| row.rule.id);
+            report.rules.strict = self.strict;
+            report.rules.took += plain.took;
+            Results::WithVolumes(report)
+        };
+        let mut run = Run::start(endpoint, options)?;
+        tokio::select! {
+            report = run.wait() => return Ok(with_plain(report?)),
+            () = signals.next() => run.stop(),
+        }
+        // SIGKILL may follow.
+        reports.write_files(&with_plain(run.report()));
+        // Ctrl-C may have terminated the reader of a pipe.
+        let _ = writeln!(
+            stderr(),
+            "stopping: deleting the test volumes. A second signal lists them and exits"
+        );
+        tokio::select! {
+            report = run.wait() => match report {
+                Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error.into()),
+                _ => {}
+            },
+            () = signals.next() => {}
+        }
+        Ok(with_plain(run.report()))
+    }
+
+    /// Returns `None` if the user wants only rules with volumes.
+    async fn observe(
+        &self,
+        endpoint: &Endpoint,
+        inputs: &Inputs,
+    ) -> io::Result<Option<Observation>> {
+        if let (None, Some(limit)) = (&self.command, self.start_timeout) {
+            let start = Instant::now();
+            for socket in [endpoint].into_iter().chain(&self.controller_endpoint) {
+                while UnixStream::connect(socket.path()).await.is_err() && start.elapsed() < limit {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            }
+        }
+        if inputs.volumes.is_some()
+            && inputs.manifests.is_none()
+            && !self.selection.wants_plain_rules()
+        {
+            return Ok(None);
+        }
         let options = ObserveOptions {
             controller: match self.one_socket {
                 true => Some(endpoint.clone()),
@@ -139,110 +310,65 @@ impl Verify {
             empty_requests: self.empty_requests,
             gentle: false,
         };
-        let options_for_volumes = self.options_for_volumes()?;
-        let (mut interrupt, mut terminate) =
-            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        let mut hangup = signal(SignalKind::hangup())?;
-        let mut next_signal = async || {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-                _ = hangup.recv() => {}
-            }
-        };
-        let mut report = None;
-        if options_for_volumes.is_none() || plain_rules().any(|rule| self.wants(rule)) {
-            let seen = tokio::select! {
-                seen = observe(&endpoint, &options) => seen?,
-                // Dropping the observation stops the plugin.
-                () = next_signal() => return Ok(ExitCode::from(INTERRUPTED)),
-            };
-            let mut judged = Report::new(&seen, self.profile.into());
-            judged.rows.retain(|row| self.wants(row.rule));
-            judged.strict = self.strict;
-            for (options, row) in options_for_volumes.iter().cycle().zip(&mut judged.rows) {
-                if let Err(Problem::Failed(text) | Problem::NotTested(text)) = &mut row.result {
-                    *text = options.classes.hide_secrets(text);
-                }
-            }
-            // Its report says why no volume can be tried.
-            if options_for_volumes.is_none() || seen.plugin.unusable.is_some() {
-                self.write(out, &judged, &judged, judged.json(), judged.markdown())?;
-                return Ok(ExitCode::from(u8::from(!judged.passed())));
-            }
-            report = Some(judged);
-        }
-
-        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        let signals = async {
-            next_signal().await;
-            // Ctrl-C may have ended the reader of a pipe.
-            let _ = writeln!(
-                stderr(),
-                "stopping: deleting what was created. A second signal leaves it"
-            );
-            drop(stop);
-            next_signal().await;
-        };
-        let options = options_for_volumes.unwrap_or_default();
-        let mut all = tokio::select! {
-            all = verify_volumes_until(endpoint, options, async { _ = stopped.await }) => match all {
-                Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(ExitCode::from(INTERRUPTED)),
-                all => all?,
-            },
-            () = signals => return Ok(ExitCode::from(INTERRUPTED)),
-        };
-        all.rules.strict = self.strict;
-        if let Some(report) = report {
-            all.rules.rows.splice(..0, report.rows);
-            all.rules.took += report.took;
-        }
-        self.write(out, &all, &all.rules, all.json(), all.markdown())?;
-        Ok(ExitCode::from(if all.was_stopped { INTERRUPTED } else { u8::from(!all.passed()) }))
+        observe_with(endpoint, &options, &inputs.launch).await.map(Some)
     }
 
-    fn wants(&self, rule: &Rule) -> bool {
-        (self.only.is_empty() || self.only.contains(&rule.id)) && !self.skip.contains(&rule.id)
-    }
-
-    /// None without --volumes.
-    fn options_for_volumes(&self) -> anyhow::Result<Option<with_volumes::Options>> {
-        let Some(mut options) = self.volumes.options()? else {
-            return match with_volumes::rules().find(|rule| self.only.contains(&rule.id)) {
-                Some(rule) => bail!("{} needs --volumes", rule.id),
-                None => Ok(None),
-            };
-        };
-        options.command = self.command.clone();
-        options.controller = self.controller_endpoint.clone();
-        options.profile = self.profile.into();
-        let skipped = with_volumes::rules().filter(|rule| !self.wants(rule));
-        options.skip = skipped.map(|rule| rule.id.to_owned()).collect();
-        Ok(Some(options))
-    }
-
-    fn write(
+    /// Applies the rules that need no volumes.
+    fn judge(
         &self,
-        out: &mut dyn Write,
-        report: &impl Display,
-        rules: &Report,
-        json: serde_json::Value,
-        markdown: String,
+        seen: Option<&Observation>,
+        inputs: &Inputs,
+        plain: &mut Report,
     ) -> anyhow::Result<()> {
-        for output in &self.formats {
-            let mut text = Vec::new();
-            match output.0 {
-                ReportFormat::Text if output.1.is_none() => {
-                    write!(text, "{}", for_terminal(&report.to_string()))?;
-                }
-                ReportFormat::Text => write!(text, "{report}")?,
-                ReportFormat::Json => write_json(&mut text, &json)?,
-                ReportFormat::Junit => write!(text, "{}", rules.junit())?,
-                ReportFormat::Markdown => write!(text, "{markdown}")?,
+        let mut add = |report: Report| {
+            if plain.rows.is_empty() {
+                plain.plugin = report.plugin;
             }
-            output.write(out, &text)?;
+            plain.took += report.took;
+            for mut row in report.rows.into_iter().filter(|row| self.selection.wants(row.rule)) {
+                if let Err(Problem::Failed(text) | Problem::NotTested(text)) = &mut row.result {
+                    *text = inputs.hide_secrets(text);
+                }
+                plain.rows.push(row);
+            }
+        };
+        if let Some(seen) = seen {
+            add(Report::new(seen, self.profile.into()));
+        }
+        if let Some(manifests) = &inputs.manifests {
+            let mut options = with_manifests::Options::default();
+            options.profile = self.profile.into();
+            options.skip = self.selection.skip.clone();
+            add(with_manifests::check(manifests, seen, &options)?);
         }
         Ok(())
+    }
+}
+
+impl Inputs {
+    fn hide_secrets(&self, text: &str) -> String {
+        self.volumes
+            .iter()
+            .fold(text.to_owned(), |text, options| options.classes.hide_secrets(&text))
+    }
+}
+
+impl Signals {
+    fn new() -> io::Result<Self> {
+        Ok(Self([
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::hangup())?,
+        ]))
+    }
+
+    async fn next(&mut self) {
+        let [interrupt, terminate, hangup] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
     }
 }
 
@@ -256,37 +382,8 @@ impl From<ProfileArg> for Profile {
     }
 }
 
-impl Output {
-    fn write(&self, out: &mut dyn Write, text: &[u8]) -> anyhow::Result<()> {
-        match &self.1 {
-            Some(file) => {
-                fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
-            }
-            None => Ok(out.write_all(text)?),
-        }
-    }
-}
-
-impl FromStr for Output {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (format, file) = match text.split_once('=') {
-            Some((format, file)) => (format, Some(file.into())),
-            None => (text, None),
-        };
-        let format = ReportFormat::from_str(format, false)
-            .map_err(|_| "expected text, json, junit or markdown")?;
-        Ok(Self(format, file))
-    }
-}
-
-fn plain_rules() -> impl Iterator<Item = &'static Rule> {
-    RULES.iter().flat_map(|(_, rules)| *rules)
-}
-
-/// The ID as the rules have it.
-fn rule_id(id: &str) -> Result<&'static str, &'static str> {
-    let mut ids = plain_rules().chain(with_volumes::rules()).map(|rule| rule.id);
-    ids.find(|known| known.eq_ignore_ascii_case(id)).ok_or("no such rule; --list shows all")
+fn incomplete(report: Report, why: Incomplete) -> Results {
+    let mut notes = Notes::default();
+    notes.incomplete = Some(why);
+    Results::Plain(report, notes)
 }

@@ -20,15 +20,17 @@
 //! # }
 //! ```
 //!
-//! [`verify_volumes`] also creates volumes, and looks at their data after kills and reboots. It needs root.
+//! [`verify_volumes`] also creates volumes, and compares their data after crashes and reboots. It needs root.
 //!
-//! [`kubelet`] and [`explain()`] are for drivers in any language, through the program `csi-identity`.
-//! `FakePlugin` is for tests of programs that call plugins, with the feature `fake-plugin`.
+//! [`kubelet`] and [`explain()`] are for drivers in any language, through the `csi-identity` CLI.
+//! `FakePlugin` is for tests of code that calls drivers, with the feature `fake-plugin`.
 
 pub mod explain;
 #[cfg(feature = "fake-plugin")]
 mod fake_plugin;
+mod home;
 pub mod kubelet;
+mod launch;
 mod node;
 pub mod observation;
 pub mod verify;
@@ -36,7 +38,8 @@ pub mod verify;
 pub use explain::{explain, explain_complete};
 #[cfg(feature = "fake-plugin")]
 pub use fake_plugin::{FakePlugin, Fault};
+pub use launch::{DriverLog, Launch};
 pub use node::Node;
-pub use observation::{Observation, ObserveOptions, observe};
+pub use observation::{Observation, ObserveOptions, observe, observe_with};
 pub use verify::volumes::verify_volumes;
 pub use verify::{Report, verify};

@@ -1,4 +1,4 @@
-//! Asks a plugin once what its callers ask, and keeps everything it answered.
+//! Asks a driver once what its callers ask, and keeps everything it returned.
 
 mod client;
 mod process;
@@ -20,39 +20,41 @@ use csi_proto::csi::v1::{
 };
 use tonic::Code;
 
+use crate::Launch;
+
 pub(crate) use client::call_once;
 pub(crate) use socket::SECRET;
 
-/// Everything a plugin answered. [`Report::new`](crate::Report::new) judges it, and
+/// Everything a driver returned. [`Report::new`](crate::Report::new) judges it, and
 /// [`explain`](crate::explain()) says what its callers do with it.
 #[derive(Clone, Debug)]
 pub struct Observation {
-    /// What the plugin's socket answered.
+    /// What the driver's socket returned.
     pub plugin: Socket,
-    /// What the socket of the Controller service answered, if it has a separate one.
+    /// What the socket of the Controller service returned, if it has a separate one.
     pub controller: Option<Socket>,
-    /// Whether these are all sockets of the plugin. If so, a service that is on none is missing.
+    /// Whether these are all sockets of the driver. If so, a service that is on none is missing.
     pub complete: bool,
-    /// How the plugin starts and stops, or why it did not start. `None` if it ran already.
+    /// How the driver starts and stops, or why it did not start. `None` if it ran already.
     pub process: Option<Result<Process, String>>,
     /// How long all of it took.
     pub took: Duration,
 }
 
-/// How to ask a plugin.
+/// How to ask a driver.
 #[derive(Clone, Debug)]
 pub struct ObserveOptions {
     /// Socket with the Controller service, which may be the same one. All instances of a plugin
     /// declare the same services, so without this a missing one cannot be found.
     pub controller: Option<Endpoint>,
-    /// Shell command that starts the plugin, with `CSI_ENDPOINT` in its environment. The plugin is
+    /// Shell command that starts the driver, with `CSI_ENDPOINT` in its environment. The driver is
     /// stopped afterwards.
     pub command: Option<String>,
-    /// How long to wait for each answer.
+    /// How long to wait for each response.
     pub timeout: Duration,
-    /// Ask each question once, and do nothing that could harm a plugin at work.
+    /// Ask each question once, and do nothing that could harm a driver at work.
     pub gentle: bool,
-    /// Call the storage RPCs that the plugin declares, with empty requests.
+    /// Call the storage RPCs that the driver declares, with empty requests.
     pub empty_requests: bool,
 }
 
@@ -68,7 +70,7 @@ impl Default for ObserveOptions {
     }
 }
 
-/// What one socket answered.
+/// What one socket returned.
 #[derive(Clone, Debug)]
 pub struct Socket {
     /// Path of the socket.
@@ -79,23 +81,23 @@ pub struct Socket {
     pub mode: Option<u32>,
     /// Permission bits of its directory.
     pub directory_mode: Option<u32>,
-    /// Answers of Identity.
+    /// The responses of Identity.
     pub info: Answers<GetPluginInfoResponse>,
-    /// Answers of Identity.
+    /// The responses of Identity.
     pub capabilities: Answers<GetPluginCapabilitiesResponse>,
-    /// Answers of Identity.
+    /// The responses of Identity.
     pub probe: Answers<ProbeResponse>,
-    /// Answers of Controller.
+    /// The responses of Controller.
     pub controller: Answers<ControllerGetCapabilitiesResponse>,
-    /// Answers of Node.
+    /// The responses of Node.
     pub node: Answers<NodeGetCapabilitiesResponse>,
-    /// Answers of Node.
+    /// The responses of Node.
     pub node_info: Answers<NodeGetInfoResponse>,
-    /// Answers of GroupController.
+    /// The responses of GroupController.
     pub group_controller: Answers<GroupControllerGetCapabilitiesResponse>,
-    /// Answers of SnapshotMetadata, which has no call for capabilities.
+    /// The responses of SnapshotMetadata, which has no call for capabilities.
     pub snapshot_metadata: Answers<GetMetadataAllocatedResponse>,
-    /// How often the plugin closed the connection between calls.
+    /// How often the driver closed the connection between calls.
     pub lost_connections: usize,
     /// When clients send the socket's path as `:authority`.
     pub path_authority: Answers<GetPluginInfoResponse>,
@@ -111,13 +113,13 @@ pub struct Socket {
     pub probe_after_cancel: Answers<ProbeResponse>,
     /// After clients were lost in the middle of a call.
     pub probe_after_lost_client: Answers<ProbeResponse>,
-    /// Storage RPCs that the plugin declares, and the capability that does.
+    /// Storage RPCs that the driver declares, and the capability that does.
     pub declared_rpcs: Vec<(&'static str, Answers<()>)>,
     /// ValidateVolumeCapabilities with a secret and nothing else.
     pub with_secret: Answers<()>,
 }
 
-/// What one RPC answered, in the order of the calls. Empty if it was not called.
+/// What one RPC returned, in the order of the calls. Empty if it was not called.
 #[derive(Clone, Debug)]
 pub struct Answers<T> {
     /// Name of the RPC.
@@ -135,10 +137,10 @@ pub struct Call<T> {
     pub took: Duration,
 }
 
-/// Why a call brought no answer that a client can use.
+/// Why a call brought no response that a client can use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The plugin answered with an error.
+    /// The driver returned an error.
     #[error("{}{}{message}", code_name(*code), if message.is_empty() { "" } else { ": " })]
     Error {
         /// Code of the error.
@@ -148,16 +150,16 @@ pub enum Failure {
         /// Whether it has details, which CSI does not allow.
         has_details: bool,
     },
-    /// The answer is not what gRPC wants.
+    /// The response is not what gRPC wants.
     #[error("{0}")]
     NotGrpc(String),
-    /// The answer is not what csi.proto says.
+    /// The response is not what csi.proto says.
     #[error("{0}")]
     NotProtobuf(String),
-    /// The plugin ended the call or the connection.
+    /// The driver ended the call or the connection.
     #[error("{0}")]
     Lost(String),
-    /// There was no answer in time.
+    /// There was no response in time.
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
     /// The call was not made.
@@ -187,12 +189,12 @@ impl fmt::Display for NoAnswer<'_> {
     }
 }
 
-/// How a plugin starts and stops.
+/// How a driver starts and stops.
 #[derive(Clone, Debug)]
 pub struct Process {
     /// How long the start took.
     pub started_after: Duration,
-    /// Files that the plugin made next to its socket.
+    /// Files that the driver made next to its socket.
     pub extra_files: Vec<String>,
     /// How it ended after SIGTERM, if it did.
     pub exit_status: Option<ExitStatus>,
@@ -202,10 +204,10 @@ pub struct Process {
     pub restart: Result<Restart, String>,
 }
 
-/// What a plugin did when it was started again.
+/// What a driver did when it was started again.
 #[derive(Clone, Debug)]
 pub struct Restart {
-    /// What it answered.
+    /// What it returned.
     pub socket: Socket,
     /// Whether it kept its socket while another instance started.
     pub kept_socket: bool,
@@ -213,23 +215,38 @@ pub struct Restart {
     pub after_crash: Result<Duration, String>,
 }
 
-/// Asks a plugin what its callers ask.
+/// Makes the calls that a driver's callers make.
 ///
-/// Fails if there is nothing to ask. Whatever a plugin does wrong is part of the observation.
+/// # Errors
+///
+/// Fails if there is no driver to call. Whatever a driver does wrong is part of the observation.
 pub async fn observe(plugin: &Endpoint, options: &ObserveOptions) -> io::Result<Observation> {
+    observe_with(plugin, options, &Launch::default()).await
+}
+
+/// Like [`observe`], with settings for the start of [`ObserveOptions::command`].
+///
+/// # Errors
+///
+/// As for [`observe`].
+pub async fn observe_with(
+    plugin: &Endpoint,
+    options: &ObserveOptions,
+    launch: &Launch,
+) -> io::Result<Observation> {
     let started = Instant::now();
-    let (socket, process) = match &options.command {
+    let controller = options.controller.as_ref().filter(|controller| *controller != plugin);
+    let (socket, controller, process) = match &options.command {
         Some(command) => {
-            let (socket, process) = process::observe(command, plugin, options).await?;
-            (socket, Some(process))
+            let starter = process::Starter::new(command, plugin, controller, launch).await?;
+            let (socket, controller, process) = starter.observe(options).await?;
+            (socket, controller, Some(process))
         }
-        None => (socket::observe(plugin, options).await?, None),
-    };
-    let controller = match &options.controller {
-        Some(controller) if controller != plugin => {
-            Some(socket::observe(controller, options).await?)
+        None => {
+            let (socket, controller) =
+                socket::observe_both(plugin, controller, options, socket::READY_WITHIN).await?;
+            (socket, controller, None)
         }
-        _ => None,
     };
     let complete = options.controller.is_some();
     Ok(Observation { plugin: socket, controller, complete, process, took: started.elapsed() })
@@ -244,7 +261,7 @@ impl Observation {
     }
 }
 
-/// The plugin's name, version and socket.
+/// The driver's name, version and socket.
 impl fmt::Display for Socket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Ok(info) = self.info.first() {
@@ -283,13 +300,13 @@ impl<T> Answers<T> {
         self.rpc.rsplit('/').next().unwrap_or_default()
     }
 
-    /// The first answer.
+    /// The first response.
     pub fn first(&self) -> Result<&T, NoAnswer<'_>> {
         let first = self.calls.first().map_or(Err(&Failure::NotCalled), |it| it.result.as_ref());
         first.map_err(|failure| NoAnswer { rpc: self.rpc, failure })
     }
 
-    /// All good answers.
+    /// All good responses.
     pub fn good(&self) -> impl Iterator<Item = &T> {
         self.calls.iter().filter_map(|call| call.result.as_ref().ok())
     }
@@ -305,7 +322,7 @@ impl<T> Answers<T> {
         self.calls.iter().map(|call| call.took).min()
     }
 
-    /// Whether the plugin has this RPC. `None` if it did not say.
+    /// Whether the driver has this RPC. `None` if it did not say.
     pub fn is_served(&self) -> Option<bool> {
         match self.first().map_err(|it| it.failure) {
             Err(Failure::Error { code, .. }) => Some(*code != Code::Unimplemented),
@@ -316,13 +333,13 @@ impl<T> Answers<T> {
 }
 
 impl Answers<GetPluginCapabilitiesResponse> {
-    /// Whether the plugin declares a service.
+    /// Whether the driver declares a service.
     pub fn declares(&self, service: plugin::service::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = plugin::Type::Service(plugin::Service { r#type: service.into() });
         Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
     }
 
-    /// Whether the plugin declares that it can expand volumes in this way.
+    /// Whether the driver declares that it can expand volumes in this way.
     pub fn declares_expansion(
         &self,
         way: plugin::volume_expansion::Type,

@@ -1,7 +1,10 @@
-//! Judges a plugin by the rules of CSI and of its callers.
+//! Judges a driver by the rules of CSI and of its callers.
 
+mod listing;
+pub mod manifests;
 mod objects;
 mod report;
+mod reserved;
 mod rules;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -16,11 +19,11 @@ use tokio::time::sleep;
 
 use crate::{Observation, ObserveOptions, observe};
 
-pub use report::printable;
+pub use report::{Annotated, Detail, Incomplete, Notes, Verdict, printable};
 pub use rules::{Problem, RULES, Rule, Severity};
 
-/// Observes the plugin at an endpoint, and judges it by the rules for Kubernetes. Waits up to 10
-/// seconds for the plugin to start.
+/// Observes the driver at an endpoint, and judges it by the rules for Kubernetes. Waits up to 10
+/// seconds for the driver to start.
 ///
 /// ```no_run
 /// # async fn test(endpoint: csi_identity::Endpoint) -> std::io::Result<()> {
@@ -28,6 +31,10 @@ pub use rules::{Problem, RULES, Rule, Severity};
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Errors
+///
+/// Fails if nothing listens at the endpoint.
 pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
     let channel = Channel::new(plugin.clone(), &ConnectOptions::default());
     let started = Instant::now();
@@ -40,25 +47,26 @@ pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
 
 /// All rules, a line for each.
 pub fn rules_as_text() -> String {
-    report::as_text(&subjects())
+    listing::as_text(&subjects())
 }
 
-/// All rules, with what happens to a plugin that breaks them.
+/// All rules, with what happens to a driver that breaks them.
 pub fn rules_as_markdown() -> String {
-    report::as_markdown(&subjects())
+    listing::as_markdown(&subjects())
 }
 
 fn subjects() -> Vec<(&'static str, Vec<&'static Rule>)> {
     let others = RULES.iter().map(|(subject, rules)| (*subject, rules.iter().collect()));
+    let others = others.chain([("Manifests, with --manifests", manifests::rules().collect())]);
     others.chain([("Volumes, with --volumes", volumes::rules().collect())]).collect()
 }
 
-/// Set of rules to apply.
+/// A set of rules to apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Profile {
     /// The specification, gRPC and protobuf.
     Spec,
-    /// The same, and what Kubernetes and its sidecars need.
+    /// The specification, and what Kubernetes and its sidecars need.
     #[default]
     Kubernetes,
     /// The specification, and what Nomad needs.
@@ -68,13 +76,13 @@ pub enum Profile {
 /// The result of each rule. It is displayed as text for people.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The plugin's name, version and socket.
+    /// The driver's name, version and socket.
     pub plugin: String,
     /// A row for each rule.
     pub rows: Vec<Row>,
-    /// Whether advice fails the plugin too.
+    /// Whether advice fails the driver too.
     pub strict: bool,
-    /// How long it took to ask the plugin.
+    /// How long it took to ask the driver.
     pub took: Duration,
 }
 
@@ -99,17 +107,16 @@ impl Row {
 }
 
 impl Report {
-    /// Judges a plugin.
+    /// Judges a driver.
     pub fn new(seen: &Observation, profile: Profile) -> Self {
         let rules = RULES.iter().flat_map(|(_, rules)| *rules).filter(|rule| rule.applies(profile));
         let rows = rules.map(|rule| Row { rule, result: rule.check(seen) }).collect();
         Self { plugin: seen.plugin.to_string(), rows, strict: false, took: seen.took }
     }
 
-    /// Whether the plugin passed. It does not if no rule could be tested.
+    /// Whether the driver has passed. It has not if no rule could be tested.
     pub fn passed(&self) -> bool {
-        let tested = self.rows.iter().any(|row| !matches!(row.result, Err(Problem::NotTested(_))));
-        tested && !self.rows.iter().any(|row| self.fails(row))
+        self.with(&Notes::default()).verdict() == Verdict::Passed
     }
 
     /// Panics with the failed rules, if there are any.
@@ -118,7 +125,7 @@ impl Report {
         assert!(self.passed(), "{self}");
     }
 
-    /// Whether the plugin fails because of this rule.
+    /// Whether the driver fails because of this rule.
     fn fails(&self, row: &Row) -> bool {
         let counts = self.strict || row.rule.severity != Severity::Advice;
         counts && matches!(row.result, Err(Problem::Failed(_)))

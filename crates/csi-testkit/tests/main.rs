@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
 mod kubelet;
+mod manifests;
 mod node;
 mod registration;
 mod verify;

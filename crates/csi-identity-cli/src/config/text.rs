@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 
 /// Reads UTF-8 or UTF-16, with or without a byte-order mark.
-pub(super) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
+pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<_> = bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
         String::from_utf16(&units).context("the file is no valid UTF-16; save it as UTF-8")

@@ -6,69 +6,102 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csi_identity::{parse_duration, read_limited};
-use csi_testkit::verify::volumes::Options;
+use csi_testkit::verify::volumes::{Classes, Options};
+
+use crate::config::text::decode;
 
 /// The size limit of each file with classes or secrets.
 const MAX_FILE_MIB: u32 = 16;
+const MIB: u64 = 1 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "With volumes")]
 #[group(id = "with-volumes")]
 pub(super) struct Volumes {
-    /// Create, fill, copy and delete volumes, to prove each declared capability
+    /// Create, fill, copy and delete volumes, to test the declared capabilities
     ///
-    /// It needs root. With --command, it also kills the plugin and simulates reboots; each start
-    /// gets a new HOME. Use only with a test storage system.
+    /// This needs root. With --command or --restart-command, it also kills the driver and simulates
+    /// reboots. Use it only with a storage system for tests.
     #[arg(long)]
     volumes: bool,
-    /// Take the StorageClass and VolumeSnapshotClass from this file; can be repeated
+    /// Read the StorageClass, VolumeSnapshotClass, CSIDriver and their Secrets from this file
+    ///
+    /// The file may have other objects too, as the output of helm template does. It may also be
+    /// csi-sanity's file of parameters. The flag can be repeated.
     #[arg(long = "class", value_name = "FILE", requires = "volumes")]
     classes: Vec<PathBuf>,
-    /// Take secrets from this file, with Secrets or with lines of KEY: VALUE
+    /// Use the class with this name, if the files have several for the driver; can be repeated
+    #[arg(long, value_name = "NAME", requires = "volumes")]
+    class_name: Vec<String>,
+    /// Read csi-sanity's file of snapshot parameters, or a VolumeSnapshotClass
     #[arg(long, value_name = "FILE", requires = "volumes")]
-    secrets: Option<PathBuf>,
-    /// Also try an inline volume, with these attributes
+    snapshot_class: Option<PathBuf>,
+    /// Read Secrets, csi-sanity's secrets, or lines of KEY: VALUE or KEY=VALUE; can be repeated
+    #[arg(long, value_name = "FILE", requires = "volumes")]
+    secrets: Vec<PathBuf>,
+    /// Run this shell command to kill and restart a driver at --endpoint, such as 'docker restart -t 0 driver'
+    #[arg(long, value_name = "COMMAND", requires = "volumes", conflicts_with = "command")]
+    restart_command: Option<String>,
+    /// Find leaks with this shell command, which prints one line for each volume and snapshot in the backend
+    ///
+    /// A line that is new after the run is a leak, so leave out columns that change, such as the used
+    /// space. ListVolumes and ListSnapshots are compared too, if the driver declares them.
+    #[arg(long, value_name = "COMMAND", requires = "volumes")]
+    list_command: Option<String>,
+    /// Use this node ID to test a detach from another node; nothing is attached to it [default: an invented ID]
+    #[arg(long, value_name = "ID", requires = "volumes")]
+    other_node_id: Option<String>,
+    /// Also test an inline volume, with these attributes
     #[arg(long, value_name = "KEY=VALUE", num_args = 0.., value_parser = attribute, requires = "volumes")]
     inline: Option<Vec<(String, String)>>,
-    /// Ask for ReadWriteMany, for a plugin that refuses ReadWriteOnce
+    /// Ask for ReadWriteMany, for a driver that rejects ReadWriteOnce
     #[arg(long, requires = "volumes")]
     read_write_many: bool,
-    /// Tell the plugin the names of claims and snapshots, as the sidecars do with this flag
+    /// Send the names of PVCs and snapshots to the driver, as the sidecars do with this flag
     #[arg(long, requires = "volumes")]
     extra_create_metadata: bool,
-    /// Ask for volumes of this size; some grow to twice that
-    #[arg(long, value_name = "MIB", default_value = "128", value_parser = clap::value_parser!(u32).range(16..), requires = "volumes")]
-    volume_size: u32,
-    /// Mount in a new folder below this one, for a plugin that sees only it [default: a temporary folder]
+    /// Ask for volumes of this size, such as 1Gi; a plain number is in MiB
+    #[arg(long, value_name = "SIZE", default_value = "128Mi", value_parser = size, requires = "volumes")]
+    volume_size: u64,
+    /// Mount below this directory, for a driver that can mount only there [default: a temporary directory]
     #[arg(long, value_name = "DIR", requires = "volumes")]
     kubelet_dir: Option<PathBuf>,
-    /// Wait this long for a storage call, or for a read or write
+    /// Wait this long for a storage call, a read, a write or one of your commands
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration, requires = "volumes")]
     volume_timeout: Duration,
-    /// Repeat a storage call that fails for this long
+    /// Retry a failed storage call for this long, and wait six times as long for a list to change
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration, requires = "volumes")]
     retry_for: Duration,
 }
 
 impl Volumes {
-    /// None without --volumes.
+    /// Reads the files. Returns `None` without --volumes.
     pub(super) fn options(&self) -> anyhow::Result<Option<Options>> {
         if !self.volumes {
             return Ok(None);
         }
         let mut options = Options::default();
-        for file in self.classes.iter().chain(&self.secrets) {
-            let text =
-                read_limited(file, MAX_FILE_MIB).and_then(|bytes| io::read_to_string(&*bytes));
-            let read = text.and_then(|text| options.classes.read(&text));
-            read.with_context(|| format!("cannot use {}", file.display()))?;
-        }
+        let mut read = |files: &[PathBuf], add: fn(&mut Classes, &str) -> io::Result<()>| {
+            files.iter().try_for_each(|file| {
+                let text = read_limited(file, MAX_FILE_MIB).map_err(Into::into).and_then(decode);
+                let added = text.and_then(|text| Ok(add(&mut options.classes, &text)?));
+                added.with_context(|| format!("cannot use {}", file.display()))
+            })
+        };
+        read(&self.classes, Classes::read_parameters)?;
+        read(self.snapshot_class.as_slice(), Classes::read_snapshot_parameters)?;
+        read(&self.secrets, Classes::read)?;
+        self.class_name.iter().for_each(|name| options.classes.choose(name));
+        options.restart_command = self.restart_command.clone();
+        options.list_command = self.list_command.clone();
+        options.other_node_id = self.other_node_id.clone();
         options.inline = self.inline.clone();
         options.read_write_many = self.read_write_many;
         options.extra_create_metadata = self.extra_create_metadata;
-        options.size = u64::from(self.volume_size) << 20;
+        options.size = self.volume_size;
         options.kubelet_dir = self.kubelet_dir.clone();
-        (options.timeout, options.retry_for) = (self.volume_timeout, self.retry_for);
+        options.timeout = self.volume_timeout;
+        options.retry_for = self.retry_for;
         Ok(Some(options))
     }
 }
@@ -76,4 +109,67 @@ impl Volumes {
 fn attribute(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Returns bytes.
+fn size(text: &str) -> Result<u64, &'static str> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit: u64 = match text[number.len()..].trim_end_matches('B') {
+        "" if number == text => MIB,
+        "Mi" => MIB,
+        "Gi" => 1 << 30,
+        "Ti" => 1 << 40,
+        "M" => 1_000_000,
+        "G" => 1_000_000_000,
+        "T" => 1_000_000_000_000,
+        _ => 0,
+    };
+    let bytes = number.parse::<f64>().ok().filter(|_| unit > 0).map(|number| number * unit as f64);
+    match bytes.ok_or("expected a size such as 512Mi or 1Gi")? {
+        bytes if bytes < (16 * MIB) as f64 => Err("expected at least 16Mi"),
+        // csi-sanity takes bytes, and each size that it could be given is this large in MiB.
+        bytes if number == text && bytes >= (16 * MIB * MIB) as f64 => {
+            Err("a plain number is in MiB, not in bytes; add a unit, as in 1Gi")
+        }
+        bytes if bytes > (1_u64 << 50) as f64 => Err("expected at most 1024Ti"),
+        bytes => Ok(bytes.ceil() as u64),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn sizes() {
+        for (text, bytes) in
+            [("128", 128 << 20), ("1Gi", 1 << 30), ("1.5GiB", 3 << 29), ("20G", 20_000_000_000)]
+        {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for (text, message) in [
+            ("1gi", "expected a size"),
+            ("64B", "expected a size"),
+            ("NaN", "expected a size"),
+            ("-1Gi", "at least 16Mi"),
+            ("1073741824", "not in bytes"),
+            ("2000Ti", "at most"),
+        ] {
+            assert!(size(text).is_err_and(|error| error.contains(message)), "{text}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn a_size_is_exact_or_rejected(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
+            prop_assert_eq!(size(&mib.to_string()), Ok(mib << 20));
+            prop_assert_eq!(size(&format!("{mib}Mi")), Ok(mib << 20));
+            prop_assert!(size(&other).ok().is_none_or(|bytes| bytes >= 16 * MIB));
+        }
+    }
 }

@@ -1,22 +1,23 @@
-//! Starts a plugin, stops it, and starts it again.
+//! Starts a driver, stops it, and starts it again.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use csi_identity::Endpoint;
 use grpc_socket::{Channel, ConnectOptions};
 use rustix::process::{Pid, Signal, kill_process_group};
+use tempfile::TempDir;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::{ObserveOptions, Process, Restart, Socket, socket};
+use crate::{DriverLog, Launch, home};
 
-const START_WITHIN: Duration = Duration::from_secs(10);
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long a second instance has to take the socket of the first one.
@@ -25,157 +26,246 @@ const TAKE_WITHIN: Duration = Duration::from_secs(1);
 /// Polling interval.
 const INTERVAL: Duration = Duration::from_millis(5);
 
-/// How much of the plugin's output to show, in bytes.
-const MAX_OUTPUT: usize = 600;
+/// How much of the driver's output to show, in bytes.
+const MAX_OUTPUT: u64 = 600;
 
-pub(super) async fn observe(
-    command: &str,
-    endpoint: &Endpoint,
-    options: &ObserveOptions,
-) -> io::Result<(Socket, Result<Process, String>)> {
-    if UnixStream::connect(endpoint.path()).await.is_ok() {
-        let message = format!("{endpoint} is in use: stop its server or choose another endpoint");
-        return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
-    }
-    let files_before = files(endpoint);
-    let new_files = || files(endpoint).difference(&files_before).cloned().collect::<Vec<_>>();
-    let (mut plugin, started_after) = match Plugin::start(command, endpoint).await? {
-        Ok(started) => started,
-        Err(reason) => {
-            let mut socket = Socket::new(endpoint.path());
-            socket.unusable = Some(format!("the plugin did not start: {reason}"));
-            return Ok((socket, Err(reason)));
+const SHELL: &[&str] = &["/bin/sh", "-c"];
+const SHELL_WITH_OWN_MOUNTS: &[&str] =
+    &["unshare", "--mount", "--propagation=slave", "/bin/sh", "-c"];
+
+/// Starts instances of one driver.
+pub(super) struct Starter<'a> {
+    command: &'a str,
+    endpoint: &'a Endpoint,
+    controller: Option<&'a Endpoint>,
+    /// The controller's socket if nobody served it before, so that the command has to.
+    started_controller: Option<&'a Endpoint>,
+    timeout: Duration,
+    log: DriverLog,
+    /// Contains the `HOME` of an isolated driver.
+    homes: Option<TempDir>,
+    /// The binary and the arguments that run a shell command.
+    shell: &'static [&'static str],
+}
+
+impl<'a> Starter<'a> {
+    pub(super) async fn new(
+        command: &'a str,
+        endpoint: &'a Endpoint,
+        controller: Option<&'a Endpoint>,
+        launch: &Launch,
+    ) -> io::Result<Self> {
+        if is_served(endpoint).await {
+            let message =
+                format!("{endpoint} is in use: stop its server or choose another endpoint");
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
         }
-    };
-    let socket = socket::observe(endpoint, options).await?;
-    let mut extra_files = new_files();
-    extra_files.retain(|name| !endpoint.path().ends_with(name));
-    let crashed = UnixStream::connect(endpoint.path()).await.is_err();
-    let mut exit_status = plugin.stop().await;
-    if crashed {
-        // It says nothing about how the plugin reacts to SIGTERM.
-        exit_status = Some(ExitStatus::default());
-    }
-    let left_files = new_files();
-    plugin.kill().await;
-    let restart = restart(command, endpoint, options).await?;
-    // The last instance was killed. If removing its socket fails, that is gone already.
-    let _ = fs::remove_file(endpoint.path());
-    Ok((socket, Ok(Process { started_after, extra_files, exit_status, left_files, restart })))
-}
-
-async fn restart(
-    command: &str,
-    endpoint: &Endpoint,
-    options: &ObserveOptions,
-) -> io::Result<Result<Restart, String>> {
-    let plugin = match Plugin::start(command, endpoint).await? {
-        Ok((plugin, _)) => plugin,
-        Err(reason) => return Ok(Err(reason)),
-    };
-    let gentle = ObserveOptions { gentle: true, ..options.clone() };
-    let socket = socket::observe(endpoint, &gentle).await?;
-    let kept_socket = keeps_socket(command, endpoint).await?;
-    // Its socket stays, as after a crash.
-    plugin.kill().await;
-    let after_crash = match Plugin::start(command, endpoint).await? {
-        Ok((plugin, took)) => {
-            plugin.kill().await;
-            Ok(took)
+        let started_controller = match controller {
+            Some(controller) if !is_served(controller).await => Some(controller),
+            _ => None,
+        };
+        let log = launch.log_or_temporary()?;
+        let homes = launch.is_isolated.then(tempfile::tempdir).transpose()?;
+        let mut shell = SHELL;
+        if let Some(homes) = &homes {
+            home::create(&homes.path().join("home"))?;
+            let mut trial = Command::new(SHELL_WITH_OWN_MOUNTS[0]);
+            let trial = trial.args(&SHELL_WITH_OWN_MOUNTS[1..]).arg(":").stderr(Stdio::null());
+            if trial.status().await.is_ok_and(|status| status.success()) {
+                shell = SHELL_WITH_OWN_MOUNTS;
+            }
         }
-        Err(reason) => Err(reason),
-    };
-    Ok(Ok(Restart { socket, kept_socket, after_crash }))
-}
-
-/// Whether a running plugin keeps its socket when another instance starts.
-async fn keeps_socket(command: &str, endpoint: &Endpoint) -> io::Result<bool> {
-    let inode = || fs::symlink_metadata(endpoint.path()).ok().map(|metadata| metadata.ino());
-    let before = inode();
-    let mut second = Plugin::spawn(command, endpoint)?;
-    let started = Instant::now();
-    while inode() == before
-        && second.process.try_wait()?.is_none()
-        && started.elapsed() < TAKE_WITHIN
-    {
-        sleep(INTERVAL).await;
+        let timeout = launch.timeout;
+        Ok(Self { command, endpoint, controller, started_controller, timeout, log, homes, shell })
     }
-    second.kill().await;
-    Ok(inode() == before)
-}
 
-/// Names of the files next to a socket, and of the socket.
-fn files(endpoint: &Endpoint) -> BTreeSet<String> {
-    let entries = endpoint.path().parent().and_then(|directory| fs::read_dir(directory).ok());
-    let entries = entries.into_iter().flatten().flatten();
-    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
-}
+    /// Returns what both sockets have said, and how the driver starts and stops.
+    pub(super) async fn observe(
+        &self,
+        options: &ObserveOptions,
+    ) -> io::Result<(Socket, Option<Socket>, Result<Process, String>)> {
+        let endpoint = self.endpoint;
+        let files_before = self.files();
+        let new_files = || self.files().difference(&files_before).cloned().collect::<Vec<_>>();
+        let (mut instance, started_after) = match self.start().await? {
+            Ok(started) => started,
+            Err(reason) => {
+                let unusable = |endpoint: &Endpoint| {
+                    let mut socket = Socket::new(endpoint.path());
+                    socket.unusable = Some(format!("the driver did not start: {reason}"));
+                    socket
+                };
+                return Ok((unusable(endpoint), self.controller.map(unusable), Err(reason)));
+            }
+        };
+        let ready_within = self.timeout.saturating_sub(started_after).max(socket::READY_WITHIN);
+        let (socket, controller) =
+            socket::observe_both(endpoint, self.controller, options, ready_within).await?;
+        let mut extra_files = new_files();
+        extra_files.retain(|name| !endpoint.path().ends_with(name));
+        let crashed = !is_served(endpoint).await;
+        let mut exit_status = instance.stop().await;
+        if crashed {
+            // It says nothing about how the driver reacts to SIGTERM.
+            exit_status = Some(ExitStatus::default());
+        }
+        let left_files = new_files();
+        instance.kill().await;
+        let restart = self.restart(options).await?;
+        // The last instance was killed, and could not remove its sockets.
+        for socket in self.sockets() {
+            if fs::symlink_metadata(socket.path()).is_ok_and(|file| file.file_type().is_socket()) {
+                let _ = fs::remove_file(socket.path());
+            }
+        }
+        Ok((
+            socket,
+            controller,
+            Ok(Process { started_after, extra_files, exit_status, left_files, restart }),
+        ))
+    }
 
-/// A plugin in a separate process group, killed when this is dropped.
-struct Plugin {
-    process: Child,
-    group: Option<Pid>,
-    output: File,
-    /// Stays open, since a plugin may not survive the loss of a client.
-    connection: Option<Channel>,
-}
+    async fn restart(&self, options: &ObserveOptions) -> io::Result<Result<Restart, String>> {
+        let instance = match self.start().await? {
+            Ok((instance, _)) => instance,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let gentle = ObserveOptions { gentle: true, ..options.clone() };
+        let socket = socket::observe(self.endpoint, &gentle, Duration::ZERO).await?;
+        let kept_socket = self.keeps_socket().await?;
+        // Its socket stays, as after a crash.
+        instance.kill().await;
+        let after_crash = match self.start().await? {
+            Ok((instance, took)) => {
+                instance.kill().await;
+                Ok(took)
+            }
+            Err(reason) => Err(reason),
+        };
+        Ok(Ok(Restart { socket, kept_socket, after_crash }))
+    }
 
-impl Plugin {
-    fn spawn(command: &str, endpoint: &Endpoint) -> io::Result<Self> {
-        let output = tempfile::tempfile()?;
-        // The shell outlives SIGTERM, to return the exit status of the plugin.
-        let command = format!("trap : TERM\n{command}");
-        let process = Command::new("/bin/sh")
-            .args(["-c", &command])
-            .env("CSI_ENDPOINT", endpoint.to_string())
+    /// Whether a running driver keeps its socket when another instance starts.
+    async fn keeps_socket(&self) -> io::Result<bool> {
+        let inode =
+            || fs::symlink_metadata(self.endpoint.path()).ok().map(|metadata| metadata.ino());
+        let before = inode();
+        let mut second = self.spawn()?;
+        let started = Instant::now();
+        while inode() == before
+            && second.process.try_wait()?.is_none()
+            && started.elapsed() < TAKE_WITHIN
+        {
+            sleep(INTERVAL).await;
+        }
+        second.kill().await;
+        Ok(inode() == before)
+    }
+
+    /// The sockets that the command has to serve.
+    fn sockets(&self) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
+        [self.endpoint].into_iter().chain(self.started_controller)
+    }
+
+    /// The names of the driver's socket and of the files next to it, except the controller's socket.
+    fn files(&self) -> BTreeSet<String> {
+        let directory = self.endpoint.path().parent();
+        let entries = directory.into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let entries = entries
+            .filter(|entry| self.controller.is_none_or(|other| other.path() != entry.path()));
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    }
+
+    fn spawn(&self) -> io::Result<Instance> {
+        let log_start = self.log.end();
+        // The shell outlives SIGTERM, to return the exit status of the driver.
+        let command = format!("trap : TERM\n{}", self.command);
+        let process = Command::new(self.shell[0])
+            .args(&self.shell[1..])
+            .arg(command)
+            .envs(self.homes.as_ref().map(|homes| ("HOME", homes.path().join("home"))))
+            .env("CSI_ENDPOINT", self.endpoint.to_string())
+            .envs(self.controller.map(|socket| ("CSI_CONTROLLER_ENDPOINT", socket.to_string())))
             .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output.try_clone()?)
+            .stdout(self.log.writer()?)
+            .stderr(self.log.writer()?)
             .process_group(0)
             .spawn()?;
         let group = process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        Ok(Self { process, group, output, connection: None })
+        Ok(Instance { process, group, log_start, connections: Vec::new() })
     }
 
-    /// Starts the plugin. Returns how long it took to answer, or why it does not.
-    async fn start(
-        command: &str,
-        endpoint: &Endpoint,
-    ) -> io::Result<Result<(Self, Duration), String>> {
+    /// Starts the driver. Returns how long it took to respond, or why it does not.
+    async fn start(&self) -> io::Result<Result<(Instance, Duration), String>> {
         let ending = Instant::now();
-        while UnixStream::connect(endpoint.path()).await.is_ok() && ending.elapsed() < TAKE_WITHIN {
-            // The last instance was killed, but is not gone yet.
-            sleep(INTERVAL).await;
+        for socket in self.sockets() {
+            while is_served(socket).await && ending.elapsed() < TAKE_WITHIN {
+                // The last instance was killed, but has not terminated yet.
+                sleep(INTERVAL).await;
+            }
         }
-        let mut plugin = Self::spawn(command, endpoint)?;
+        let mut instance = self.spawn()?;
         let started = Instant::now();
-        loop {
-            if let Some(status) = plugin.process.try_wait()? {
-                // The shell found no such program, or may not run it.
+        let mut sockets = self.sockets().peekable();
+        while let Some(&socket) = sockets.peek() {
+            if let Some(status) = instance.process.try_wait()? {
+                // The shell found no such binary, or may not run it.
                 if matches!(status.code(), Some(126 | 127)) {
-                    let reason = format!("cannot run the command{}", plugin.output());
+                    let reason = format!("cannot run the command{}", self.output(&instance));
                     return Err(io::Error::other(reason));
                 }
-                return Ok(Err(format!("{status}{}", plugin.output())));
+                return Ok(Err(format!("{status}{}", self.output(&instance))));
             }
-            let channel = Channel::new(endpoint.clone(), &ConnectOptions::default());
+            let channel = Channel::new(socket.clone(), &ConnectOptions::default());
             match channel.connect().await {
                 Ok(()) => {
-                    plugin.connection = Some(channel);
-                    return Ok(Ok((plugin, started.elapsed())));
+                    instance.connections.push(channel);
+                    sockets.next();
                 }
-                Err(error) if started.elapsed() > START_WITHIN => {
-                    let reason = format!("no answer: {error}{}", plugin.output());
-                    return Ok(Err(reason));
+                Err(error) if started.elapsed() > self.timeout => {
+                    let reason = format!(
+                        "no response within {:?}: {error}{}",
+                        self.timeout,
+                        self.output(&instance)
+                    );
+                    if socket == self.endpoint {
+                        return Ok(Err(reason));
+                    }
+                    let hint = "start the controller before verify, or in --command";
+                    return Err(io::Error::other(format!("{hint}: {reason}")));
                 }
                 Err(_) => sleep(INTERVAL).await,
             }
         }
+        Ok(Ok((instance, started.elapsed())))
     }
 
-    /// Asks the plugin to stop. Returns nothing if it keeps running.
+    /// The end of what an instance has written.
+    fn output(&self, instance: &Instance) -> String {
+        match self.log.since(instance.log_start, MAX_OUTPUT).trim() {
+            "" => "; it wrote nothing".to_owned(),
+            text => format!("; it wrote: {text}"),
+        }
+    }
+}
+
+async fn is_served(socket: &Endpoint) -> bool {
+    UnixStream::connect(socket.path()).await.is_ok()
+}
+
+/// A driver in a separate process group, which is killed when this is dropped.
+struct Instance {
+    process: Child,
+    group: Option<Pid>,
+    log_start: u64,
+    /// They stay open, since a driver may not survive the loss of a client.
+    connections: Vec<Channel>,
+}
+
+impl Instance {
+    /// Asks the driver to stop. Returns nothing if it keeps running.
     async fn stop(&mut self) -> Option<ExitStatus> {
-        self.connection = None;
+        self.connections.clear();
         self.signal(Signal::TERM);
         timeout(STOP_WITHIN, self.process.wait()).await.ok()?.ok()
     }
@@ -192,22 +282,9 @@ impl Plugin {
             let _ = kill_process_group(group, signal);
         }
     }
-
-    /// The end of what the plugin wrote.
-    fn output(&self) -> String {
-        let mut text = vec![0; MAX_OUTPUT];
-        let len = self.output.metadata().map_or(0, |metadata| metadata.len());
-        let start = len.saturating_sub(MAX_OUTPUT as u64);
-        // Not by reading on from the position, which the plugin shares.
-        let read = self.output.read_at(&mut text, start).unwrap_or(0);
-        match String::from_utf8_lossy(text.get(..read).unwrap_or_default()).trim() {
-            "" => "; it wrote nothing".to_owned(),
-            text => format!("; it wrote: {text}"),
-        }
-    }
 }
 
-impl Drop for Plugin {
+impl Drop for Instance {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }

@@ -22,8 +22,8 @@ use super::{Answers, Call, Failure, NoAnswer, ObserveOptions, Socket};
 const REPEATS: u32 = 100;
 const REPEAT_FOR: Duration = Duration::from_millis(400);
 
-/// How long a plugin may say that it is not ready yet.
-const READY_WITHIN: Duration = Duration::from_secs(2);
+/// How long a driver that was already running may say that it is not ready yet.
+pub(super) const READY_WITHIN: Duration = Duration::from_secs(2);
 
 /// From when on a Probe is slow enough to do something else meanwhile.
 const SLOW_PROBE: Duration = Duration::from_millis(200);
@@ -70,7 +70,25 @@ const NODE_RPCS: &[(NodeRpc, &[&str])] = &[
     (NodeRpc::GetStorageHealth, &["Node/NodeGetStorageHealth"]),
 ];
 
-pub(super) async fn observe(endpoint: &Endpoint, options: &ObserveOptions) -> io::Result<Socket> {
+/// Asks the driver's socket, and the socket of its Controller service if that has its own.
+pub(super) async fn observe_both(
+    plugin: &Endpoint,
+    controller: Option<&Endpoint>,
+    options: &ObserveOptions,
+    ready_within: Duration,
+) -> io::Result<(Socket, Option<Socket>)> {
+    let ready_by = Instant::now() + ready_within.min(Duration::from_secs(u32::MAX.into()));
+    let socket = observe(plugin, options, ready_within).await?;
+    let Some(controller) = controller else { return Ok((socket, None)) };
+    let ready_within = ready_by.saturating_duration_since(Instant::now()).max(READY_WITHIN);
+    Ok((socket, Some(observe(controller, options, ready_within).await?)))
+}
+
+pub(super) async fn observe(
+    endpoint: &Endpoint,
+    options: &ObserveOptions,
+    ready_within: Duration,
+) -> io::Result<Socket> {
     let mut socket = Socket::new(endpoint.path());
     let connect_options = ConnectOptions { timeout: options.timeout, ..Default::default() };
     // It stays open until the end, since a plugin may not survive the loss of a client.
@@ -89,7 +107,7 @@ pub(super) async fn observe(endpoint: &Endpoint, options: &ObserveOptions) -> io
     if options.gentle {
         return Ok(socket);
     }
-    socket.wait_until_ready(&mut client).await;
+    socket.wait_until_ready(&mut client, ready_within).await;
     socket.ask_again(&mut client).await;
     socket.lost_connections = client.lost_connections;
     if socket.lost_connections > 0 {
@@ -164,12 +182,12 @@ impl Socket {
         client.ask(&mut self.snapshot_metadata).await;
     }
 
-    async fn wait_until_ready(&mut self, client: &mut Client<'_>) {
+    async fn wait_until_ready(&mut self, client: &mut Client<'_>, limit: Duration) {
         let started = Instant::now();
         let is_starting = |call: &Call<ProbeResponse>| {
             matches!(call.result, Ok(ProbeResponse { ready: Some(false) }))
         };
-        while self.probe.calls.last().is_some_and(is_starting) && started.elapsed() < READY_WITHIN {
+        while self.probe.calls.last().is_some_and(is_starting) && started.elapsed() < limit {
             sleep(Duration::from_millis(100)).await;
             client.ask(&mut self.probe).await;
         }

@@ -36,3 +36,31 @@ pub(super) fn read(text: &str) -> io::Result<Vec<Value>> {
 pub(super) fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
+
+/// Returns the entries of a list. Anything else has none.
+pub(super) fn entries(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns a string. Anything else is empty.
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(super) fn name(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}
+
+/// Returns `None` if the namespace is chosen when the object is applied, as after `helm template`.
+pub(super) fn namespace(object: &Value) -> Option<&str> {
+    object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
+}
+
+/// Returns a label such as `Deployment/csi-controller`.
+pub(super) fn label(object: &Value) -> String {
+    format!("{}/{}", text(&object["kind"]), name(object))
+}
+
+pub(super) fn of_kind<'a>(objects: &'a [Value], kind: &str) -> impl Iterator<Item = &'a Value> {
+    objects.iter().filter(move |object| object["kind"] == kind)
+}

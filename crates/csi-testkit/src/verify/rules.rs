@@ -1,4 +1,4 @@
-//! The rules, as tables that say what a good plugin does, why, and how to fix one that does not.
+//! The rules, as tables that say what a good driver does, why, and how to fix one that does not.
 
 mod capabilities;
 mod identity;
@@ -25,20 +25,20 @@ pub static RULES: [(&str, &[Rule]); 6] = [
     ("Socket and process", process::RULES),
 ];
 
-/// A rule for plugins.
+/// A rule for drivers.
 #[derive(Debug)]
 pub struct Rule {
     /// Its name, which never changes: `CSI-ID-010`.
     pub id: &'static str,
-    /// What a good plugin does.
+    /// What a good driver does.
     pub title: &'static str,
     /// How bad it is to break the rule.
     pub severity: Severity,
     /// Where the rule comes from.
     pub source: &'static str,
-    /// What happens because of a plugin that breaks it.
+    /// What happens because of a driver that breaks it.
     pub reason: &'static str,
-    /// How to fix the plugin.
+    /// How to fix the driver.
     pub fix: &'static str,
     pub(super) test: Test,
 }
@@ -57,7 +57,7 @@ pub enum Severity {
 /// Why a rule did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
-    /// The plugin breaks the rule. The text says what was seen.
+    /// The driver breaks the rule. The text says what was seen.
     Failed(String),
     /// The rule could not be tested, for this reason.
     NotTested(String),
@@ -66,11 +66,11 @@ pub enum Problem {
 /// What a rule looks at.
 #[derive(Debug)]
 pub(super) enum Test {
-    /// GetPluginInfo's answer on each socket.
+    /// GetPluginInfo's response on each socket.
     Info(fn(&GetPluginInfoResponse) -> Outcome),
-    /// NodeGetInfo's answer on the plugin's socket.
+    /// NodeGetInfo's response on the driver's socket.
     NodeInfo(fn(&NodeGetInfoResponse) -> Outcome),
-    /// The plugin's socket, which is where a kubelet asks.
+    /// The driver's socket, which is where a kubelet asks.
     Node(fn(&Socket) -> Outcome),
     /// Each socket.
     Socket(fn(&Socket) -> Outcome),
@@ -80,6 +80,8 @@ pub(super) enum Test {
     Plugin(fn(&Observation) -> Outcome),
     /// What happens to volumes, which an observation does not have.
     Volumes,
+    /// The Kubernetes objects that deploy the driver.
+    Manifests,
 }
 
 const NEEDS_CONTROLLER: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
@@ -93,7 +95,7 @@ fn controller_plugin(seen: &Observation) -> Result<&Socket, Problem> {
 type Outcome = Result<(), Problem>;
 
 impl Rule {
-    /// Judges a plugin by this rule.
+    /// Judges a driver by this rule.
     pub fn check(&self, seen: &Observation) -> Result<(), Problem> {
         match self.test {
             Test::Info(test) => on_each_socket(seen, |socket| test(socket.info.first()?)),
@@ -103,6 +105,7 @@ impl Rule {
             Test::Process(test) => test(process(seen)?),
             Test::Plugin(test) => test(seen),
             Test::Volumes => not_tested("needs --volumes"),
+            Test::Manifests => not_tested("needs --manifests"),
         }
     }
 
@@ -138,8 +141,8 @@ fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> Outcome) -> Outcome {
 fn process(seen: &Observation) -> Result<&Process, Problem> {
     Err(Problem::NotTested(match &seen.process {
         Some(Ok(process)) => return Ok(process),
-        Some(Err(reason)) => format!("the plugin did not start: {reason}"),
-        None => "needs --command, to start and stop the plugin".to_owned(),
+        Some(Err(reason)) => format!("the driver did not start: {reason}"),
+        None => "needs --command, to start and stop the driver".to_owned(),
     }))
 }
 
@@ -151,7 +154,7 @@ fn not_tested(reason: impl Into<String>) -> Outcome {
     Err(Problem::NotTested(reason.into()))
 }
 
-/// The result of a rule that a plugin breaks if the condition holds. What was seen is formatted
+/// The result of a rule that a driver breaks if the condition holds. What was seen is formatted
 /// like a message of `println!`.
 macro_rules! fails_if {
     ($condition:expr, $($seen:tt)+) => {
@@ -174,11 +177,11 @@ fn unchanged<T, K: PartialEq + fmt::Display>(answers: &Answers<T>, part: fn(&T) 
     let first = part(answers.first()?);
     let other = answers.good().map(part).find(|other| *other != first);
     other.map_or(Ok(()), |other| {
-        failed(format!("{} answered {first} first, and {other} later", answers.name()))
+        failed(format!("{} returned {first} first, and {other} later", answers.name()))
     })
 }
 
-/// Stops the test if the plugin does not implement this RPC.
+/// Stops the test if the driver does not implement this RPC.
 fn needs<T>(answers: &Answers<T>) -> Outcome {
     match answers.first() {
         Err(reason) if answers.is_served() == Some(false) => Err(reason.into()),
@@ -186,14 +189,14 @@ fn needs<T>(answers: &Answers<T>) -> Outcome {
     }
 }
 
-/// Stops the test if the plugin aborted a call. Another rule reports that.
+/// Stops the test if the driver aborted a call. Another rule reports that.
 fn needs_no_abort(plugin: &Socket) -> Outcome {
     let mut failures = plugin.identity_failures();
     let aborted = failures.find(|it| matches!(it.failure, Failure::Lost(_)));
     aborted.map_or(Ok(()), |it| Err(it.into()))
 }
 
-/// Fails if an RPC never answered within this time.
+/// Fails if an RPC never returned within this time.
 fn faster_than<T>(answers: &Answers<T>, seconds: u64) -> Outcome {
     answers.first()?;
     let fastest = answers.fastest().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Proves each capability that a plugin declares, with data and on a bad day.
+//! Tests the capabilities that a driver declares with real data, also after timeouts and crashes.
 //!
 //! It plays the sidecars and the kubelet. That needs root, and creates and deletes volumes.
 //!
@@ -14,16 +14,26 @@
 //! # }
 //! ```
 
-mod claims;
+mod capability;
+mod case;
 mod classes;
 mod container;
 mod data;
 mod driver;
+mod evidence;
+mod inventory;
+mod journal;
+mod leaks;
+mod lists;
 mod machine;
 mod outcome;
+mod plan;
+mod proofs;
 mod report;
+mod resources;
 mod rules;
 mod runner;
+mod shell;
 
 use std::future::pending;
 use std::io::Write;
@@ -34,48 +44,79 @@ use std::time::Duration;
 use std::{io, thread};
 
 use csi_identity::Endpoint;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 pub use self::classes::Classes;
-pub use self::report::{Proof, Report};
+use self::journal::Journal;
+pub use self::proofs::Proof;
+pub use self::report::Report;
 use super::{Profile, Rule};
+use crate::Launch;
 
-/// All rules that need volumes, in the order in which they run.
+/// All rules that need volumes, sorted by ID.
 pub fn rules() -> impl Iterator<Item = &'static Rule> {
-    rules::all().map(|check| &check.rule)
+    let mut rules: Vec<_> = rules::all().into_iter().map(|check| &check.rule).collect();
+    rules.sort_by_key(|rule| rule.id);
+    rules.into_iter()
 }
 
-/// How to use a plugin's volumes.
+/// The names of the cases of a rule, such as `raw-block`. Without a rule, the names that
+/// [`Options::skip`] and [`Options::only`] take for all rules at once.
+pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
+    let of_rule = |id| rules::all().into_iter().find(|check| check.rule.id == id);
+    let cases = rule.map_or(&case::GROUPS[..], |id| of_rule(id).map_or(&[], |check| check.cases));
+    cases.iter().map(|case| case.name()).collect()
+}
+
+/// How to use a driver's volumes.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Shell command that starts the plugin, with `CSI_ENDPOINT` in its environment. It runs like a
-    /// container: with separate processes and mounts, and a new `HOME`. Without it, the plugin has to
-    /// be running, and is not killed.
+    /// Shell command that starts the driver, with `CSI_ENDPOINT` and `CSI_CONTROLLER_ENDPOINT` in
+    /// its environment. The driver runs as in a container, with separate processes and mounts. Its
+    /// `HOME` is new at each start, and has links to everything in the real one except `.cache`.
+    /// Without a command, the driver has to be running.
     pub command: Option<String>,
-    /// Socket with the Controller service, if that is another one.
+    /// Shell command that kills a running driver and starts it again, such as `docker restart -t 0 x`.
+    /// Without this or [`command`](Self::command), the rules about crashes are not tested.
+    pub restart_command: Option<String>,
+    /// Shell command that prints one line for each volume and snapshot in the storage system. A line
+    /// that is new after the run is a leak.
+    pub list_command: Option<String>,
+    /// How long the driver may take to start, and the file for its output. A temporary log is kept
+    /// if the run has a finding.
+    pub launch: Launch,
+    /// The socket of the Controller service, if it has its own.
     pub controller: Option<Endpoint>,
-    /// What the volumes and snapshots are like.
+    /// The ID of a second node, for a driver that rejects an invented one. Nothing is attached to it.
+    pub other_node_id: Option<String>,
+    /// The parameters and secrets of volumes and snapshots.
     pub classes: Classes,
-    /// The attributes of an inline volume, if the plugin has such volumes.
+    /// The attributes of an inline volume, if the driver has such volumes.
     pub inline: Option<Vec<(String, String)>>,
-    /// Whether claims are ReadWriteMany, and not ReadWriteOnce.
+    /// Whether to ask for ReadWriteMany instead of ReadWriteOnce.
     pub read_write_many: bool,
-    /// Whether the plugin gets the names of claims and snapshots, as with the sidecars' flag.
+    /// Whether the driver gets the names of PVCs and snapshots, as with the sidecars' flag.
     pub extra_create_metadata: bool,
-    /// Bytes of each volume. 128 MiB by default; some grow to twice that.
+    /// The size of each volume in bytes. 128 MiB by default; some volumes grow to twice that.
     pub size: u64,
-    /// Where the plugin can mount. A temporary folder by default.
+    /// Where the driver can mount. A temporary directory by default.
     pub kubelet_dir: Option<PathBuf>,
     /// The time limit of each call, and of each access to a volume. Two minutes by default.
     pub timeout: Duration,
-    /// How long a call that fails is repeated. Ten seconds by default.
+    /// How long a call that fails is retried. Ten seconds by default. Lists and deletions may take
+    /// six times as long to show a change.
     pub retry_for: Duration,
-    /// Set of rules to apply.
+    /// The set of rules to apply.
     pub profile: Profile,
-    /// The IDs of rules to leave out.
+    /// What to leave out: a rule such as `CSI-ID-204`, one of its [cases] such as
+    /// `CSI-ID-243:running-pod`, or a case of all rules such as `raw-block`.
     pub skip: Vec<String>,
-    /// Gets a line before the first volume, and one after each rule.
+    /// What to test, in the same form. Everything by default. Plain use and leaks are always
+    /// tested, and are reported if they fail.
+    pub only: Vec<String>,
+    /// Gets a few lines before the first volume, and one line after each rule.
     pub progress: fn(&str),
 }
 
@@ -83,7 +124,11 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             command: None,
+            restart_command: None,
+            list_command: None,
+            launch: Launch::default(),
             controller: None,
+            other_node_id: None,
             classes: Classes::default(),
             inline: None,
             read_write_many: false,
@@ -94,46 +139,108 @@ impl Default for Options {
             retry_for: Duration::from_secs(10),
             profile: Profile::default(),
             skip: Vec::new(),
-            // Ctrl-C may have ended the reader of a pipe.
-            progress: |line| _ = writeln!(io::stderr(), "{line}"),
+            only: Vec::new(),
+            // Ctrl-C may have terminated the reader of a pipe.
+            progress: |line| _ = writeln!(io::stderr(), "{}", super::printable(line)),
         }
     }
 }
 
-/// Creates, uses, copies and deletes volumes of the plugin, and judges what happens to their data.
+/// Creates, uses, copies and deletes volumes of the driver, and judges what happens to their data.
+/// It changes only what it has created.
 ///
-/// Fails if the plugin or the machine cannot be used at all. It touches only what it has created.
+/// # Errors
+///
+/// Fails if the driver, the options or the machine cannot be used at all.
 pub async fn verify_volumes(plugin: Endpoint, options: Options) -> io::Result<Report> {
     verify_volumes_until(plugin, options, pending()).await
 }
 
 /// Like [`verify_volumes`]. When `stop` completes, it cleans up and reports what it has seen so far.
+///
+/// # Errors
+///
+/// Also fails with [`io::ErrorKind::Interrupted`] if `stop` completes before the driver is ready.
 pub async fn verify_volumes_until(
     plugin: Endpoint,
     options: Options,
     stop: impl Future<Output = ()>,
 ) -> io::Result<Report> {
-    let (stopping, (sender, mut report)) = (Stopping::default(), oneshot::channel());
-    let is_stopped = Arc::clone(&stopping.0);
-    // A separate thread, because it blocks, and may get other mounts than the process.
-    let run = move || _ = sender.send(runner::run(plugin, options, is_stopped));
-    thread::Builder::new().name("verify-volumes".into()).spawn(run)?;
-    let report = tokio::select! {
-        report = &mut report => report,
-        () = stop => {
-            drop(stopping);
-            report.await
-        }
-    };
-    report.map_err(|_| io::Error::other("the check has panicked"))?
+    let mut run = Run::start(plugin, options)?;
+    tokio::select! {
+        report = run.wait() => return report,
+        () = stop => run.stop(),
+    }
+    run.wait().await
 }
 
-/// Stops the run when it is dropped, so that a caller who gives up leaves nothing behind.
-#[derive(Default)]
-struct Stopping(Arc<AtomicBool>);
+/// A run in the background, for a caller that needs a report even if it cannot wait for the cleanup.
+/// Dropping it stops the run.
+pub struct Run {
+    journal: Arc<Mutex<Journal>>,
+    is_stopped: Arc<AtomicBool>,
+    ended: oneshot::Receiver<io::Result<()>>,
+}
 
-impl Drop for Stopping {
+impl Run {
+    /// Starts what [`verify_volumes`] does.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the options contradict each other, or if the log or a thread cannot be created.
+    pub fn start(plugin: Endpoint, mut options: Options) -> io::Result<Self> {
+        if options.command.is_some() && options.restart_command.is_some() {
+            let message = "expected a command or a restart command, got both";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        if options.command.is_some() {
+            options.launch.log = Some(options.launch.log_or_temporary()?);
+        }
+        let (sender, ended) = oneshot::channel();
+        let journal = Journal::new(plugin.path().display().to_string(), options.clone());
+        let run =
+            Self { journal: Arc::new(Mutex::new(journal)), is_stopped: Arc::default(), ended };
+        let journal = Arc::clone(&run.journal);
+        let is_stopped = Arc::clone(&run.is_stopped);
+        // A separate thread, because it blocks, and may get other mounts than the process.
+        thread::Builder::new().name("verify-volumes".into()).spawn(move || {
+            let result = runner::run(plugin, options, &journal, is_stopped);
+            // A temporary log is removed with its last user, which must not be this thread.
+            drop(journal);
+            let _ = sender.send(result);
+        })?;
+        Ok(run)
+    }
+
+    /// Ends the current rule. The run then deletes its volumes.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+    }
+
+    /// The results so far. [`Report::left`] has the volumes that exist right now.
+    pub fn report(&self) -> Report {
+        self.journal.lock().report(self.is_stopped.load(Ordering::SeqCst))
+    }
+
+    /// Waits for the end of the run. It can be cancelled and called again, but not after it has returned.
+    ///
+    /// # Errors
+    ///
+    /// As for [`verify_volumes_until`].
+    pub async fn wait(&mut self) -> io::Result<Report> {
+        (&mut self.ended).await.map_err(|_| io::Error::other("the check has panicked"))??;
+        Ok(self.report())
+    }
+}
+
+impl Drop for Run {
     fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
+        self.stop();
+    }
+}
+
+impl std::fmt::Debug for Run {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Run").finish_non_exhaustive()
     }
 }

@@ -11,7 +11,7 @@ use csi_identity::proto::csi::v1::*;
 use tonic::{Request, Response, Status};
 
 use crate::Fault::*;
-use crate::{CONTROLLER, Driver};
+use crate::{CONTROLLER, DEVICE, Driver};
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -33,12 +33,20 @@ impl Controller for Driver {
         request: Request<CreateVolumeRequest>,
     ) -> Answer<CreateVolumeResponse> {
         let request = request.into_inner();
+        println!("creating {}", request.name);
         if self.has(LogsSecrets) {
             println!("{:?}", request.secrets);
         }
+        if self.has(HasNoQuotaLeft) || (self.has(HasQuotaForOne) && !request.name.ends_with("-1")) {
+            return Err(Status::resource_exhausted("quota exceeded"));
+        }
+        if self.has(LeaksAnonymousVolumes) {
+            fs::create_dir(self.dir.join(format!("vol-{}", fastrand::u32(..))))?;
+        }
         let size = request.capacity_range.unwrap_or_default().required_bytes;
         let is_block =
-            matches!(request.volume_capabilities[0].access_type, Some(AccessType::Block(_)));
+            matches!(request.volume_capabilities[0].access_type, Some(AccessType::Block(_)))
+                && !self.has(BlockIsADirectory);
         let source =
             request.volume_content_source.clone().and_then(|it| it.r#type).map(|it| match it {
                 Type::Volume(it) => it.volume_id,
@@ -46,6 +54,9 @@ impl Controller for Driver {
             });
         let mut id =
             if self.has(OneDirectoryForAll) && !is_block { "all".into() } else { request.name };
+        if self.has(ShortIds) {
+            id = id.rsplit('-').next().unwrap_or_default().to_owned();
+        }
         if self.has(NoLockToCreate) {
             let found = self.ids()?.into_iter().find(|it| it.starts_with(&format!("{id}.")));
             sleep(Duration::from_millis(50));
@@ -53,14 +64,17 @@ impl Controller for Driver {
         }
         if !self.is_done(&id) || (self.has(CopiesAgain) && source.is_some()) {
             match &source {
-                Some(source) => self.copy(source, &id)?,
-                Option::None if is_block => drop(self.sh("mkdir -p $1; touch $1/data", &[&id])?),
-                Option::None => fs::create_dir_all(self.data(&id))?,
+                Some(source) if !self.has(CopiesAreEmpty) => self.copy(source, &id)?,
+                _ if is_block => drop(self.sh("mkdir -p $1; touch $1/data", &[&id])?),
+                _ => fs::create_dir_all(self.data(&id))?,
             }
             if is_block && !(self.has(CopyKeepsSize) && source.is_some()) {
                 self.sh("truncate --size=$2 $1/data", &[&id, &size.to_string()])?;
             }
             fs::write(self.dir.join(&id).join("done"), "")?;
+        }
+        if self.has(Hangs) {
+            sleep(Duration::from_secs(60));
         }
         let content_source = request.volume_content_source.filter(|_| !self.has(NoContentSource));
         let volume =
@@ -78,6 +92,10 @@ impl Controller for Driver {
                 "rm -rf $1; for it in $(grep -lsx $1 */done); do rm -r ${it%/done}; done"
             }
             CannotDelete => "false",
+            DoesNotDelete => "true",
+            DeletesOnSecondCall => {
+                "if [ -e $1/unlisted ]; then rm -r $1; else touch $1/unlisted; fi"
+            }
             _ => "rm -rf $1",
         };
         self.sh(script, &[&request.get_ref().volume_id])?;
@@ -89,6 +107,7 @@ impl Controller for Driver {
         request: Request<CreateSnapshotRequest>,
     ) -> Answer<CreateSnapshotResponse> {
         let CreateSnapshotRequest { name, source_volume_id, .. } = request.into_inner();
+        println!("creating {name}");
         if !self.is_done(&name) || self.has(SnapshotsAgain) {
             self.copy(&source_volume_id, &name)?;
             fs::write(self.dir.join(&name).join("done"), source_volume_id)?;
@@ -100,41 +119,135 @@ impl Controller for Driver {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Answer<DeleteSnapshotResponse> {
-        self.sh("rm -rf $1", &[&request.get_ref().snapshot_id])?;
+        if !self.has(DoesNotDeleteSnapshots) {
+            self.sh("rm -rf $1", &[&request.get_ref().snapshot_id])?;
+        }
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 
+    async fn controller_publish_volume(
+        &self,
+        request: Request<ControllerPublishVolumeRequest>,
+    ) -> Answer<ControllerPublishVolumeResponse> {
+        let ControllerPublishVolumeRequest { volume_id, node_id, .. } = request.into_inner();
+        if !self.is_done(&volume_id) {
+            println!("a missing volume is attached");
+            return Err(Status::not_found(format!("{volume_id} not found")));
+        }
+        if !self.has(AttachDoesNothing) {
+            fs::write(self.dir.join(volume_id).join("node"), node_id)?;
+        }
+        Ok(Response::new(Default::default()))
+    }
+
+    async fn controller_unpublish_volume(
+        &self,
+        request: Request<ControllerUnpublishVolumeRequest>,
+    ) -> Answer<ControllerUnpublishVolumeResponse> {
+        let ControllerUnpublishVolumeRequest { volume_id, node_id, .. } = request.into_inner();
+        if self.has(KnowsItsNodes) && !["node-1", "node-2"].contains(&&*node_id) {
+            return Err(Status::not_found(format!("{node_id} not found")));
+        }
+        let is_there = self.attached_node(&volume_id) == Some(node_id);
+        if (is_there && !self.has(DoesNotDetach))
+            || matches!(self.fault, DetachesFromAnyNode | KnowsItsNodes)
+        {
+            self.sh("rm -f $1/node", &[&volume_id])?;
+        }
+        Ok(Response::new(Default::default()))
+    }
+
+    async fn controller_expand_volume(
+        &self,
+        request: Request<ControllerExpandVolumeRequest>,
+    ) -> Answer<ControllerExpandVolumeResponse> {
+        let ControllerExpandVolumeRequest { volume_id: id, capacity_range, .. } =
+            request.into_inner();
+        if self.has(ExpandsOnlyOffline) && self.attached_node(&id).is_some() {
+            return Err(Status::failed_precondition("the volume is in use"));
+        }
+        let capacity_bytes = capacity_range.unwrap_or_default().required_bytes;
+        if self.data(&id).is_file() && !self.has(DoesNotGrow) {
+            self.sh("truncate --size=$2 $1/data", &[&id, &capacity_bytes.to_string()])?;
+            if self.has(GrowsInController) {
+                self.sh(&format!("losetup --set-capacity {DEVICE}"), &[&id])?;
+            }
+        }
+        Ok(Response::new(ControllerExpandVolumeResponse {
+            capacity_bytes,
+            node_expansion_required: true,
+        }))
+    }
+
+    async fn controller_get_volume(
+        &self,
+        request: Request<ControllerGetVolumeRequest>,
+    ) -> Answer<ControllerGetVolumeResponse> {
+        let volume_id = request.into_inner().volume_id;
+        if !self.ids()?.contains(&volume_id) && !self.has(FindsAnyVolume) {
+            return Err(Status::not_found(format!("{volume_id} not found")));
+        }
+        let volume = Some(Volume { volume_id, ..Default::default() });
+        Ok(Response::new(ControllerGetVolumeResponse { volume, ..Default::default() }))
+    }
+
     async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesResponse> {
-        let ids = self.ids()?.into_iter().filter(|_| !self.has(ListsNoVolume));
-        let volumes = ids.map(|volume_id| Some(Volume { volume_id, ..Default::default() }));
-        let entries =
-            volumes.map(|volume| list_volumes_response::Entry { volume, ..Default::default() });
+        let ids = self.ids()?.into_iter().filter(|id| !is_snapshot(id) && !self.has(ListsNoVolume));
+        let entries = ids.map(|volume_id| {
+            let node = self.attached_node(&volume_id).filter(|_| !self.has(ListsNoNode));
+            let node = node.or_else(|| self.has(ListsEveryNode).then(|| "node-1".into()));
+            list_volumes_response::Entry {
+                volume: Some(Volume { volume_id, ..Default::default() }),
+                status: Some(list_volumes_response::VolumeStatus {
+                    published_node_ids: Vec::from_iter(node),
+                }),
+            }
+        });
         Ok(Response::new(ListVolumesResponse { entries: entries.collect(), ..Default::default() }))
+    }
+
+    async fn get_snapshot(
+        &self,
+        request: Request<GetSnapshotRequest>,
+    ) -> Answer<GetSnapshotResponse> {
+        let id = request.into_inner().snapshot_id;
+        if !self.is_done(&id) && !self.has(FindsAnySnapshot) {
+            return Err(Status::not_found(format!("{id} not found")));
+        }
+        Ok(Response::new(GetSnapshotResponse { snapshot: Some(snapshot(id)) }))
     }
 
     async fn list_snapshots(
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Answer<ListSnapshotsResponse> {
-        let id = Some(request.into_inner().snapshot_id)
-            .filter(|id| self.is_done(id) && !self.has(ListsNoSnapshot));
-        let entries = Vec::from_iter(
-            id.map(|id| list_snapshots_response::Entry { snapshot: Some(snapshot(id)) }),
-        );
-        Ok(Response::new(ListSnapshotsResponse { entries, ..Default::default() }))
+        let wanted = request.into_inner().snapshot_id;
+        let ids =
+            self.ids()?.into_iter().filter(|id| is_snapshot(id) && !self.has(ListsNoSnapshot));
+        let ids = ids.filter(|id| wanted.is_empty() || *id == wanted);
+        let entries = ids.map(|id| list_snapshots_response::Entry { snapshot: Some(snapshot(id)) });
+        Ok(Response::new(ListSnapshotsResponse {
+            entries: entries.collect(),
+            ..Default::default()
+        }))
     }
 
     async fn get_capacity(&self, _: Request<GetCapacityRequest>) -> Answer<GetCapacityResponse> {
-        let available_capacity = if self.has(HasNoCapacity) { 0 } else { 1 << 40 };
+        let available_capacity = match self.fault {
+            HasNoCapacity => 0,
+            ConstantCapacity => 1 << 40,
+            _ => (1 << 40) - self.used_bytes(".")?,
+        };
         Ok(Response::new(GetCapacityResponse { available_capacity, ..Default::default() }))
     }
 }
 
 impl Driver {
     fn ids(&self) -> Result<Vec<String>, Status> {
-        Ok(fs::read_dir(&self.dir)?
-            .flatten()
-            .map(|it| it.file_name().display().to_string())
+        let names =
+            fs::read_dir(&self.dir)?.flatten().map(|it| it.file_name().display().to_string());
+        Ok(names
+            .filter(|name| !name.starts_with('.') && !self.dir.join(name).join("unlisted").exists())
             .collect())
     }
 
@@ -153,10 +266,17 @@ impl Driver {
             OkWhileCopying | DoneBeforeCopy => {
                 "mkdir $2/data; touch $2/done; sleep 0.5; cp -aT $1/data $2/data"
             }
+            LeaksCopies => {
+                "[ ! -e $2/begun ] || mkdir $2-$$; touch $2/begun; sleep 0.3; cp -aT $1/data $2/data"
+            }
             _ => "cp -aT $1/data $2/data",
         };
         self.sh(&format!("rm -rf $2/data/*; mkdir -p $2; {script}"), &[from, to]).map(drop)
     }
+}
+
+fn is_snapshot(id: &str) -> bool {
+    id.starts_with("snapshot-")
 }
 
 fn snapshot(snapshot_id: String) -> Snapshot {

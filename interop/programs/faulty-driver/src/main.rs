@@ -3,7 +3,8 @@
 //! | file in `--dir` | what it is |
 //! |---|---|
 //! | `ID/data` | a volume or snapshot: a directory, or the image of a raw block volume |
-//! | `ID/done` | it is complete |
+//! | `ID/done` | it is complete; a snapshot has the ID of its volume there |
+//! | `ID/node` | the node that it is attached to |
 
 mod controller;
 mod node;
@@ -60,8 +61,47 @@ enum Fault {
     TrustsItsNotes,
     DataInHome,
     StagedOnceForEver,
+    DoesNotDelete,
+    DoesNotDetach,
+    DetachesFromAnyNode,
+    DoesNotDeleteSnapshots,
+    SharesAPathToStage,
+    /// After a crash, it starts a copy again, and forgets the first one.
+    LeaksCopies,
+    /// Like `NoLockToMount`, and NodeUnpublishVolume removes the target with all its files.
+    UnpublishDeletesFiles,
     /// For the list of what is left.
     CannotDelete,
+    /// Its IDs say nothing about whose volumes they are, and each CreateVolume leaks one.
+    LeaksAnonymousVolumes,
+    HasNoQuotaLeft,
+    HasQuotaForOne,
+    /// Like `UnpublishDeletesFiles`, with the whole volume.
+    UnpublishDeletesVolume,
+    /// The first DeleteVolume only takes the volume out of the lists.
+    DeletesOnSecondCall,
+    /// Like `DetachesFromAnyNode`, but it returns NOT_FOUND except for node-1 and node-2.
+    KnowsItsNodes,
+    /// No bug: its IDs are small numbers, as for LUNs.
+    ShortIds,
+    /// CreateVolume returns a minute after it has created the volume.
+    Hangs,
+    // Each of the following pretends to have a capability.
+    AttachDoesNothing,
+    StageDoesNothing,
+    BlockIsADirectory,
+    OptionsFail,
+    OneWriter,
+    InlineIsEmpty,
+    ListsNoNode,
+    ListsEveryNode,
+    GrowsInController,
+    FindsAnyVolume,
+    FindsAnySnapshot,
+    ConstantCapacity,
+    ConstantStats,
+    CopiesAreEmpty,
+    ExpandsOnlyOffline,
 }
 
 #[derive(Clone)]
@@ -82,13 +122,18 @@ async fn main() -> anyhow::Result<()> {
         _ => plugin.controller_with(CONTROLLER, driver.clone()),
     };
     let plugin = match fault {
-        Fault::NoLockToMount => plugin.node(driver),
+        Fault::NoLockToMount | Fault::UnpublishDeletesFiles | Fault::UnpublishDeletesVolume => {
+            plugin.node(driver)
+        }
         _ => plugin.node_with(NODE, driver),
     };
     Ok(plugin.run(options).await?)
 }
 
-const CONTROLLER: [ControllerCapability; 7] = {
+/// In a script, the loop device of the volume `$1`.
+const DEVICE: &str = "$(losetup --noheadings --output=NAME --associated $1/data)";
+
+const CONTROLLER: [ControllerCapability; 13] = {
     use ControllerCapability::*;
     [
         CreateDeleteVolume,
@@ -97,6 +142,12 @@ const CONTROLLER: [ControllerCapability; 7] = {
         ListVolumes,
         ListSnapshots,
         GetCapacity,
+        PublishUnpublishVolume,
+        ListVolumesPublishedNodes,
+        GetVolume,
+        GetSnapshot,
+        ExpandVolume,
+        ModifyVolume,
         SingleNodeMultiWriter,
     ]
 };
@@ -115,8 +166,19 @@ impl Driver {
         self.dir.join(id).join("data")
     }
 
+    fn attached_node(&self, id: &str) -> Option<String> {
+        std::fs::read_to_string(self.dir.join(id).join("node")).ok()
+    }
+
+    /// The bytes in the files below a path of the driver's directory.
+    fn used_bytes(&self, path: &str) -> Result<i64, Status> {
+        let output = self.sh("du --summarize --block-size=1 $1 | cut -f1", &[path])?;
+        output.trim().parse().map_err(|_| Status::internal(format!("du printed {output:?}")))
+    }
+
     /// Runs a script in the driver's directory, with arguments from `$1` on.
     fn sh(&self, script: &str, arguments: &[&str]) -> Result<String, Status> {
         run(Command::new("sh").args(["-ec", script, "sh"]).args(arguments).current_dir(&self.dir))
+            .inspect_err(|error| eprintln!("a script has failed: {}", error.message()))
     }
 }

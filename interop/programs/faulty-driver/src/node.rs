@@ -13,11 +13,9 @@ use csi_identity::proto::csi::v1::*;
 use tonic::{Request, Response, Status};
 
 use crate::Fault::*;
-use crate::{Driver, NODE};
+use crate::{DEVICE, Driver, NODE};
 
 type Answer<T> = Result<Response<T>, Status>;
-
-const DEVICE: &str = "$(losetup --noheadings --output=NAME --associated $1/data)";
 
 #[tonic::async_trait]
 impl Node for Driver {
@@ -38,10 +36,24 @@ impl Node for Driver {
         let NodeStageVolumeRequest { volume_id: id, staging_target_path: path, .. } =
             request.into_inner();
         let note = self.dir.join(&id).join("staged");
+        if self.attached_node(&id).is_none() && !self.has(AttachDoesNothing) {
+            return Err(Status::failed_precondition("the volume is not attached"));
+        }
         if self.data(&id).is_file() {
             self.sh("losetup --find --nooverlap $1/data", &[&id])?;
-        } else if !(is_mounted(&path)? || (self.has(StagedOnceForEver) && note.exists())) {
+        } else if self.has(StageDoesNothing)
+            || is_mounted(&path)?
+            || (self.has(StagedOnceForEver) && note.exists())
+        {
+            return Ok(Response::new(NodeStageVolumeResponse {}));
+        } else if self.has(SharesAPathToStage) {
+            self.sh(
+                "flock .lock ln -sfn $1/data .next; sleep 0.2; mount --bind .next $2",
+                &[&id, &path],
+            )?;
+        } else {
             self.pause(NoLockToMount);
+            self.pause(UnpublishDeletesFiles);
             self.sh("mount --bind $1/data $2; touch $1/staged", &[&id, &path])?;
         }
         Ok(Response::new(NodeStageVolumeResponse {}))
@@ -84,21 +96,37 @@ impl Node for Driver {
         if is_for_one && has_pod && !self.has(AcceptsSecondPod) {
             return Err(Status::failed_precondition("another pod has the volume"));
         }
+        if has_pod && !request.readonly && self.has(OneWriter) {
+            return Err(Status::failed_precondition("another pod writes to the volume"));
+        }
         let Some(AccessType::Mount(mount)) = capability.access_type else {
+            if self.has(BlockIsADirectory) {
+                self.sh("mkdir -p $2; mount --bind $1/data $2", &[id, target])?;
+                return Ok(Response::new(NodePublishVolumeResponse {}));
+            }
             self.sh(&format!("touch $2; mount --bind {DEVICE} $2"), &[id, target])?;
             return Ok(Response::new(NodePublishVolumeResponse {}));
         };
+        if self.has(OptionsFail) && !mount.mount_flags.is_empty() {
+            return Err(Status::internal("mount: exit status 32"));
+        }
+        self.pause(UnpublishDeletesFiles);
+        self.pause(UnpublishDeletesVolume);
         let mut options = if self.has(IgnoresOptions) { Vec::new() } else { mount.mount_flags };
         options
             .push(if request.readonly && !self.has(IgnoresReadonly) { "ro" } else { "rw" }.into());
-        if staging.is_empty() {
+        if staging.is_empty() && self.has(InlineIsEmpty) {
+            fs::create_dir_all(target)?;
+        } else if staging.is_empty() {
             self.sh("mkdir -p $1; mount -t tmpfs tmpfs $1", &[target])?;
         } else {
             // The flags are set inside the container, and reach the node with the second mount.
             let script =
                 "mkdir -p $2; it=$(mktemp -d -p $1); mount --bind $3 $it; mount --make-private $it
                 mount -o remount,bind,$4 $it; mount --bind $it $2; umount $it";
-            self.sh(script, &[id, target, staging, &options.join(",")])?;
+            let data = format!("{id}/data");
+            let source = if self.has(StageDoesNothing) { &data } else { staging };
+            self.sh(script, &[id, target, source, &options.join(",")])?;
         }
         if request.readonly && self.has(ReaderMakesAllReadOnly) && has_pod {
             self.sh("for it in $(findmnt -rno TARGET | grep $1/mount | grep -v $2); do umount $it; mount --bind $2 $it; done", &[id, target])?;
@@ -120,11 +148,19 @@ impl Node for Driver {
             && !Path::new(&note(&target)).exists()
             && self.data(&id).is_dir())
             || (self.has(LeavesInlineMount) && !self.data(&id).exists());
+        // Real drivers tell inline volumes by the kubelet's prefix, too.
+        if id.starts_with("csi") {
+            self.sh("rm -rf $1", &[&id])?;
+        }
         if !is_ignored {
             if is_mounted(&target)? {
                 self.sh("umount $1", &[&target])?;
             }
-            if !self.has(LeavesTarget) {
+            if self.has(UnpublishDeletesVolume) && is_mounted(&target)? {
+                self.sh("while umount $2; do :; done; rm -rf $1 $2", &[&id, &target])?;
+            } else if self.has(UnpublishDeletesFiles) {
+                self.sh("rm -rf $1", &[&target])?;
+            } else if !self.has(LeavesTarget) {
                 self.sh("rm -df $1", &[&target])?;
             }
         }
@@ -139,24 +175,26 @@ impl Node for Driver {
             &request.get_ref().volume_id,
             request.get_ref().capacity_range.unwrap_or_default().required_bytes,
         );
-        if self.data(id).is_file() && !self.has(DoesNotGrow) {
-            self.sh(
-                &format!("truncate --size=$2 $1/data; losetup --set-capacity {DEVICE}"),
-                &[id, &size.to_string()],
-            )?;
+        if self.data(id).is_file() {
+            self.sh(&format!("losetup --set-capacity {DEVICE}"), &[id])?;
         }
         Ok(Response::new(NodeExpandVolumeResponse { capacity_bytes: size }))
     }
 
     async fn node_get_volume_stats(
         &self,
-        _: Request<NodeGetVolumeStatsRequest>,
+        request: Request<NodeGetVolumeStatsRequest>,
     ) -> Answer<NodeGetVolumeStatsResponse> {
         // The size that the tests ask for
         let total = if self.has(StatsOfTheDisk) { 1 << 40 } else { 32 << 20 };
         let usage = vec![VolumeUsage {
             unit: volume_usage::Unit::Bytes.into(),
             total,
+            used: if self.has(ConstantStats) {
+                0
+            } else {
+                self.used_bytes(&request.get_ref().volume_id)?
+            },
             ..Default::default()
         }];
         Ok(Response::new(NodeGetVolumeStatsResponse { usage }))

@@ -1,8 +1,9 @@
-//! The plugin in separate namespaces, so that a kill ends its helpers as a container's end does.
+//! Runs the driver in separate namespaces, so that a kill terminates its helpers as in a container.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -12,6 +13,9 @@ use std::time::{Duration, Instant};
 use csi_identity::Endpoint;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+
+use super::Options;
+use crate::{DriverLog, home};
 
 /// A process that is stuck in the kernel does not end.
 const END_WITHIN: Duration = Duration::from_secs(30);
@@ -23,37 +27,55 @@ const CONTAINER: &str = "--pdeathsig KILL \
 pub(super) struct Container {
     command: String,
     endpoint: Endpoint,
-    /// The log, and a `HOME` for each start.
-    folder: TempDir,
+    controller: Option<Endpoint>,
+    /// The sockets that nobody served before the first start.
+    sockets: Vec<PathBuf>,
+    log: DriverLog,
+    /// Has a `HOME` for each start.
+    homes: TempDir,
     starts: u32,
     unshare: Option<Child>,
-    /// Whether we have ended the last one.
+    /// Whether we have terminated the last container.
     pub(super) was_killed: bool,
 }
 
 impl Container {
-    pub(super) fn new(command: String, endpoint: Endpoint) -> io::Result<Self> {
-        Ok(Self {
+    /// Returns `None` for a driver that somebody else starts.
+    pub(super) fn new(endpoint: &Endpoint, options: &Options) -> io::Result<Option<Self>> {
+        let Some(command) = options.command.clone() else { return Ok(None) };
+        let is_free = |socket: &&Endpoint| UnixStream::connect(socket.path()).is_err();
+        if !is_free(&endpoint) {
+            let message =
+                format!("{endpoint} is in use: stop its server or choose another endpoint");
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
+        }
+        let sockets = options.controller.iter().filter(is_free).chain([endpoint]);
+        Ok(Some(Self {
             command,
-            endpoint,
-            folder: tempfile::tempdir()?,
+            endpoint: endpoint.clone(),
+            controller: options.controller.clone(),
+            sockets: sockets.map(|socket| socket.path().to_owned()).collect(),
+            log: options.launch.log_or_temporary()?,
+            homes: tempfile::tempdir()?,
             starts: 0,
             unshare: None,
             was_killed: false,
-        })
+        }))
     }
 
-    /// It ends with the calling thread.
+    /// The container terminates with the calling thread.
     pub(super) fn start(&mut self) -> io::Result<()> {
-        (self.starts, self.was_killed) = (self.starts + 1, false);
-        let home = self.folder.path().join(format!("home-{}", self.starts));
-        fs::create_dir(&home)?;
-        let log = File::options().create(true).append(true).open(self.log_file())?;
+        self.starts += 1;
+        self.was_killed = false;
+        home::create(&self.home(self.starts))?;
         let mut command = Command::new("setpriv");
         command.args(CONTAINER.split_whitespace()).arg(&self.command);
-        command.env("CSI_ENDPOINT", self.endpoint.to_string()).env("HOME", home);
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // Ctrl-C must not reach it, because it has to delete its volumes afterwards.
+        command.env("CSI_ENDPOINT", self.endpoint.to_string()).env("HOME", self.home(self.starts));
+        if let Some(controller) = &self.controller {
+            command.env("CSI_CONTROLLER_ENDPOINT", controller.to_string());
+        }
+        command.stdin(Stdio::null()).stdout(self.log.writer()?).stderr(self.log.writer()?);
+        // Ctrl-C must not reach the driver, because it has to delete its volumes afterwards.
         let started = command.process_group(0).spawn();
         let missing =
             |error| io::Error::other(format!("cannot run setpriv of util-linux: {error}"));
@@ -79,9 +101,9 @@ impl Container {
         }
     }
 
-    /// All that it has printed.
-    pub(super) fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.log_file()).unwrap_or_default()).into_owned()
+    /// A name that the previous container has created in its `HOME`, and that this container lacks.
+    pub(super) fn lost_from_home(&self) -> Option<PathBuf> {
+        home::new_entry(&self.home(self.starts.checked_sub(1)?))
     }
 
     /// The command lines of the processes that the command has started.
@@ -96,17 +118,20 @@ impl Container {
         all
     }
 
-    fn log_file(&self) -> PathBuf {
-        self.folder.path().join("log")
+    fn home(&self, start: u32) -> PathBuf {
+        self.homes.path().join(format!("home-{start}"))
     }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
         self.kill();
-        let socket = fs::symlink_metadata(self.endpoint.path());
-        if self.starts > 0 && socket.is_ok_and(|it| it.file_type().is_socket()) {
-            let _ = fs::remove_file(self.endpoint.path());
+        for path in self.sockets.iter().filter(|_| self.starts > 0) {
+            let is_socket =
+                fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+            if is_socket && UnixStream::connect(path).is_err() {
+                let _ = fs::remove_file(path);
+            }
         }
     }
 }

@@ -57,7 +57,7 @@ impl Data {
 }
 
 /// Writes random data, over what is there, and syncs it.
-pub(super) fn write(target: &Path, files: usize, each: usize) -> io::Result<Data> {
+pub(super) fn write(target: &Path, name: &str, files: usize, each: usize) -> io::Result<Data> {
     if is_device(target) {
         put(target, MIB)?;
         return read(target);
@@ -65,9 +65,16 @@ pub(super) fn write(target: &Path, files: usize, each: usize) -> io::Result<Data
     let folder = target.join(FOLDER);
     // It must not make a target that is gone.
     fs::create_dir(&folder).or_else(|error| if folder.is_dir() { Ok(()) } else { Err(error) })?;
-    (0..files).try_for_each(|number| put(&folder.join(format!("file-{number:03}")), each))?;
+    (0..files).try_for_each(|number| put(&folder.join(format!("{name}-{number:03}")), each))?;
     sync(&[&folder, target]);
     read(target)
+}
+
+/// Writes one more file, which takes up space.
+pub(super) fn add_ballast(target: &Path, bytes: usize) -> io::Result<()> {
+    put(&target.join("csi-verify-ballast"), bytes)?;
+    let _ = File::open(target).map(rustix::fs::syncfs);
+    Ok(())
 }
 
 /// Adds what a database or a checkout has. What the volume refuses is left out.
@@ -123,7 +130,7 @@ pub(super) fn foreign_content(target: &Path) -> io::Result<Option<String>> {
 }
 
 /// Whether so many more bytes fit. A file system may report the size of its pool, so this tries it.
-pub(super) fn has_room(target: &Path, bytes: u64) -> io::Result<bool> {
+pub(super) fn has_space(target: &Path, bytes: u64) -> io::Result<bool> {
     if is_device(target) {
         return Ok(File::open(target)?.seek(SeekFrom::End(0))? >= bytes);
     }
@@ -192,8 +199,12 @@ fn read_folder(folder: &Path, prefix: &str, data: &mut Data) -> io::Result<()> {
     Ok(())
 }
 
+/// Object stores cannot change a part of a file, and some cannot even replace a file.
 fn put(path: &Path, bytes: usize) -> io::Result<()> {
-    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    let mut file = File::create(path).or_else(|error| match path.is_file() {
+        true => fs::remove_file(path).map_err(|_| error).and_then(|()| File::create(path)),
+        false => Err(error),
+    })?;
     file.write_all(&random(bytes))?;
     file.sync_all()
 }

@@ -1,4 +1,4 @@
-//! Calls the plugin as its callers do, and starts and kills it.
+//! Calls the driver as the sidecars and the kubelet do, and starts and kills it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -10,83 +10,80 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use csi_identity::{ControllerCapability, Endpoint, NodeCapability, VolumeExpansion, code_name};
+use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::*;
 use parking_lot::Mutex;
 use prost::Message;
 use rustix::net::sockopt::socket_peercred;
 use tonic::Code;
 
-use super::Options;
+use super::capability::Capability;
+use super::classes::Settings;
 use super::container::Container;
 use super::outcome::{Step, Stop, not_tested};
+use super::{Options, shell};
+use crate::DriverLog;
 use crate::observation::{Failure, call_once};
 
-const START_WITHIN: Duration = Duration::from_secs(60);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
+/// The sidecars' `--retry-interval-start`. They double it after each failure.
+pub(super) const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How much of the plugin's text to show, in characters.
-const MAX_TEXT: usize = 400;
+/// How many characters of the driver's text to show from its start, and from its end. The reason
+/// for an error usually comes last.
+const SHOWN: (usize, usize) = (150, 250);
 
-/// What a plugin can declare, and what it shows by accepting a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Capability {
-    Controller(ControllerCapability),
-    Node(NodeCapability),
-    RawBlock,
-    Inline,
-    MountOptions,
-}
+/// How many lines of the log to show with a finding.
+const LOG_LINES: usize = 4;
 
 pub(super) struct Driver {
     pub(super) options: Options,
+    pub(super) settings: Settings,
     pub(super) info: GetPluginInfoResponse,
     pub(super) node: NodeGetInfoResponse,
     pub(super) declared: BTreeSet<Capability>,
-    pub(super) expands_online: bool,
     /// While it is set, each call has this secret too.
     pub(super) marked_secret: Mutex<Option<String>>,
     /// The messages of all errors, with their secrets.
     pub(super) errors: Mutex<String>,
     pub(super) container: Option<Mutex<Container>>,
+    /// The output of the container.
+    pub(super) log: Option<DriverLog>,
     endpoint: Endpoint,
     is_stopped: Arc<AtomicBool>,
     is_cleaning: AtomicBool,
 }
 
 impl Driver {
-    /// Starts the plugin if that is up to us, and asks what it can do.
+    /// Starts the driver if that is up to us, and asks for its capabilities.
     pub(super) fn connect(
         endpoint: Endpoint,
         options: Options,
         is_stopped: Arc<AtomicBool>,
     ) -> io::Result<Self> {
-        if options.command.is_some() && UnixStream::connect(endpoint.path()).is_ok() {
-            let message =
-                format!("{endpoint} is in use: stop its server or choose another endpoint");
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
-        }
-        let container = options.command.clone().map(|it| Container::new(it, endpoint.clone()));
-        let (info, node, declared, expands_online, marked_secret, errors, is_cleaning) =
-            Default::default();
-        let container = container.transpose()?.map(Mutex::new);
         let mut driver = Self {
+            container: Container::new(&endpoint, &options)?.map(Mutex::new),
+            log: options.launch.log.clone().filter(|_| options.command.is_some()),
             options,
-            info,
-            node,
-            declared,
-            expands_online,
-            marked_secret,
-            errors,
-            container,
+            settings: Settings::default(),
+            info: GetPluginInfoResponse::default(),
+            node: NodeGetInfoResponse::default(),
+            declared: BTreeSet::new(),
+            marked_secret: Mutex::default(),
+            errors: Mutex::default(),
             endpoint,
             is_stopped,
-            is_cleaning,
+            is_cleaning: false.into(),
         };
-        driver.start().and_then(|()| driver.ask()).map_err(|stop| match stop {
-            Stop::Interrupted => io::ErrorKind::Interrupted.into(),
-            stop => io::Error::other(stop.to_string()),
-        })?;
-        driver.options.classes.check(&driver.info.name)?;
+        driver.start().and_then(|()| driver.ask()).map_err(fatal)?;
+        driver.settings = driver.options.classes.for_driver(&driver.info.name)?;
+        if driver.options.other_node_id.as_ref() == Some(&driver.node.node_id) {
+            let message = "expected another node in --other-node-id, got the driver's own node";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        // A command that does not work would only leave some rules untested, and the run would pass.
+        if driver.options.restart_command.is_some() {
+            driver.kill().and_then(|()| driver.start()).map_err(fatal)?;
+        }
         Ok(driver)
     }
 
@@ -105,47 +102,75 @@ impl Driver {
         rpc: &str,
         request: impl Message,
     ) -> Step<T> {
-        self.go_on()?;
-        let (service, name) = rpc.split_once('/').unwrap_or_default();
-        let controller = self.options.controller.as_ref().filter(|_| service == "Controller");
-        call_once(controller.unwrap_or(&self.endpoint), limit, rpc, &request).map_err(|failure| {
-            let Failure::Error { code, message, .. } = failure else {
-                return Stop::Call { code: None, text: format!("{name}: {failure}") };
-            };
-            self.errors.lock().push_str(&message);
-            let text = format!("{name} answers {}: {}", code_name(code), self.shown(&message));
-            Stop::Call { code: Some(code), text }
-        })
+        let controller =
+            self.options.controller.as_ref().filter(|_| rpc.starts_with("Controller/"));
+        self.call_at(controller.unwrap_or(&self.endpoint), limit, rpc, request)
     }
 
-    /// Callers repeat a failed call with a backoff, so only an error that stays is a fault.
+    /// Retries a failed call with the sidecars' backoff, so only an error that stays is a bug.
     pub(super) fn retried<T>(&self, mut call: impl FnMut() -> Step<T>) -> Step<T> {
-        let (start, mut pause, mut failing) = (Instant::now(), Duration::from_millis(20), None);
+        let start = Instant::now();
+        let mut backoff = FIRST_BACKOFF;
+        let mut failing_since = None;
         loop {
             let error = match call() {
                 Err(error @ Stop::Call { .. }) => error,
                 result => return result,
             };
-            // The plugin may still be at work.
+            // The driver may still be working on the call.
             let is_busy = matches!(error.code(), Some(Code::Aborted | Code::DeadlineExceeded));
-            if is_busy && start.elapsed() > self.options.timeout {
-                return Err(error.when("until the end of --volume-timeout"));
+            let (since, limit) = match is_busy {
+                true => (start, self.options.timeout),
+                false => (*failing_since.get_or_insert_with(Instant::now), self.options.retry_for),
+            };
+            if since.elapsed() > limit || !self.is_running() {
+                return Err(if is_busy {
+                    error.when("still after --volume-timeout")
+                } else {
+                    error
+                });
             }
-            let has_failed = !is_busy
-                && failing.get_or_insert_with(Instant::now).elapsed() > self.options.retry_for;
-            if has_failed || !self.is_running() {
-                return Err(error);
+            if backoff >= 8 * FIRST_BACKOFF {
+                (self.options.progress)(&format!("retrying in {backoff:?}: {error}"));
             }
-            sleep(pause);
-            pause = LONGEST_BACKOFF.min(pause * 2);
+            self.pause(backoff)?;
+            backoff *= 2;
         }
     }
 
-    /// For a kind of call as classes name it, such as `node-stage`.
-    pub(super) fn secrets(&self, call: &str) -> HashMap<String, String> {
-        let mut secrets = self.options.classes.secrets(call);
-        secrets
-            .extend(self.marked_secret.lock().clone().map(|it| ("csi-verify-password".into(), it)));
+    /// How long a cloud may take to show a change: one minute by default.
+    pub(super) fn lag(&self) -> Duration {
+        self.options.retry_for.saturating_mul(6).max(Duration::from_secs(3))
+    }
+
+    /// Waits for something that a cloud shows with a delay, and returns whether it has happened.
+    pub(super) fn eventually(&self, mut has_happened: impl FnMut() -> Step<bool>) -> Step<bool> {
+        let limit = self.lag();
+        let start = Instant::now();
+        while !self.retried(&mut has_happened)? {
+            if start.elapsed() > limit {
+                return Ok(false);
+            }
+            self.pause((start.elapsed() / 2).clamp(Duration::from_millis(50), limit / 6))?;
+        }
+        Ok(true)
+    }
+
+    /// Sleeps, unless the user wants the run to end.
+    pub(super) fn pause(&self, time: Duration) -> Step {
+        let start = Instant::now();
+        while start.elapsed() < time {
+            self.go_on()?;
+            sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    /// The secrets for an RPC such as `NodeStageVolume`.
+    pub(super) fn secrets(&self, rpc: &str) -> HashMap<String, String> {
+        let mut secrets = self.settings.secrets(rpc);
+        let marked = self.marked_secret.lock().clone();
+        secrets.extend(marked.map(|mark| ("csi-verify-password".into(), mark)));
         secrets
     }
 
@@ -157,52 +182,66 @@ impl Driver {
     }
 
     pub(super) fn cleaning<T>(&self, clean: impl FnOnce() -> T) -> T {
-        self.is_cleaning.store(true, Ordering::SeqCst);
+        let was_cleaning = self.is_cleaning.swap(true, Ordering::SeqCst);
         let result = clean();
-        self.is_cleaning.store(false, Ordering::SeqCst);
+        self.is_cleaning.store(was_cleaning, Ordering::SeqCst);
         result
     }
 
-    pub(super) fn needs_command(&self) -> Step {
-        self.container
-            .as_ref()
-            .map_or(not_tested("needs --command, to kill the plugin"), |_| Ok(()))
+    pub(super) fn can_be_killed(&self) -> bool {
+        self.container.is_some() || self.options.restart_command.is_some()
     }
 
+    /// With a restart command, the next process of the driver starts at once.
     pub(super) fn kill(&self) -> Step {
+        if let Some(command) = &self.options.restart_command {
+            return shell::restart(command, &self.endpoint, self.options.timeout).or_else(
+                |error| {
+                    not_tested(format!(
+                        "--restart-command failed: {}",
+                        self.shown(&error.to_string())
+                    ))
+                },
+            );
+        }
         self.container.iter().for_each(|container| container.lock().kill());
         match UnixStream::connect(self.endpoint.path()) {
-            Ok(_) => not_tested("the plugin is not a process of --command, so it cannot be killed"),
+            Ok(_) => not_tested("the driver is not a process of --command; use --restart-command"),
             Err(_) => Ok(()),
         }
     }
 
-    /// Starts a new container unless one runs, and waits until the plugin is ready.
+    /// Starts a new container unless one is running, and waits until the driver is ready.
     pub(super) fn start(&self) -> Step {
         if let Some(container) = self.container.as_ref().filter(|_| !self.is_running()) {
             container.lock().start().map_err(|error| Stop::NotTested(error.to_string()))?;
         }
-        let limit = if self.container.is_some() { START_WITHIN } else { self.options.retry_for };
+        let Options { launch, retry_for, controller, timeout, .. } = &self.options;
         let start = Instant::now();
-        loop {
-            let reason = match self.call::<ProbeResponse>("Identity/Probe", ()) {
-                Ok(ProbeResponse { ready: Some(false) }) => {
-                    "Probe says that it is not ready".to_owned()
+        for socket in [&self.endpoint].into_iter().chain(controller) {
+            loop {
+                let reason = match self.call_at(socket, *timeout, "Identity/Probe", ()) {
+                    Ok(ProbeResponse { ready: Some(false) }) => "Probe returns ready=false".into(),
+                    // Another rule is about a socket without the Identity service.
+                    Ok(_) | Err(Stop::Call { code: Some(Code::Unimplemented), .. }) => break,
+                    Err(Stop::Call { text, .. }) => text,
+                    Err(other) => return Err(other),
+                };
+                // Nobody will start a driver that is not ours.
+                let may_come = self.can_be_killed() || UnixStream::connect(socket.path()).is_ok();
+                let limit = if may_come { launch.timeout } else { *retry_for };
+                if start.elapsed() > limit || !self.is_running() {
+                    let output = self.last_output();
+                    let text = format!("the driver is not ready at {socket}: {reason}{output}");
+                    return Err(Stop::failed(text));
                 }
-                Err(Stop::Call { text, .. }) => text,
-                answer => return answer.map(drop),
-            };
-            if start.elapsed() > limit || !self.is_running() {
-                return Err(Stop::Failed(format!(
-                    "the plugin does not start: {reason}{}",
-                    self.last_words()
-                )));
+                sleep((start.elapsed() / 10).clamp(Duration::from_millis(5), FIRST_BACKOFF));
             }
-            sleep(Duration::from_millis(5));
         }
+        Ok(())
     }
 
-    /// True for a plugin that we have not started.
+    /// True for a driver that we have not started.
     pub(super) fn is_running(&self) -> bool {
         self.container.as_ref().is_none_or(|container| container.lock().is_running())
     }
@@ -211,25 +250,67 @@ impl Driver {
         self.container.as_ref().is_some_and(|container| container.lock().was_killed)
     }
 
-    /// The end of its log, to add to a message.
-    pub(super) fn last_words(&self) -> String {
-        let Some(container) = &self.container else { return String::new() };
-        let log = self.options.classes.hide_secrets(&container.lock().log());
-        let start = log.char_indices().rev().take(MAX_TEXT).last().map_or(0, |(index, _)| index);
-        format!("; it wrote: {}", self.shown(&log[start..]))
+    /// The position in the log at which the next line will start.
+    pub(super) fn log_end(&self) -> u64 {
+        self.log.as_ref().map_or(0, DriverLog::end)
     }
 
-    /// A path as the plugin sees it. Other namespaces get a mount, but no later change of its flags.
+    /// The last lines of the log after a position, without secrets.
+    pub(super) fn log_lines(&self, position: u64) -> Vec<String> {
+        let text = self.log.as_ref().map(|log| log.since(position, 1 << 20)).unwrap_or_default();
+        // util-linux's unshare writes such a line when its child is killed.
+        let lines = text
+            .lines()
+            .filter(|line| !line.trim().is_empty() && !line.starts_with("unshare: sigprocmask"));
+        let mut lines: Vec<_> = lines.rev().take(LOG_LINES).map(|line| self.shown(line)).collect();
+        lines.reverse();
+        lines
+    }
+
+    /// The end of the log, to add to a message.
+    pub(super) fn last_output(&self) -> String {
+        match self.log_lines(0).join(" ") {
+            lines if lines.is_empty() => lines,
+            lines => format!("; it wrote: {}", self.shown(&lines)),
+        }
+    }
+
+    /// A path as the driver sees it. Other namespaces get a mount, but no later change of its flags.
     pub(super) fn view(&self, path: &Path) -> Option<PathBuf> {
         let peer = socket_peercred(UnixStream::connect(self.endpoint.path()).ok()?).ok()?;
-        Some(PathBuf::from(format!("/proc/{}/root{}", peer.pid, path.display())))
-            .filter(|it| it.exists())
+        let inside = PathBuf::from(format!("/proc/{}/root{}", peer.pid, path.display()));
+        inside.exists().then_some(inside)
     }
 
-    /// Text of the plugin for a report.
+    /// The driver's text for a report: without secrets, on one line, and not too long.
     pub(super) fn shown(&self, text: &str) -> String {
-        let text = self.options.classes.hide_secrets(text);
-        text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_TEXT).collect()
+        let text = self.options.classes.hide_secrets(&without_colors(text));
+        let text: Vec<char> =
+            text.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();
+        let (start, end) = SHOWN;
+        if text.len() <= start + end + 3 {
+            return String::from_iter(text);
+        }
+        text[..start].iter().chain(&['.'; 3]).chain(&text[text.len() - end..]).collect()
+    }
+
+    fn call_at<T: Message + Default>(
+        &self,
+        socket: &Endpoint,
+        limit: Duration,
+        rpc: &str,
+        request: impl Message,
+    ) -> Step<T> {
+        self.go_on()?;
+        let name = rpc.rsplit('/').next().unwrap_or_default();
+        call_once(socket, limit, rpc, &request).map_err(|failure| {
+            let Failure::Error { code, message, .. } = failure else {
+                return Stop::Call { code: None, text: format!("{name}: {failure}") };
+            };
+            self.errors.lock().push_str(&message);
+            let text = format!("{name} returns {}: {}", code_name(code), self.shown(&message));
+            Stop::Call { code: Some(code), text }
+        })
     }
 
     fn ask(&mut self) -> Step {
@@ -237,52 +318,57 @@ impl Driver {
         self.node = self.retried(|| self.call("Node/NodeGetInfo", ()))?;
         let plugin: GetPluginCapabilitiesResponse =
             self.call("Identity/GetPluginCapabilities", ())?;
-        self.expands_online = plugin.capabilities.iter().any(|it| {
-            matches!(it.r#type, Some(plugin_capability::Type::VolumeExpansion(way)) if way.r#type() == VolumeExpansion::Online)
-        });
+        for capability in plugin.capabilities.iter().flat_map(|entry| entry.r#type) {
+            self.declared.extend(match capability {
+                plugin_capability::Type::Service(service) => {
+                    Some(Capability::Service(service.r#type()))
+                }
+                plugin_capability::Type::VolumeExpansion(way) => {
+                    (way.r#type() == VolumeExpansion::Online).then_some(Capability::OnlineExpansion)
+                }
+            });
+        }
         let node: NodeGetCapabilitiesResponse = self.call("Node/NodeGetCapabilities", ())?;
         for node_service_capability::Type::Rpc(rpc) in
-            node.capabilities.iter().flat_map(|it| it.r#type)
+            node.capabilities.iter().flat_map(|entry| entry.r#type)
         {
             self.declared.insert(rpc.r#type().into());
         }
         let controller: ControllerGetCapabilitiesResponse =
             match self.call("Controller/ControllerGetCapabilities", ()) {
                 Err(error) if error.code() == Some(Code::Unimplemented) => Default::default(),
-                answer => answer?,
+                response => response?,
             };
         for controller_service_capability::Type::Rpc(rpc) in
-            controller.capabilities.iter().flat_map(|it| it.r#type)
+            controller.capabilities.iter().flat_map(|entry| entry.r#type)
         {
             self.declared.insert(rpc.r#type().into());
         }
-        // Also numbers that CSI has withdrawn. Another rule reports them.
+        // Unknown includes numbers that CSI has withdrawn. Another rule reports them.
         self.declared.remove(&ControllerCapability::Unknown.into());
         self.declared.remove(&NodeCapability::Unknown.into());
+        self.declared.remove(&Capability::Service(Service::Unknown));
+        // The Controller service has its own rows.
+        self.declared.remove(&Capability::Service(Service::ControllerService));
         Ok(())
     }
 }
 
-impl From<ControllerCapability> for Capability {
-    fn from(capability: ControllerCapability) -> Self {
-        Self::Controller(capability)
+/// The error of a run that cannot begin.
+pub(super) fn fatal(stop: Stop) -> io::Error {
+    match stop {
+        Stop::Interrupted => io::ErrorKind::Interrupted.into(),
+        stop => io::Error::other(stop.to_string()),
     }
 }
 
-impl From<NodeCapability> for Capability {
-    fn from(capability: NodeCapability) -> Self {
-        Self::Node(capability)
-    }
-}
-
-impl std::fmt::Display for Capability {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Controller(it) => write!(f, "Controller {}", it.as_str_name()),
-            Self::Node(it) => write!(f, "Node {}", it.as_str_name()),
-            Self::RawBlock => write!(f, "raw block volumes"),
-            Self::MountOptions => write!(f, "mount options"),
-            Self::Inline => write!(f, "inline volumes"),
-        }
-    }
+fn without_colors(text: &str) -> String {
+    let mut parts = text.split("\x1b[");
+    let first = parts.next().unwrap_or_default();
+    let others = parts.map(|part| {
+        part.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';')
+            .strip_prefix('m')
+            .unwrap_or(part)
+    });
+    [first].into_iter().chain(others).collect()
 }

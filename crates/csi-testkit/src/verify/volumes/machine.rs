@@ -37,6 +37,13 @@ pub(super) struct Loop {
     pub(super) file: PathBuf,
 }
 
+/// A block device, with what tells it from a later device that has its number.
+#[derive(PartialEq)]
+pub(super) struct Disk {
+    sysfs: PathBuf,
+    sequence: Option<String>,
+}
+
 impl Machine {
     /// With `is_separate`, the calling thread gets a copy of the mounts. The kernel removes all that is
     /// mounted there when the thread and its children end, also after a kill.
@@ -107,6 +114,12 @@ impl Machine {
         Loop::at(&fs::canonicalize(sysfs?).ok()?)
     }
 
+    /// The block device with the filesystem that is mounted at a target.
+    pub(super) fn disk_at(&self, target: &Path) -> Option<Disk> {
+        let device = table().ok()?.at(target)?.device;
+        Disk::at(format!("/sys/dev/block/{}:{}", major(device), minor(device)).into())
+    }
+
     /// Call this only for the device of one of our volumes.
     pub(super) fn note_device(&self, device: Loop) {
         if !self.foreign.iter().any(Loop::is_attached_as(&device)) {
@@ -137,6 +150,19 @@ impl Drop for Machine {
             }
             let _ = fs::remove_dir_all(&self.root);
         }
+    }
+}
+
+impl Disk {
+    /// A detached loop device or network block device stays in sysfs, with a size of zero.
+    fn at(sysfs: PathBuf) -> Option<Self> {
+        let has_size = fs::read_to_string(sysfs.join("size")).ok()?.trim() != "0";
+        let sequence = fs::read_to_string(sysfs.join("diskseq")).ok();
+        has_size.then_some(Self { sysfs, sequence })
+    }
+
+    pub(super) fn is_present(&self) -> bool {
+        Self::at(self.sysfs.clone()).as_ref() == Some(self)
     }
 }
 

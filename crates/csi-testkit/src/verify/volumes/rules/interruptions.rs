@@ -8,87 +8,85 @@ use csi_identity::NodeCapability::StageUnstageVolume;
 use tonic::Code;
 
 use super::{BREAKS, Case, Check, inline_volume, needs_copies, origin};
-use crate::verify::rules::Test;
-use crate::verify::volumes::claims::{Claim, Cluster, Spec};
+use crate::verify::Severity;
 use crate::verify::volumes::data::{self, Data};
 use crate::verify::volumes::outcome::{Step, Stop, not_tested};
-use crate::verify::{Rule, Severity};
+use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
 pub(super) static RULES: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-240",
-            title: "A copy that has timed out is whole when the plugin says OK",
-            severity: BREAKS,
-            source: "CSI specification, Timeouts; the sidecars wait 10 s by default",
-            reason: "A pod gets a volume with missing files, or a backup lacks them, and nothing \
-                says so.",
-            fix: "Answer ABORTED while the first call is at work. Count a copy as finished \
-                only after its last byte.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Snapshot, Case::Restore, Case::Clone],
-        test: |cluster, case| copies(cluster, case, time_out),
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-241",
-            title: "A copy that was killed is whole when the plugin says OK",
-            severity: BREAKS,
-            source: "CSI specification, Timeouts; Kubernetes restarts containers",
-            reason: "A pod gets a volume with missing files, or a backup lacks them, and nothing \
-                says so.",
-            fix: "Copy under another name and rename at the end, or record the volume only \
-                when it is complete.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Snapshot, Case::Restore, Case::Clone],
-        test: |cluster, case| {
-            cluster.driver.needs_command().and_then(|()| copies(cluster, case, kill))
-        },
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-242",
-            title: "After a kill during a mount, the call can be repeated and undone",
-            severity: Severity::Must,
-            source: "CSI specification, idempotency; NodeUnpublishVolume",
-            reason: "The pod does not start, or a mount is left and it cannot end.",
-            fix: "Ask the kernel what is mounted, and not the plugin's own records.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Stage, Case::Publish, Case::Inline],
-        test: |cluster, case| with_twin(cluster, case, mounts),
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-243",
-            title: "Volumes survive a new container of the plugin",
-            severity: BREAKS,
-            source: "Kubernetes restarts and updates the plugin under running pods",
-            reason: "Each update of the plugin breaks running pods, or loses what they have \
-                written.",
-            fix: "Keep state and caches outside the container, run FUSE servers outside it, \
-                and let unstage wait until all is stored.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files, Case::Block],
-        test: |cluster, case| with_twin(cluster, case, restarts),
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-244",
-            title: "Volumes survive a reboot",
-            severity: BREAKS,
-            source: "The kubelet keeps its directories, and repeats its calls",
-            reason: "After a reboot, pods do not start, get an empty directory, or cannot end.",
-            fix: "Do not trust records of mounts and devices: look at the kernel, and set up \
-                again what is missing.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files, Case::Block],
-        test: |cluster, case| with_twin(cluster, case, reboots),
-    },
+    Check::new(
+        "CSI-ID-240",
+        "A snapshot, restore or clone is complete after a timeout and a retry",
+        BREAKS,
+        |testbed, case| copies(testbed, case, time_out),
+    )
+    .explained(
+        "CSI specification, Timeouts; the sidecars wait 10 s by default",
+        "A pod gets a volume with missing files, or a backup lacks them, and no error says \
+             so.",
+        "Return ABORTED while the first call is still running. Mark a copy as finished only \
+             after its last byte.",
+    )
+    .cases(&[Case::Snapshot, Case::Restore, Case::Clone])
+    .creates(7),
+    Check::new(
+        "CSI-ID-241",
+        "A snapshot, restore or clone is complete after a crash and a retry",
+        BREAKS,
+        |testbed, case| copies(testbed, case, kill),
+    )
+    .explained(
+        "CSI specification, Timeouts; Kubernetes restarts containers",
+        "A pod gets a volume with missing files, or a backup lacks them, and no error says \
+             so.",
+        "Copy under a temporary name and rename at the end, or record the volume only when \
+             it is complete.",
+    )
+    .cases(&[Case::Snapshot, Case::Restore, Case::Clone])
+    .creates(7)
+    .relies_on(&["CSI-ID-243"])
+    .kills(),
+    Check::new(
+        "CSI-ID-242",
+        "After a crash during a mount, a retry and an unmount both work",
+        Severity::Must,
+        |testbed, case| with_twin(testbed, case, mounts),
+    )
+    .explained(
+        "CSI specification, idempotency; NodeUnpublishVolume",
+        "The pod does not start, or a mount remains and the pod cannot terminate.",
+        "Ask the kernel what is mounted. Do not rely on the driver's own records.",
+    )
+    .cases(&[Case::Stage, Case::Publish, Case::Inline])
+    .relies_on(&["CSI-ID-208", "CSI-ID-230", "CSI-ID-243"])
+    .creates(3)
+    .kills(),
+    Check::new(
+        "CSI-ID-243",
+        "Volumes survive a restart of the driver's container",
+        BREAKS,
+        |testbed, case| with_twin(testbed, case, restarts),
+    )
+    .explained(
+        "Kubernetes restarts and updates the driver while pods are running",
+        "Each update of the driver breaks running pods, or loses what they have written.",
+        "Keep state and caches outside the container, and let NodeUnstageVolume wait until \
+             all data is stored. For running pods, run FUSE servers outside the container.",
+    )
+    .cases(&[Case::Files, Case::Block, Case::RunningPod, Case::RunningPodBlock])
+    .kills(),
+    Check::new("CSI-ID-244", "Volumes survive a reboot", BREAKS, |testbed, case| {
+        with_twin(testbed, case, reboots)
+    })
+    .explained(
+        "The kubelet keeps its directories, and repeats its calls",
+        "After a reboot, pods do not start, get an empty directory, or cannot terminate.",
+        "Do not rely on records of mounts and devices. Ask the kernel, and set up again \
+             what is missing.",
+    )
+    .cases(&[Case::Files, Case::Block])
+    .relies_on(&["CSI-ID-230", "CSI-ID-243"])
+    .kills(),
 ];
 
 /// When a copy is interrupted, as a share of the time that it takes.
@@ -98,46 +96,51 @@ const MOMENTS: [f64; 3] = [0.6, 0.3, 0.85];
 const FILES: usize = 96;
 
 /// Starts a copy, and interrupts it after some time. Returns what has happened, if it has hit the call.
-type Interruption = fn(&Cluster, &Claim, Duration) -> Step<Option<&'static str>>;
+type Interruption = fn(&Testbed, &Resource, Duration) -> Step<Option<&'static str>>;
 
-fn time_out(_: &Cluster, copy: &Claim, after: Duration) -> Step<Option<&'static str>> {
+fn time_out(_: &Testbed, copy: &Resource, after: Duration) -> Step<Option<&'static str>> {
     let is_late =
-        |it: Stop| matches!(it.code(), None | Some(Code::DeadlineExceeded | Code::Cancelled));
+        |error: Stop| matches!(error.code(), None | Some(Code::DeadlineExceeded | Code::Cancelled));
     Ok(copy.create_within(after).is_err_and(is_late).then_some("timed out"))
 }
 
-fn kill(cluster: &Cluster, copy: &Claim, after: Duration) -> Step<Option<&'static str>> {
-    Ok(kill_during(cluster, || copy.create(), |_| sleep(after))?.then_some("killed"))
+fn kill(testbed: &Testbed, copy: &Resource, after: Duration) -> Step<Option<&'static str>> {
+    Ok(kill_during(testbed, || copy.create(), |_| sleep(after))?.then_some("killed"))
 }
 
-fn copies(cluster: &Cluster, case: Case, interrupt: Interruption) -> Step {
-    needs_copies(cluster, case)?;
+fn copies(testbed: &Testbed, case: Case, interrupt: Interruption) -> Step {
+    needs_copies(testbed, case)?;
     let (volume, each) =
-        (cluster.mounted(false)?, cluster.driver.options.size.min(1 << 30) as usize / 256);
-    let data = cluster.as_pod(&volume.target(0), move |path| data::write(path, FILES, each))?;
+        (testbed.mounted(false)?, testbed.driver.options.size.min(1 << 30) as usize / 256);
+    let data =
+        testbed.as_pod(&volume.target(0), move |path| data::write(path, "file", FILES, each))?;
     let source = if case == Case::Snapshot { volume.clone() } else { origin(&volume, case)? };
     let new = || if case == Case::Snapshot { source.snapshot() } else { source.copy(1) };
 
     let (twin, mut start) = (new(), Instant::now());
     let first = twin.create();
-    let is_in_use = !first.as_ref().is_err_and(|it| it.code() == Some(Code::FailedPrecondition));
+    let is_in_use =
+        !first.as_ref().is_err_and(|error| error.code() == Some(Code::FailedPrecondition));
     if !is_in_use {
         volume.unmount()?;
         start = Instant::now();
     }
     let made = first.or_else(|_| twin.provide());
     let mut usual = start.elapsed();
-    made.and_then(|()| expect_whole(&twin, case, &data))
-        .map_err(|stop| stop.when("also undisturbed"))?;
+    made.and_then(|()| expect_whole(&twin, case, &data)).map_err(undisturbed)?;
 
     let mut hits = 0;
     for share in MOMENTS {
         let (copy, after) = (new(), usual.mul_f64(share));
-        let hit = interrupt(cluster, &copy, after)?;
+        let hit = interrupt(testbed, &copy, after)?;
         let situation =
-            format!("{} after {after:.0?} of {usual:.0?}, and repeated", hit.unwrap_or("not hit"));
-        // Another rule is about a call that is repeated after OK.
-        let made = if hit.is_some() || copy.ids().is_empty() { copy.provide() } else { Ok(()) };
+            format!("{} after {after:.0?} of {usual:.0?}, and retried", hit.unwrap_or("not hit"));
+        // The first retry has no backoff, so that it meets the copy at work, as it would meet a
+        // large one. Another rule is about a retry after OK.
+        let made = match hit.is_some() || copy.ids().is_empty() {
+            true => copy.create().or_else(|_| copy.provide()),
+            false => Ok(()),
+        };
         made.and_then(|()| expect_whole(&copy, case, &data))
             .map_err(|stop| stop.when(&situation))?;
         // The first copy may have been the slowest.
@@ -148,59 +151,75 @@ fn copies(cluster: &Cluster, case: Case, interrupt: Interruption) -> Step {
         volume.write(0).map_err(|stop| stop.when("in the source of an interrupted copy"))?;
     }
     if hits == 0 {
-        not_tested("the copy is too quick to be interrupted, or made by another process")
+        not_tested("the call ends too soon to be interrupted, or another process makes the copy")
     } else {
         Ok(())
     }
 }
 
 /// Looks at a copy, or at the restore of a snapshot, and deletes it.
-fn expect_whole(copy: &Claim, case: Case, data: &Data) -> Step {
+fn expect_whole(copy: &Resource, case: Case, data: &Data) -> Step {
     let volume = if case == Case::Snapshot { copy.copy(1) } else { copy.clone() };
     if case == Case::Snapshot {
         volume.provide()?;
     }
     volume.mount(0)?;
-    volume.expect_data(0, data, "it answers OK")?;
+    volume.expect_data(0, data, "the driver returns OK")?;
     volume.unmount()?;
     volume.delete()?;
     copy.delete()
 }
 
-/// Runs steps with their interruption. If they fail, it runs them without, to say whether that matters.
-fn with_twin(cluster: &Cluster, case: Case, steps: fn(&Cluster, Case, bool) -> Step) -> Step {
-    cluster.driver.needs_command()?;
+/// A failure without an interruption is not what these rules are about, unless it loses data.
+fn undisturbed(stop: Stop) -> Stop {
+    match stop.settled() {
+        loss if loss.is_data_loss() => loss.when("even without an interruption"),
+        failure @ Stop::Failed(_) => {
+            Stop::NotTested(format!("the steps also fail without an interruption: {failure}"))
+        }
+        other => other,
+    }
+}
+
+/// Runs steps with their interruption. If they fail, it runs them without, to see whether that matters.
+fn with_twin(testbed: &Testbed, case: Case, steps: fn(&Testbed, Case, bool) -> Step) -> Step {
     let run = |is_disturbed| {
-        let result = steps(cluster, case, is_disturbed);
-        let cleaned = cluster.clean_up().map_err(|stop| stop.when("at the end"));
-        result.and(cleaned)
+        let log_start = testbed.driver.log_end();
+        let result = steps(testbed, case, is_disturbed);
+        if is_disturbed && result.is_err() {
+            testbed.shown.lock().log = testbed.driver.log_lines(log_start);
+        }
+        let cleaned = testbed.clean_up().map_err(|stop| stop.when("during the cleanup"));
+        result.and(cleaned).map_err(Stop::settled)
     };
     match run(true) {
-        Err(failure @ (Stop::Call { .. } | Stop::Failed(_))) => {
-            run(false).map_err(|stop| stop.when("also undisturbed")).and(Err(failure))
-        }
+        Err(failure @ Stop::Failed(_)) => match run(false).map_err(undisturbed) {
+            Err(twin) if twin.is_data_loss() => Err(twin),
+            Err(twin @ Stop::NotTested(_)) if !failure.is_data_loss() => Err(twin),
+            _ => Err(failure),
+        },
         result => result,
     }
 }
 
-fn mounts(cluster: &Cluster, case: Case, is_disturbed: bool) -> Step {
+fn mounts(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
     let mut hits = 0;
     // After the kill, the pod still wants to start, or it has been deleted.
     for is_repeated in [true, false, true] {
         let volume = match case {
-            Case::Inline => inline_volume(cluster)?,
+            Case::Inline => inline_volume(testbed)?,
             Case::Stage => {
-                cluster.needs(StageUnstageVolume).map(|()| cluster.claim(Spec::default()))?
+                testbed.needs(StageUnstageVolume).map(|()| testbed.volume(Spec::default()))?
             }
-            _ => cluster.claim(Spec::default()),
+            _ => testbed.volume(Spec::default()),
         };
         if case != Case::Inline {
             volume.provide()?;
-            cluster.driver.retried(|| volume.attach())?;
+            testbed.driver.retried(|| volume.attach())?;
         }
         let path = match volume.staging_path() {
             Some(path) if case == Case::Stage => path,
-            _ => cluster.driver.retried(|| volume.stage()).map(|()| volume.target(0))?,
+            _ => testbed.driver.retried(|| volume.stage()).map(|()| volume.target(0))?,
         };
         let call = || {
             if case == Case::Stage {
@@ -210,18 +229,18 @@ fn mounts(cluster: &Cluster, case: Case, is_disturbed: bool) -> Step {
             }
         };
         if is_disturbed {
-            hits += u8::from(kill_during(cluster, call, |is_over| {
-                cluster.machine.wait_for_mount(&path, is_over);
+            hits += u8::from(kill_during(testbed, call, |is_over| {
+                testbed.machine.wait_for_mount(&path, is_over);
             })?);
         } else {
-            cluster.driver.retried(call)?;
+            testbed.driver.retried(call)?;
         }
         let rest = || {
             if is_repeated {
-                volume.mount_as(0, case == Case::Inline)?;
-                cluster.as_pod(&volume.target(0), data::read)?;
+                volume.mount_again(0, case == Case::Inline)?;
+                volume.read(0)?;
             }
-            cluster.clean_up()
+            testbed.clean_up()
         };
         rest().map_err(|stop| stop.when("killed when the mount appeared"))?;
     }
@@ -232,56 +251,74 @@ fn mounts(cluster: &Cluster, case: Case, is_disturbed: bool) -> Step {
     }
 }
 
-fn restarts(cluster: &Cluster, case: Case, is_disturbed: bool) -> Step {
-    let (volume, data) = cluster.filled(case.is_block())?;
+fn restarts(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
+    testbed.uses_lifecycle();
+    let driver = &testbed.driver;
+    let (volume, data) = testbed.filled(case.is_block())?;
     let restart = || {
         if is_disturbed {
-            cluster.driver.kill()?;
+            driver.kill()?;
         }
-        cluster.driver.start()
+        driver.start()
     };
+    if matches!(case, Case::RunningPod | Case::RunningPodBlock) {
+        restart()?;
+        volume.expect_data(0, &data, "after a restart")?;
+        volume.add_files(0).map_err(|stop| stop.when("after a restart"))?;
+        return volume.unmount().map_err(|stop| stop.when("for a pod from before the restart"));
+    }
+    volume.unmount()?;
     restart()?;
-    volume.expect_data(0, &data, "in a running pod")?;
-    let data = volume.write(0).map_err(|stop| stop.when("in a running pod"))?;
-    volume.unmount().map_err(|stop| stop.when("for a pod from before the new container"))?;
-    restart()?;
-    volume.mount(1).map_err(|stop| stop.when("after unstage and a new container"))?;
-    volume.expect_data(1, &data, "after unstage, a new container and stage")
+    let mut situation = "after an unmount and a restart".to_owned();
+    let container = driver.container.as_ref().filter(|_| is_disturbed);
+    if let Some(name) = container.and_then(|container| container.lock().lost_from_home()) {
+        situation +=
+            &format!(" without $HOME/{}, which the old container had written", name.display());
+    }
+    volume.mount(1).map_err(|stop| stop.when(&situation))?;
+    volume.expect_data(1, &data, &situation)
 }
 
-fn reboots(cluster: &Cluster, case: Case, is_disturbed: bool) -> Step {
-    let (volume, data) = cluster.filled(case.is_block())?;
+fn reboots(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
+    testbed.uses_lifecycle();
+    let driver = &testbed.driver;
+    let (volume, data) = testbed.filled(case.is_block())?;
     let reboot = || {
         if is_disturbed {
-            cluster.driver.kill()?;
-            cluster.machine.unmount_all();
+            driver.kill()?;
+            testbed.machine.unmount_all();
             // An attached disk is there again after a reboot.
-            if !cluster.driver.has(PublishUnpublishVolume) {
-                cluster.machine.detach_devices();
+            if !driver.has(PublishUnpublishVolume) {
+                testbed.machine.detach_devices();
+            }
+            // The driver has started too early, and may have seen the old mounts.
+            if driver.options.restart_command.is_some() {
+                driver.start()?;
+                driver.kill()?;
             }
         }
-        cluster.driver.start()
+        driver.start()
     };
     reboot()?;
-    volume.mount(0).map_err(|stop| stop.when("for a pod that comes back"))?;
-    volume.expect_data(0, &data, "in a pod that comes back")?;
-    volume.unmount().map_err(|stop| stop.when("at the end of a pod that came back"))?;
+    volume.mount_again(0, false).map_err(|stop| stop.when("for a pod that starts again"))?;
+    volume.expect_data(0, &data, "in a pod that starts again")?;
+    volume.unmount().map_err(|stop| stop.when("when a restarted pod terminates"))?;
     volume.mount(1)?;
     reboot()?;
-    volume.unmount().map_err(|stop| stop.when("for a pod that was deleted meanwhile"))
+    volume.unmount().map_err(|stop| stop.when("for a pod that was deleted during the reboot"))
 }
 
-/// Kills the plugin when `wait` returns, and starts it again. Returns whether that has hit the call.
+/// Kills the driver when `wait` returns, and starts it again. Returns whether that has hit the call.
 fn kill_during(
-    cluster: &Cluster,
+    testbed: &Testbed,
     call: impl FnOnce() -> Step + Send,
     wait: impl FnOnce(&dyn Fn() -> bool),
 ) -> Step<bool> {
-    let answer = thread::scope(|scope| {
+    let response = thread::scope(|scope| {
         let call = scope.spawn(call);
         wait(&|| call.is_finished());
-        cluster.driver.kill().map(|()| call.join())
+        testbed.driver.kill().map(|()| call.join())
     })?;
-    cluster.driver.start()?;
-    Ok(matches!(answer, Ok(Err(Stop::Call { code: None, .. }))))
+    testbed.driver.start()?;
+    Ok(matches!(response, Ok(Err(Stop::Call { code: None, .. }))))
 }

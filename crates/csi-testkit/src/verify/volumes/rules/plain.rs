@@ -1,282 +1,338 @@
 //! Volumes on a good day.
 
+use std::fs;
+use std::path::Path;
+
 use csi_identity::{ControllerCapability, NodeCapability};
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use tonic::Code;
 
-use super::{BREAKS, Case, Check, NO_LIMIT, has_limit, holds_more_than, inline_volume};
-use crate::verify::rules::Test;
-use crate::verify::volumes::claims::{Claim, Cluster, Spec};
-use crate::verify::volumes::data::{read, takes_writes};
-use crate::verify::volumes::driver::Capability;
+use super::{BASE, BREAKS, Case, Check, NO_LIMIT, has_limit, holds_more_than, inline_volume};
+use crate::verify::Severity;
+use crate::verify::volumes::capability::Capability;
+use crate::verify::volumes::data::{CONTENT, takes_writes};
 use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
-use crate::verify::{Rule, Severity};
+use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
 pub(super) static RULES: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-200",
-            title: "A volume keeps its data from one pod to the next",
-            severity: Severity::Must,
-            source: "CSI specification, Volume Lifecycle",
-            reason: "Pods do not start or end, or lose what they have written.",
-            fix: "Follow the failed call in the plugin's log. Its mounts have to reach the \
-                node, and unstage must wait until all data is stored.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files, Case::Block],
-        test: keeps_data,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-201",
-            title: "A new volume is empty",
-            severity: BREAKS,
-            source: "CSI specification, CreateVolume",
-            reason: "One user reads and overwrites the files of another.",
-            fix: "Give each volume a separate directory or disk.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: is_empty,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-202",
-            title: "NodeUnpublishVolume removes the target",
-            severity: Severity::Must,
-            source: "CSI specification, NodeUnpublishVolume",
-            reason: "Callers may not remove it, and then cannot remove the pod's directory.",
-            fix: "Remove the directory or file after the unmount.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files, Case::Block],
-        test: removes_target,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-203",
-            title: "A read-only pod cannot write",
-            severity: Severity::Must,
-            source: "CSI specification, NodePublishVolume",
-            reason: "A pod changes data that it may only read.",
-            fix: "Mount the target with ro if the request has readonly.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: is_read_only,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-204",
-            title: "Mount options are applied or refused",
-            severity: BREAKS,
-            source: "StorageClass, mountOptions",
-            reason: "An option such as noexec is accepted, and protects nothing.",
-            fix: "Set the flags before the mount reaches the node: bind it elsewhere, remount \
-                it there, and bind that to the target.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: obeys_options,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-205",
-            title: "Two pods of a node can share a volume",
-            severity: BREAKS,
-            source: "Kubernetes, ReadWriteOnce",
-            reason: "During a rolling update, the new pod does not start, or the old one takes \
-                the volume away from it.",
-            fix: "Give each target a separate bind mount, and change or remove only that.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: is_shared,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-206",
-            title: "A volume for one pod is refused to a second",
-            severity: Severity::Advice,
-            source: "CSI specification, NodePublishVolume",
-            reason: "Only the scheduler then keeps ReadWriteOncePod.",
-            fix: "Answer FAILED_PRECONDITION for a second target with \
-                SINGLE_NODE_SINGLE_WRITER.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: is_for_one_pod,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-207",
-            title: "An expansion keeps the data and gives room",
-            severity: Severity::Must,
-            source: "CSI specification, ControllerExpandVolume and NodeExpandVolume",
-            reason: "The claim shows the new size, and the pod still runs out of space.",
-            fix: "Grow the storage, let the node's device see that, and then grow the file \
-                system. Each step has to work twice.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files, Case::Block],
-        test: expands,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-208",
-            title: "An inline volume comes and goes with its pod",
-            severity: BREAKS,
-            source: "CSI specification, NodePublishVolume; Kubernetes, CSI ephemeral volumes",
-            reason: "Pods do not start or end, or leave mounts on the node.",
-            fix: "Publish without a staging path, succeed for a target that is there already, \
-                and remove it in NodeUnpublishVolume.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Inline],
-        test: is_inline,
-    },
+    Check::new(
+        BASE,
+        "A volume keeps its data from one pod to the next",
+        Severity::Must,
+        keeps_data,
+    )
+    .explained(
+        "CSI specification, Volume Lifecycle",
+        "Pods do not start or terminate, or lose what they have written.",
+        "Find the failed call in the driver's log. The driver's mounts must reach the node, \
+             and NodeUnstageVolume must wait until all data is stored. If the driver can mount \
+             only in the kubelet's directory, pass that directory with --kubelet-dir.",
+    )
+    .cases(&[Case::Files, Case::Block]),
+    Check::new("CSI-ID-201", "A new volume is empty", BREAKS, is_empty)
+        .explained(
+            "CSI specification, CreateVolume",
+            "One user reads and overwrites the files of another user.",
+            "Give each volume a separate directory or disk.",
+        )
+        .creates(2),
+    Check::new(
+        "CSI-ID-202",
+        "NodeUnpublishVolume removes the target path",
+        Severity::Must,
+        removes_target,
+    )
+    .explained(
+        "CSI specification, NodeUnpublishVolume",
+        "A caller that does not remove the path cannot remove the pod's directory.",
+        "Remove the directory or file after the unmount.",
+    )
+    .cases(&[Case::Files, Case::Block]),
+    Check::new(
+        "CSI-ID-203",
+        "A pod cannot write to a read-only volume",
+        Severity::Must,
+        is_read_only,
+    )
+    .explained(
+        "CSI specification, NodePublishVolume",
+        "A pod changes data that it may only read.",
+        "Mount the target path with ro if the request has readonly.",
+    ),
+    Check::new("CSI-ID-204", "Mount options are applied or rejected", BREAKS, obeys_options)
+        .explained(
+            "StorageClass, mountOptions",
+            "An option such as noexec is accepted, but protects nothing.",
+            "Set the flags before the mount reaches the node: bind the volume to another path, \
+             remount it there with the flags, and bind that path to the target path.",
+        )
+        .creates(2),
+    Check::new("CSI-ID-205", "Two pods on one node can share a volume", BREAKS, is_shared)
+        .explained(
+            "Kubernetes, ReadWriteOnce",
+            "During a rolling update, the new pod does not start, or it loses the volume when \
+             the old pod terminates.",
+            "Give each target path a separate bind mount, and change or remove only that mount.",
+        ),
+    Check::new(
+        "CSI-ID-206",
+        "A second pod cannot use a ReadWriteOncePod volume",
+        Severity::Advice,
+        is_for_one_pod,
+    )
+    .explained(
+        "CSI specification, NodePublishVolume",
+        "Only the scheduler enforces ReadWriteOncePod.",
+        "Return FAILED_PRECONDITION for a second target path with \
+             SINGLE_NODE_SINGLE_WRITER.",
+    ),
+    Check::new(
+        "CSI-ID-207",
+        "An expansion keeps the data and adds free space",
+        Severity::Must,
+        expands,
+    )
+    .explained(
+        "CSI specification, ControllerExpandVolume and NodeExpandVolume",
+        "The PVC shows the new size, but the pod still runs out of space.",
+        "Grow the storage, let the node's device see the new size, and then grow the \
+             filesystem. Each step must be idempotent.",
+    )
+    .cases(&[Case::Files, Case::Block]),
+    Check::new(
+        "CSI-ID-208",
+        "An inline volume is mounted and removed with its pod",
+        BREAKS,
+        is_inline,
+    )
+    .explained(
+        "CSI specification, NodePublishVolume; Kubernetes, CSI ephemeral volumes",
+        "Pods do not start or terminate, or leave mounts on the node.",
+        "Publish without a staging path, return OK if the target path is already published, \
+             and remove the path in NodeUnpublishVolume.",
+    )
+    .cases(&[Case::Inline]),
 ];
 
-fn keeps_data(cluster: &Cluster, case: Case) -> Step {
-    let (volume, data) = cluster.filled(case.is_block())?;
+const TARGET_IS_LEFT: &str = "NodeUnpublishVolume returns OK, but the target path still exists";
+
+fn keeps_data(testbed: &Testbed, case: Case) -> Step {
+    if !case.is_block() {
+        testbed.uses_lifecycle();
+    }
+    let (volume, data) = testbed.filled(case.is_block())?;
+    if case.is_block() {
+        testbed.prove(Capability::RawBlock);
+    } else if let Some(path) = volume.staging_path() {
+        let is_staged = !testbed.machine.mounts(&path).is_empty();
+        let reason = "NodeStageVolume mounts nothing at the staging path";
+        testbed.prove_if(is_staged, NodeCapability::StageUnstageVolume, reason);
+    }
     volume.unmount()?;
     volume.mount(1)?;
     volume.expect_data(1, &data, "in the next pod")
 }
 
-fn is_empty(cluster: &Cluster, _: Case) -> Step {
-    let (_first, second) = (cluster.filled(false)?, cluster.mounted(false)?);
-    let found = cluster.as_pod(&second.target(0), read)?;
+fn is_empty(testbed: &Testbed, _: Case) -> Step {
+    testbed.uses(ControllerCapability::CreateDeleteVolume);
+    testbed.filled(false)?;
+    let found = testbed.mounted(false)?.read(0)?;
     ensure!(found.is_empty(), "a second volume has the files of the first");
     Ok(())
 }
 
-fn removes_target(cluster: &Cluster, case: Case) -> Step {
-    let volume = cluster.mounted(case.is_block())?;
+fn removes_target(testbed: &Testbed, case: Case) -> Step {
+    let volume = testbed.mounted(case.is_block())?;
     volume.unmount()?;
-    ensure!(volume.target(0).symlink_metadata().is_err(), "it answers OK, and the target is left");
+    ensure!(volume.target(0).symlink_metadata().is_err(), "{TARGET_IS_LEFT}");
     Ok(())
 }
 
-fn is_read_only(cluster: &Cluster, _: Case) -> Step {
-    let (volume, _) = cluster.filled(false)?;
+fn is_read_only(testbed: &Testbed, _: Case) -> Step {
+    let (volume, _) = testbed.filled(false)?;
     volume.unmount()?;
     volume.mount_as(1, true)?;
-    if cluster.as_pod(&volume.target(1), takes_writes)? {
+    if testbed.as_pod(&volume.target(1), takes_writes)? {
         // That is enough, because the kubelet makes the container's mount read-only itself.
-        let Some(inside) = cluster.driver.view(&volume.target(1)) else {
-            return not_tested("the mounts of the plugin's process cannot be seen from here");
+        let Some(inside) = testbed.driver.view(&volume.target(1)) else {
+            return not_tested("the mounts of the driver's process cannot be seen from here");
         };
-        ensure!(!cluster.as_pod(&inside, takes_writes)?, "a write succeeds in spite of readonly");
+        ensure!(!testbed.as_pod(&inside, takes_writes)?, "a write succeeds in spite of readonly");
     }
     volume.unmount()?;
     volume.mount(2)?;
-    volume.write(2).map(drop).map_err(|stop| stop.when("after a read-only pod"))
+    volume.add_files(2).map(drop).map_err(|stop| stop.when("after a read-only pod"))
 }
 
-fn obeys_options(cluster: &Cluster, _: Case) -> Step {
-    let volume = cluster.claim(Spec { mount_option: Some("noexec"), ..Spec::default() });
-    cluster.subjects.lock().insert(Capability::MountOptions);
-    if volume.refusal()?.is_some() {
+fn obeys_options(testbed: &Testbed, _: Case) -> Step {
+    let volume = testbed.volume(Spec { mount_option: Some("noexec"), ..Spec::default() });
+    testbed.is_about(Capability::MountOptions);
+    if let Some(refusal) = volume.refusal()? {
+        testbed.prove_if(
+            false,
+            Capability::MountOptions,
+            &format!("the driver rejects noexec: {refusal}"),
+        );
         return Ok(());
     }
-    match volume.provide().and_then(|()| volume.mount(0)) {
-        Err(error) if error.is_refusal() => return Ok(()),
+    match volume.ensure_created().and_then(|()| volume.mount(0)) {
+        // It may be the driver's way to reject the option, or a bug.
+        Err(error) if error.is_final() => return not_tested(format!("with noexec, {error}")),
         mounted => mounted?,
     }
-    let has_it = |path| {
-        cluster.as_pod(path, |it| Ok(statvfs(it)?.f_flag.contains(StatVfsMountFlags::NOEXEC)))
+    let has_noexec = |path: &Path| {
+        testbed.as_pod(path, |path| Ok(statvfs(path)?.f_flag.contains(StatVfsMountFlags::NOEXEC)))
     };
-    let (target, inside) = (volume.target(0), cluster.driver.view(&volume.target(0)));
-    if has_it(&target)? {
-        return Ok(());
+    let target = volume.target(0);
+    if !has_noexec(&target)? {
+        return Err(Stop::failed(match testbed.driver.view(&target) {
+            Some(inside) if has_noexec(&inside)? => "noexec is set only in the driver's container",
+            _ => "noexec is accepted and ignored",
+        }));
     }
-    Err(Stop::Failed(match &inside {
-        Some(inside) if has_it(inside)? => "noexec is set only in the plugin's container".into(),
-        _ => "noexec is accepted and ignored".into(),
-    }))
+    let has_it_anyway = has_noexec(&testbed.mounted(false)?.target(0))?;
+    testbed.prove_if(
+        !has_it_anyway,
+        Capability::MountOptions,
+        "every volume is mounted with noexec",
+    );
+    Ok(())
 }
 
-fn is_shared(cluster: &Cluster, _: Case) -> Step {
-    let (volume, data) = cluster.filled(false)?;
-    // CSI lets a plugin refuse this unless it knows the newer access modes.
-    if cluster.uses(NodeCapability::SingleNodeMultiWriter) {
-        cluster.uses(ControllerCapability::SingleNodeMultiWriter);
-    } else if volume.publish(1, true).is_err_and(|it| it.code() == Some(Code::FailedPrecondition)) {
-        return not_tested("the plugin gives a volume to one pod at a time");
+fn is_shared(testbed: &Testbed, _: Case) -> Step {
+    let (volume, data) = testbed.filled(false)?;
+    let is_promised = testbed.uses(NodeCapability::SingleNodeMultiWriter);
+    testbed.uses(ControllerCapability::SingleNodeMultiWriter);
+    // CSI lets a driver reject a second pod unless it knows the newer access modes.
+    let is_rejected = |pod, is_read_only| {
+        !is_promised
+            && volume
+                .publish(pod, is_read_only)
+                .is_err_and(|error| error.code() == Some(Code::FailedPrecondition))
+    };
+    if is_rejected(1, true) {
+        return not_tested("the driver gives a volume to one pod at a time");
     }
     volume.mount_as(1, true)?;
-    volume.expect_data(1, &data, "in the second pod")?;
-    let data = volume.write(0).map_err(|stop| stop.when("next to a read-only pod"))?;
-    cluster.driver.retried(|| volume.unpublish(1))?;
-    volume.expect_data(0, &data, "after the second pod has ended")
+    // A network filesystem may show the other pod's files with a delay.
+    let sees_files = || Ok(data.difference(&volume.read(1)?, CONTENT).is_none());
+    ensure!(
+        testbed.driver.eventually(sees_files)?,
+        "a second pod does not see the files of the first"
+    );
+    let data = volume.add_files(0).map_err(|stop| stop.when("next to a read-only pod"))?;
+    testbed.driver.retried(|| volume.unpublish(1))?;
+    volume.expect_data(0, &data, "after the read-only pod has terminated")?;
+
+    if is_rejected(2, false) {
+        return not_tested("the driver gives a volume to one writing pod at a time");
+    }
+    let written = volume.mount(2).and_then(|()| volume.add_files(2));
+    let second = written.map_err(|stop| stop.when("for a second pod that writes"))?;
+    let first =
+        volume.add_files(0).map_err(|stop| stop.when("next to a second pod that writes"))?;
+    volume.unmount()?;
+    volume.mount(3)?;
+    for data in [first, second] {
+        volume.expect_data(3, &data, "after two pods have written to the volume")?;
+    }
+    let has_mode = !testbed.driver.options.read_write_many;
+    let reason = "--read-write-many asks for another access mode";
+    testbed.prove_if(has_mode, NodeCapability::SingleNodeMultiWriter, reason);
+    testbed.prove_if(has_mode, ControllerCapability::SingleNodeMultiWriter, reason);
+    Ok(())
 }
 
-fn is_for_one_pod(cluster: &Cluster, _: Case) -> Step {
-    cluster.needs(NodeCapability::SingleNodeMultiWriter)?;
+fn is_for_one_pod(testbed: &Testbed, _: Case) -> Step {
+    testbed.needs(NodeCapability::SingleNodeMultiWriter)?;
     let volume =
-        cluster.claim(Spec { mode: Some(Mode::SingleNodeSingleWriter), ..Spec::default() });
+        testbed.volume(Spec { mode: Some(Mode::SingleNodeSingleWriter), ..Spec::default() });
     volume.provide()?;
     volume.mount(0)?;
     match volume.publish(1, false) {
-        Ok(()) => Err(Stop::Failed("a second target is accepted".into())),
-        Err(error) if error.is_refusal() => Ok(()),
+        Ok(()) => Err(Stop::failed("NodePublishVolume accepts a second target path")),
+        Err(error) if error.is_final() => Ok(()),
         Err(error) => {
-            error.code().map_or(Err(error), |_| not_tested("the second call has no final answer"))
+            error.code().map_or(Err(error), |_| not_tested("the second call has no final result"))
         }
     }
 }
 
-fn expands(cluster: &Cluster, case: Case) -> Step {
-    if !cluster.uses(ControllerCapability::ExpandVolume) {
-        cluster.needs(NodeCapability::ExpandVolume)?;
+fn expands(testbed: &Testbed, case: Case) -> Step {
+    if !testbed.uses(ControllerCapability::ExpandVolume) {
+        testbed.needs(NodeCapability::ExpandVolume)?;
     }
-    let (volume, data) = cluster.filled(case.is_block())?;
-    // Without a limit, the calls have to work all the same.
-    let (size, has_limit) = (volume.size(), has_limit(cluster, &volume, case)?);
-    expand(cluster, &volume, 2 * size)?;
-    expand(cluster, &volume, 2 * size).map_err(|stop| stop.when("repeated"))?;
+    let (volume, data) = testbed.filled(case.is_block())?;
+    let size = volume.size();
+    // Without a limit, the calls still have to work.
+    let has_limit = has_limit(testbed, &volume, case)?;
+    let (was_online, needs_node) = expand_in_controller(testbed, &volume, 2 * size)?;
+    let has_grown_already = has_limit && holds_more_than(testbed, &volume, size)?;
+    let is_node_needed = needs_node && testbed.uses(NodeCapability::ExpandVolume);
+    let expand_on_node =
+        |needs_node: bool| match needs_node && testbed.driver.has(NodeCapability::ExpandVolume) {
+            true => testbed.driver.retried(|| volume.expand_on_node(2 * size)),
+            false => Ok(()),
+        };
+    expand_on_node(needs_node)?;
+    expand_in_controller(testbed, &volume, 2 * size)
+        .and_then(|(_, needs_node)| expand_on_node(needs_node))
+        .map_err(|stop| stop.when("on a retry"))?;
     volume.expect_data(0, &data, "after the expansion")?;
     if !has_limit {
         return not_tested(NO_LIMIT);
     }
     for situation in ["in the running pod", "in the next pod"] {
-        let has_grown = holds_more_than(cluster, &volume, size)?;
-        ensure!(has_grown, "expanding to twice the size gives no new room {situation}");
+        let has_grown = holds_more_than(testbed, &volume, size)?;
+        ensure!(has_grown, "expanding to twice the size adds no free space {situation}");
         volume.unmount()?;
         volume.mount(0)?;
     }
+    testbed.prove(ControllerCapability::ExpandVolume);
+    let reason = "the volume grows without NodeExpandVolume";
+    testbed.prove_if(is_node_needed && !has_grown_already, NodeCapability::ExpandVolume, reason);
+    testbed.prove_if(
+        was_online,
+        Capability::OnlineExpansion,
+        "the driver refuses to expand a volume in use",
+    );
     Ok(())
 }
 
-/// As the resizer and the kubelet do it, for a volume that pod 0 has.
-fn expand(cluster: &Cluster, volume: &Claim, size: u64) -> Step {
-    let (driver, mut needs_node) = (&cluster.driver, true);
-    if driver.has(ControllerCapability::ExpandVolume) {
-        let is_in_use = |error: Stop| error.code() == Some(Code::FailedPrecondition);
-        if !driver.expands_online || volume.expand_in_controller(size).is_err_and(is_in_use) {
-            volume.unmount()?;
-        }
-        needs_node = driver.retried(|| volume.expand_in_controller(size))?;
-        volume.mount(0)?;
+/// Expands a volume that pod 0 has, as external-resizer does. Returns whether the pod could keep
+/// running, and whether the kubelet has to expand the volume too.
+fn expand_in_controller(testbed: &Testbed, volume: &Resource, size: u64) -> Step<(bool, bool)> {
+    let claims_online = testbed.uses(Capability::OnlineExpansion);
+    if !testbed.driver.has(ControllerCapability::ExpandVolume) {
+        return Ok((claims_online, true));
     }
-    if needs_node && cluster.uses(NodeCapability::ExpandVolume) {
-        driver.retried(|| volume.expand_on_node(size))?;
+    let online = claims_online.then(|| volume.expand_in_controller(size));
+    let is_online = match online {
+        Some(Ok(needs_node)) => return Ok((true, needs_node)),
+        Some(Err(error)) => error.code() != Some(Code::FailedPrecondition),
+        None => false,
+    };
+    if !is_online {
+        volume.unmount()?;
     }
-    Ok(())
+    let needs_node = testbed.driver.retried(|| volume.expand_in_controller(size))?;
+    volume.mount(0)?;
+    Ok((is_online, needs_node))
 }
 
-fn is_inline(cluster: &Cluster, _: Case) -> Step {
-    let volume = inline_volume(cluster)?;
+fn is_inline(testbed: &Testbed, _: Case) -> Step {
+    let volume = inline_volume(testbed)?;
+    let target = volume.target(0);
     volume.mount_as(0, true)?;
-    cluster.as_pod(&volume.target(0), read)?;
-    let mounts = || cluster.machine.mounts(&volume.target(0)).len();
+    let has_files = testbed.as_pod(&target, |path| Ok(fs::read_dir(path)?.next().is_some()))?;
+    let mounts = || testbed.machine.mounts(&target).len();
     let before = mounts();
-    volume.mount_as(0, true).map_err(|stop| stop.when("repeated"))?;
-    ensure!(mounts() == before, "a repeated NodePublishVolume adds a mount");
+    let reason = "the target path has neither a mount nor a file";
+    testbed.prove_if(has_files || before > 0, Capability::Inline, reason);
+    volume.mount_again(0, true).map_err(|stop| stop.when("on a retry"))?;
+    ensure!(mounts() == before, "a retry of NodePublishVolume adds a mount");
     volume.unmount()?;
-    ensure!(!volume.target(0).exists(), "NodeUnpublishVolume answers OK, and the target is left");
-    cluster.driver.retried(|| volume.unpublish(0)).map_err(|stop| stop.when("repeated"))
+    ensure!(!target.exists(), "{TARGET_IS_LEFT}");
+    testbed.driver.retried(|| volume.unpublish(0)).map_err(|stop| stop.when("on a retry"))
 }

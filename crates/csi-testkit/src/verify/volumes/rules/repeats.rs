@@ -1,121 +1,126 @@
-//! Calls that are repeated, as after a lost answer, and calls that overlap.
+//! Calls that are retried, as after a lost response, and calls that overlap.
 
 use std::sync::Barrier;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use csi_identity::ControllerCapability::CreateDeleteVolume;
+
 use super::{BREAKS, Case, Check, copy_of, make_from, needs_copies, origin};
-use crate::verify::rules::Test;
-use crate::verify::volumes::claims::{Cluster, Spec};
+use crate::verify::Severity;
 use crate::verify::volumes::data::add_attributes;
-use crate::verify::volumes::outcome::{Step, ensure};
-use crate::verify::{Rule, Severity};
+use crate::verify::volumes::outcome::{Step, Stop, ensure};
+use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
 pub(super) static RULES: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-230",
-            title: "Create, attach, stage and publish can be repeated",
-            severity: Severity::Must,
-            source: "CSI specification, idempotency",
-            reason: "After a timeout or a restart of the kubelet, the pod does not start, loses \
-                its data, or cannot end.",
-            fix: "Look at what exists and what is mounted, and succeed if that is what the \
-                request asks for.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files, Case::Block],
-        test: repeats_setup,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-231",
-            title: "Unpublish, unstage, detach and delete can be repeated",
-            severity: Severity::Must,
-            source: "CSI specification, idempotency",
-            reason: "After a lost answer, the pod or the volume stays in Terminating.",
-            fix: "Succeed if the mount, the directory or the volume is gone already.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: repeats_teardown,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-232",
-            title: "A restore or clone can be repeated",
-            severity: Severity::Must,
-            source: "CSI specification, CreateVolume",
-            reason: "After a timeout, the claim stays Pending, or the pod's data is overwritten.",
-            fix: "Store the source with the volume. If the copy is complete, return it with \
-                content_source, and do not copy again.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Restore, Case::Clone],
-        test: repeats_copy,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-233",
-            title: "A repeated CreateSnapshot does not take it again",
-            severity: Severity::Must,
-            source: "CSI specification, CreateSnapshot",
-            reason: "The snapshot has other data than at its creation time.",
-            fix: "If a complete snapshot has this name, return it.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Snapshot],
-        test: repeats_snapshot,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-234",
-            title: "Equal CreateVolume calls at once make one volume",
-            severity: BREAKS,
-            source: "CSI specification, Concurrency; external-provisioner after a timeout",
-            reason: "Volumes are left that no claim knows of.",
-            fix: "Lock the name, and answer ABORTED to a second call.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: overlaps_creation,
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-235",
-            title: "Equal stage or publish calls at once make one mount",
-            severity: Severity::Advice,
-            source: "CSI specification, Concurrency",
-            reason: "After a timeout of the kubelet, a mount is left, and the pod cannot end.",
-            fix: "Lock the volume, and answer ABORTED to a second call.",
-            test: Test::Volumes,
-        },
-        cases: &[Case::Files],
-        test: overlaps_mounts,
-    },
+    Check::new(
+        "CSI-ID-230",
+        "Create, attach, stage and publish are idempotent",
+        Severity::Must,
+        repeats_setup,
+    )
+    .explained(
+        "CSI specification, idempotency",
+        "After a timeout or a restart of the kubelet, the pod does not start, loses its \
+             data, or cannot terminate.",
+        "Check what exists and what is mounted, and return OK if that matches the request.",
+    )
+    .cases(&[Case::Files, Case::Block]),
+    Check::new(
+        "CSI-ID-231",
+        "Unpublish, unstage, detach and delete are idempotent",
+        Severity::Must,
+        repeats_teardown,
+    )
+    .explained(
+        "CSI specification, idempotency",
+        "After a lost response, the pod or the PV stays in Terminating.",
+        "Return OK if the mount, the directory or the volume no longer exists.",
+    ),
+    Check::new("CSI-ID-232", "A restore or clone is idempotent", Severity::Must, repeats_copy)
+        .explained(
+            "CSI specification, CreateVolume",
+            "After a timeout, the PVC stays Pending, or the pod's data is overwritten.",
+            "Store the source with the volume. If the copy is complete, return the volume with \
+             content_source, and do not copy again.",
+        )
+        .cases(&[Case::Restore, Case::Clone])
+        .creates(3),
+    Check::new("CSI-ID-233", "CreateSnapshot is idempotent", Severity::Must, repeats_snapshot)
+        .explained(
+            "CSI specification, CreateSnapshot",
+            "The snapshot has newer data than its creation time says.",
+            "If a complete snapshot has the requested name, return that snapshot.",
+        )
+        .cases(&[Case::Snapshot])
+        .creates(3),
+    Check::new(
+        "CSI-ID-234",
+        "Concurrent CreateVolume calls for one name create one volume",
+        BREAKS,
+        overlaps_creation,
+    )
+    .explained(
+        "CSI specification, Concurrency; external-provisioner after a timeout",
+        "The driver leaks volumes that belong to no PV.",
+        "Lock the name, and return ABORTED to a second call.",
+    )
+    .relies_on(&["CSI-ID-230"])
+    .creates(4),
+    Check::new(
+        "CSI-ID-235",
+        "Concurrent stage or publish calls for one path create one mount",
+        Severity::Advice,
+        overlaps_mounts,
+    )
+    .explained(
+        "CSI specification, Concurrency",
+        "After a timeout of the kubelet, a second mount remains, and the pod cannot \
+             terminate.",
+        "Lock the volume, and return ABORTED to a second call.",
+    )
+    .relies_on(&["CSI-ID-230"]),
+    Check::new(
+        "CSI-ID-236",
+        "Several volumes can be attached and mounted at the same time",
+        BREAKS,
+        overlaps_volumes,
+    )
+    .explained(
+        "The sidecars and the kubelet work on many volumes in parallel",
+        "A pod with several volumes does not start, or gets the data of another volume.",
+        "Lock what volumes share, such as the node's device names or a temporary path, or \
+             give each volume its own.",
+    )
+    .creates(3),
 ];
 
 /// Races are lost only sometimes.
 const ROUNDS: usize = 3;
 
-fn repeats_setup(cluster: &Cluster, case: Case) -> Step {
-    let (driver, (volume, data)) = (&cluster.driver, cluster.filled(case.is_block())?);
-    let mounts = || cluster.machine.mounts(&cluster.machine.root).len();
+fn repeats_setup(testbed: &Testbed, case: Case) -> Step {
+    testbed.uses_lifecycle();
+    let driver = &testbed.driver;
+    let (volume, data) = testbed.filled(case.is_block())?;
+    let mounts = || testbed.machine.mounts(&testbed.machine.root).len();
     let before = mounts();
     volume.provide()?;
-    ensure!(volume.ids().len() == 1, "a second CreateVolume gives another ID");
+    ensure!(volume.ids().len() == 1, "a second CreateVolume returns another ID");
     driver.retried(|| volume.attach())?;
-    volume.mount(0)?;
-    ensure!(mounts() <= before, "the repeated calls add {} mounts", mounts() - before);
-    volume.expect_data(0, &data, "after the repeated calls")
+    volume.mount_again(0, false)?;
+    ensure!(mounts() <= before, "the retries add {} mounts", mounts() - before);
+    volume.expect_data(0, &data, "after the retries")
 }
 
-fn repeats_teardown(cluster: &Cluster, _: Case) -> Step {
-    let (driver, volume) = (&cluster.driver, cluster.mounted(false)?);
+fn repeats_teardown(testbed: &Testbed, _: Case) -> Step {
+    testbed.uses_lifecycle();
+    let driver = &testbed.driver;
+    let volume = testbed.mounted(false)?;
     let twice = |call: &dyn Fn() -> Step, path: Option<_>| {
         driver.retried(call)?;
-        // The kubelet removes the directory if the plugin has not.
+        // The kubelet removes the directory if the driver has not.
         path.into_iter().for_each(|path| drop(fs::remove_dir(path)));
-        driver.retried(call).map_err(|stop| stop.when("repeated"))
+        driver.retried(call).map_err(|stop| stop.when("on a retry"))
     };
     twice(&|| volume.unpublish(0), Some(volume.target(0)))?;
     twice(&|| volume.unstage(), volume.staging_path())?;
@@ -123,62 +128,116 @@ fn repeats_teardown(cluster: &Cluster, _: Case) -> Step {
     twice(&|| volume.delete_id(&volume.id()), None)
 }
 
-fn repeats_copy(cluster: &Cluster, case: Case) -> Step {
-    needs_copies(cluster, case)?;
-    let (volume, _) = cluster.filled(false)?;
+fn repeats_copy(testbed: &Testbed, case: Case) -> Step {
+    needs_copies(testbed, case)?;
+    let (volume, _) = testbed.filled(false)?;
     // Unpacking fails for a link that exists.
-    let data = cluster.as_pod(&volume.target(0), add_attributes)?;
+    let data = testbed.as_pod(&volume.target(0), add_attributes)?;
     let copy = copy_of(&volume, case)?;
-    make_from(&volume, &copy).map_err(|stop| stop.when("repeated"))?;
-    ensure!(copy.ids().len() == 1, "a second CreateVolume gives another ID");
-    ensure!(copy.volume().content_source.is_some(), "the second answer has no content_source");
+    make_from(&volume, &copy).map_err(|stop| stop.when("on a retry"))?;
+    ensure!(copy.ids().len() == 1, "a second CreateVolume returns another ID");
+    ensure!(
+        copy.volume().content_source.is_some(),
+        "a second CreateVolume returns no content_source"
+    );
     copy.mount(0)?;
     copy.expect_data(0, &data, "after the second call")?;
     let newer = copy.write(0)?;
-    make_from(&volume, &copy).map_err(|stop| stop.when("repeated while a pod has the copy"))?;
-    copy.expect_data(0, &newer, "what a pod has written, after a repeated CreateVolume")
+    make_from(&volume, &copy)
+        .map_err(|stop| stop.when("on a retry while a pod uses the volume"))?;
+    copy.expect_data(0, &newer, "a retry of CreateVolume overwrites what a pod has written")
 }
 
-fn repeats_snapshot(cluster: &Cluster, case: Case) -> Step {
-    needs_copies(cluster, case)?;
-    let (volume, data) = cluster.filled(false)?;
+fn repeats_snapshot(testbed: &Testbed, case: Case) -> Step {
+    needs_copies(testbed, case)?;
+    let (volume, data) = testbed.filled(false)?;
     let snapshot = origin(&volume, case)?;
     volume.write(0)?;
-    make_from(&volume, &snapshot).map_err(|stop| stop.when("repeated"))?;
-    ensure!(snapshot.ids().len() == 1, "a second CreateSnapshot gives another ID");
+    make_from(&volume, &snapshot).map_err(|stop| stop.when("on a retry"))?;
+    ensure!(snapshot.ids().len() == 1, "a second CreateSnapshot returns another ID");
     let copy = snapshot.copy(1);
     make_from(&volume, &copy)?;
     copy.mount(0)?;
     copy.expect_data(0, &data, "after a write to its volume and a second CreateSnapshot")
 }
 
-fn overlaps_creation(cluster: &Cluster, _: Case) -> Step {
-    for _ in 0..ROUNDS {
-        let volume = cluster.claim(Spec::default());
-        at_once(|| volume.create());
+fn overlaps_creation(testbed: &Testbed, _: Case) -> Step {
+    testbed.uses(CreateDeleteVolume);
+    let expect_one = |volume: &Resource, situation: &str| {
         volume.provide()?;
-        ensure!(volume.ids().len() == 1, "one name has got {} IDs", volume.ids().len());
-        volume
-            .mount(0)
-            .and_then(|()| volume.write(0))
-            .map_err(|stop| stop.when("after four calls at once"))?;
-        cluster.clean_up()?;
+        let ids = volume.ids().len();
+        ensure!(ids == 1, "CreateVolume returns {ids} IDs for one name");
+        volume.mount(0).and_then(|()| volume.write(0)).map_err(|stop| stop.when(situation))?;
+        testbed.clean_up()
+    };
+    let mut usual = Duration::MAX;
+    for _ in 0..ROUNDS {
+        let volume = testbed.volume(Spec::default());
+        let start = Instant::now();
+        at_once(|| volume.create());
+        usual = usual.min(start.elapsed());
+        expect_one(&volume, "after four calls at once")?;
     }
-    Ok(())
+    // The ID of a call that has timed out is unknown, so only the rule about leaks finds a second volume.
+    let volume = testbed.volume(Spec::default());
+    let _ = volume.create_within(usual / 2);
+    expect_one(&volume, "after a timeout and a retry")
 }
 
-fn overlaps_mounts(cluster: &Cluster, _: Case) -> Step {
-    let (driver, (volume, data)) = (&cluster.driver, cluster.filled(false)?);
-    for _ in 0..ROUNDS {
-        volume.unmount()?;
+fn overlaps_mounts(testbed: &Testbed, _: Case) -> Step {
+    let driver = &testbed.driver;
+    let (volume, data) = testbed.filled(false)?;
+    let situation = "after four calls at once";
+    let round = || {
         driver.retried(|| volume.attach())?;
         at_once(|| volume.stage());
         driver.retried(|| volume.stage())?;
         at_once(|| volume.publish(0, false));
-        volume.mount(0)?;
-        volume.expect_data(0, &data, "after four calls at once")?;
+        driver.retried(|| volume.publish(0, false))?;
+        volume.expect_data(0, &data, situation)?;
+        volume.unmount()
+    };
+    volume.unmount()?;
+    let result = (0..ROUNDS).try_for_each(|_| round());
+    if result.as_ref().is_err_and(Stop::is_data_loss) {
+        return result;
     }
-    volume.unmount()
+    // A driver that misses the second mount may delete the volume's files through it.
+    if result.is_err() {
+        volume.unmount_by_force();
+    }
+    if let Err(error) = volume.unmount() {
+        return result.and(Err(error));
+    }
+    match volume
+        .mount(1)
+        .and_then(|()| volume.expect_data(1, &data, "in the next pod"))
+        .map_err(Stop::settled)
+    {
+        Err(loss) if loss.is_data_loss() => Err(loss.when(situation)),
+        Err(failure @ Stop::Failed(_)) => {
+            Err(Stop::lost_data(format!("no pod can use the volume any more: {failure}"))
+                .when(situation))
+        }
+        next_pod => result.and(next_pod),
+    }
+}
+
+fn overlaps_volumes(testbed: &Testbed, _: Case) -> Step {
+    testbed.uses_lifecycle();
+    let filled = [(); 3].map(|()| testbed.filled(false)).into_iter().collect::<Step<Vec<_>>>()?;
+    let situation = "after three volumes were mounted at once";
+    for (volume, _) in &filled {
+        volume.unmount()?;
+    }
+    thread::scope(|scope| {
+        let pods: Vec<_> =
+            filled.iter().map(|(volume, _)| scope.spawn(|| volume.mount(1))).collect();
+        pods.into_iter()
+            .try_for_each(|pod| pod.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+    .map_err(|stop| stop.when("while three volumes were mounted at once"))?;
+    filled.iter().try_for_each(|(volume, data)| volume.expect_data(1, data, situation))
 }
 
 /// Each of the calls may fail.

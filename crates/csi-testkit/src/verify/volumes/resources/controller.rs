@@ -2,7 +2,7 @@
 //! otherwise.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use csi_identity::ControllerCapability::{self, PublishUnpublishVolume};
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
@@ -11,62 +11,89 @@ use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSour
 use csi_proto::csi::v1::*;
 use tonic::Code;
 
-use super::Claim;
-use crate::verify::volumes::driver::Capability;
+use super::{Resource, Testbed};
+use crate::verify::volumes::capability::Capability;
+use crate::verify::volumes::driver::FIRST_BACKOFF;
 use crate::verify::volumes::outcome::{Step, Stop, ensure};
 
-impl Claim<'_> {
+impl Testbed {
+    /// Deletes a volume or snapshot. Call this only for an ID that is surely ours.
+    pub(in super::super) fn delete(&self, is_snapshot: bool, id: &str) -> Step {
+        let driver = &self.driver;
+        if is_snapshot {
+            let secrets = driver.secrets("DeleteSnapshot");
+            driver.call(
+                "Controller/DeleteSnapshot",
+                DeleteSnapshotRequest { snapshot_id: id.into(), secrets },
+            )
+        } else {
+            let secrets = driver.secrets("DeleteVolume");
+            driver.call(
+                "Controller/DeleteVolume",
+                DeleteVolumeRequest { volume_id: id.into(), secrets },
+            )
+        }
+    }
+}
+
+impl Resource<'_> {
+    /// Like `provide`, unless an earlier call has succeeded.
+    pub(in super::super) fn ensure_created(&self) -> Step {
+        let state = self.object.state.lock();
+        let exists = !state.ids.is_empty() && state.failed_at.is_none();
+        drop(state);
+        if exists { Ok(()) } else { self.provide() }
+    }
+
     /// Creates the volume or takes the snapshot, with retries.
     pub(in super::super) fn provide(&self) -> Step {
-        self.cluster.driver.retried(|| self.create())
+        let failed_at = self.object.state.lock().failed_at;
+        let backoff = failed_at.map(|time| FIRST_BACKOFF.saturating_sub(time.elapsed()));
+        self.testbed.driver.pause(backoff.unwrap_or_default())?;
+        self.testbed.driver.retried(|| self.create())
     }
 
     pub(in super::super) fn create(&self) -> Step {
-        self.create_within(self.cluster.driver.options.timeout)
+        self.create_within(self.testbed.driver.options.timeout)
     }
 
     pub(in super::super) fn create_within(&self, limit: Duration) -> Step {
+        self.object.state.lock().creating += 1;
         let created =
             if self.object.is_snapshot { self.take(limit) } else { self.provision(limit) };
         let mut state = self.object.state.lock();
-        match &created {
-            Err(error @ Stop::Call { .. }) if !error.is_refusal() => state.is_uncertain = true,
-            _ => {}
-        }
+        state.creating -= 1;
+        state.failed_at = created.is_err().then(Instant::now);
+        state.is_uncertain |=
+            matches!(&created, Err(error @ Stop::Call { .. }) if !error.is_final());
         state.is_uncertain &= state.ids.is_empty();
         created
+    }
+
+    /// Says that the driver cannot have created it, because its source does not exist.
+    pub(in super::super) fn give_up(&self) {
+        self.object.state.lock().is_uncertain = false;
     }
 
     /// Deletes it with retries, under each ID that it has had.
     pub(in super::super) fn delete(&self) -> Step {
         for id in self.ids() {
-            self.cluster.driver.retried(|| self.delete_id(&id))?;
+            self.testbed.driver.retried(|| self.delete_id(&id))?;
         }
         Ok(())
     }
 
     pub(in super::super) fn delete_id(&self, id: &str) -> Step {
-        let driver = &self.cluster.driver;
-        if self.object.is_snapshot {
-            let request = DeleteSnapshotRequest {
-                snapshot_id: id.into(),
-                secrets: driver.secrets("snapshotter"),
-            };
-            driver.call::<()>("Controller/DeleteSnapshot", request)?;
-        } else {
-            let request = DeleteVolumeRequest {
-                volume_id: id.into(),
-                secrets: driver.secrets("provisioner"),
-            };
-            driver.call::<()>("Controller/DeleteVolume", request)?;
-        }
-        self.object.state.lock().ids.remove(id);
+        self.testbed.delete(self.object.is_snapshot, id)?;
+        let mut state = self.object.state.lock();
+        state.ids.remove(id);
+        state.deleted.insert(id.to_owned());
         Ok(())
     }
 
-    /// Does nothing for a plugin that does not attach.
+    /// Does nothing for a driver that does not attach.
     pub(in super::super) fn attach(&self) -> Step {
-        let driver = &self.cluster.driver;
+        let driver = &self.testbed.driver;
         if !driver.has(PublishUnpublishVolume) || self.object.spec.is_inline {
             return Ok(());
         }
@@ -76,52 +103,71 @@ impl Claim<'_> {
             node_id: driver.node.node_id.clone(),
             volume_capability: Some(self.for_controller()),
             readonly: false,
-            secrets: driver.secrets("controller-publish"),
+            secrets: driver.secrets("ControllerPublishVolume"),
             volume_context: self.volume().volume_context,
         };
-        let answer: ControllerPublishVolumeResponse =
+        let response: ControllerPublishVolumeResponse =
             driver.call("Controller/ControllerPublishVolume", request)?;
-        self.object.state.lock().publish_context = Some(answer.publish_context);
+        self.object.state.lock().publish_context = Some(response.publish_context);
         Ok(())
     }
 
+    pub(in super::super) fn detach_from(&self, node_id: &str) -> Step {
+        let driver = &self.testbed.driver;
+        let request = ControllerUnpublishVolumeRequest {
+            volume_id: self.id(),
+            node_id: node_id.to_owned(),
+            secrets: driver.secrets("ControllerUnpublishVolume"),
+            ..Default::default()
+        };
+        driver.call("Controller/ControllerUnpublishVolume", request)
+    }
+
     pub(in super::super) fn detach(&self) -> Step {
-        let driver = &self.cluster.driver;
+        let driver = &self.testbed.driver;
         if driver.has(PublishUnpublishVolume) {
-            let (volume_id, node_id) = (self.id(), driver.node.node_id.clone());
-            let secrets = driver.secrets("controller-publish");
-            let request = ControllerUnpublishVolumeRequest {
-                volume_id,
-                node_id,
-                secrets,
-                ..Default::default()
-            };
-            driver.call::<()>("Controller/ControllerUnpublishVolume", request)?;
+            self.detach_from(&driver.node.node_id)?;
         }
         let mut state = self.object.state.lock();
         (state.is_attached, state.publish_context) = (false, None);
         Ok(())
     }
 
+    /// Whether ValidateVolumeCapabilities knows an ID.
+    pub(in super::super) fn validates(&self, id: &str) -> Step<bool> {
+        let driver = &self.testbed.driver;
+        let request = ValidateVolumeCapabilitiesRequest {
+            volume_id: id.to_owned(),
+            volume_context: self.volume().volume_context,
+            volume_capabilities: vec![self.for_controller()],
+            secrets: driver.secrets("CreateVolume"),
+            ..Default::default()
+        };
+        match driver.call::<()>("Controller/ValidateVolumeCapabilities", request) {
+            Err(error) if error.code() == Some(Code::NotFound) => Ok(false),
+            response => response.map(|()| true),
+        }
+    }
+
     /// Returns whether the node has to expand it too.
     pub(in super::super) fn expand_in_controller(&self, size: u64) -> Step<bool> {
-        let (driver, required_bytes) = (&self.cluster.driver, size.cast_signed());
+        let (driver, required_bytes) = (&self.testbed.driver, size.cast_signed());
         let request = ControllerExpandVolumeRequest {
             volume_id: self.id(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-            secrets: driver.secrets("controller-expand"),
+            secrets: driver.secrets("ControllerExpandVolume"),
             volume_capability: Some(self.for_controller()),
         };
-        let answer: ControllerExpandVolumeResponse =
+        let response: ControllerExpandVolumeResponse =
             driver.call("Controller/ControllerExpandVolume", request)?;
-        let got = answer.capacity_bytes;
-        ensure!(got >= required_bytes, "ControllerExpandVolume answers {got} bytes for {size}");
-        Ok(answer.node_expansion_required)
+        let got = response.capacity_bytes;
+        ensure!(got >= required_bytes, "ControllerExpandVolume returns {got} bytes for {size}");
+        Ok(response.node_expansion_required)
     }
 
     /// ReadWriteOnce is another mode for a service that declares `knows_pods`.
     pub(super) fn capability(&self, knows_pods: Capability) -> VolumeCapability {
-        let (driver, spec) = (&self.cluster.driver, &self.object.spec);
+        let (driver, spec) = (&self.testbed.driver, &self.object.spec);
         let mode = match driver.has(knows_pods) {
             _ if driver.options.read_write_many && spec.mode.is_none() => {
                 Mode::MultiNodeMultiWriter
@@ -129,8 +175,8 @@ impl Claim<'_> {
             true => spec.mode.unwrap_or(Mode::SingleNodeMultiWriter),
             false => Mode::SingleNodeWriter,
         };
-        let (fs_type, mut mount_flags) =
-            (driver.options.classes.fs_type(), driver.options.classes.mount_options());
+        let fs_type = driver.settings.fs_type.clone();
+        let mut mount_flags = driver.settings.mount_options.clone();
         mount_flags.extend(spec.mount_option.map(str::to_owned));
         let access = match spec {
             _ if spec.is_block => AccessType::Block(BlockVolume {}),
@@ -154,7 +200,7 @@ impl Claim<'_> {
         user: &str,
         content: &str,
     ) -> HashMap<String, String> {
-        if self.cluster.driver.options.extra_create_metadata {
+        if self.testbed.driver.options.extra_create_metadata {
             let name = &*self.object.name;
             for (kind, key, value) in
                 [(user, "name", name), (user, "namespace", "default"), (content, "name", name)]
@@ -166,7 +212,7 @@ impl Claim<'_> {
     }
 
     fn provision(&self, limit: Duration) -> Step {
-        let (driver, object) = (&self.cluster.driver, &self.object);
+        let (driver, object) = (&self.testbed.driver, &self.object);
         let source = self.source().map(|source| match source.object.is_snapshot {
             true => Type::Snapshot(SnapshotSource { snapshot_id: source.id() }),
             false => Type::Volume(VolumeSource { volume_id: source.id() }),
@@ -180,16 +226,16 @@ impl Claim<'_> {
             name: object.name.clone(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
             volume_capabilities: vec![self.for_controller()],
-            parameters: self.with_names(driver.options.classes.parameters(), "pvc", "pv"),
-            secrets: driver.secrets("provisioner"),
+            parameters: self.with_names(driver.settings.parameters.clone(), "pvc", "pv"),
+            secrets: driver.secrets("CreateVolume"),
             volume_content_source: source.map(|it| VolumeContentSource { r#type: Some(it) }),
             accessibility_requirements: Some(places).filter(|it| !it.requisite.is_empty()),
             ..CreateVolumeRequest::default()
         };
-        let answer: CreateVolumeResponse =
+        let response: CreateVolumeResponse =
             driver.call_within(limit, "Controller/CreateVolume", request)?;
-        let volume = answer.volume.unwrap_or_default();
-        ensure!(!volume.volume_id.is_empty(), "CreateVolume answers OK without an ID");
+        let volume = response.volume.unwrap_or_default();
+        ensure!(!volume.volume_id.is_empty(), "CreateVolume returns OK without an ID");
         let mut state = object.state.lock();
         state.ids.insert(volume.volume_id.clone());
         state.volume = volume;
@@ -197,22 +243,22 @@ impl Claim<'_> {
     }
 
     fn take(&self, limit: Duration) -> Step {
-        let driver = &self.cluster.driver;
+        let driver = &self.testbed.driver;
         let request = CreateSnapshotRequest {
             name: self.object.name.clone(),
             source_volume_id: self.source().map(|it| it.id()).unwrap_or_default(),
             parameters: self.with_names(
-                driver.options.classes.snapshot_parameters(),
+                driver.settings.snapshot_parameters.clone(),
                 "volumesnapshot",
                 "volumesnapshotcontent",
             ),
-            secrets: driver.secrets("snapshotter"),
+            secrets: driver.secrets("CreateSnapshot"),
             ..CreateSnapshotRequest::default()
         };
-        let answer: CreateSnapshotResponse =
+        let response: CreateSnapshotResponse =
             driver.call_within(limit, "Controller/CreateSnapshot", request)?;
-        let snapshot = answer.snapshot.unwrap_or_default();
-        ensure!(!snapshot.snapshot_id.is_empty(), "CreateSnapshot answers OK without an ID");
+        let snapshot = response.snapshot.unwrap_or_default();
+        ensure!(!snapshot.snapshot_id.is_empty(), "CreateSnapshot returns OK without an ID");
         let (mut state, is_ready) = (self.object.state.lock(), snapshot.ready_to_use);
         state.ids.insert(snapshot.snapshot_id.clone());
         state.snapshot = snapshot;

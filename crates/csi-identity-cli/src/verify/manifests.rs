@@ -1,0 +1,90 @@
+//! The flags of `csi-identity verify --manifests`
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context, ensure};
+use csi_identity::read_limited;
+use csi_testkit::verify::manifests::Manifests;
+
+use crate::config::text::decode;
+
+/// The size limit of each file. The objects of a whole cluster can be large.
+const MAX_FILE_MIB: u32 = 64;
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+
+#[derive(Debug, clap::Args)]
+#[command(about = None, long_about = None, next_help_heading = "With manifests")]
+#[group(id = "with-manifests")]
+pub(super) struct Args {
+    /// Check the driver's Kubernetes manifests in this file or directory; - is standard input
+    ///
+    /// Pass the output of helm template, kustomize or kubectl get -o yaml. The flag can be repeated.
+    /// The check needs no cluster and no driver. With --endpoint or --command, it also compares the
+    /// manifests with the driver's capabilities.
+    #[arg(long, value_name = "FILE")]
+    manifests: Vec<PathBuf>,
+}
+
+impl Args {
+    /// Reads all files. Returns `None` without --manifests.
+    pub(super) fn read(&self) -> anyhow::Result<Option<Manifests>> {
+        if self.manifests.is_empty() {
+            return Ok(None);
+        }
+        let mut manifests = Manifests::default();
+        for path in &self.manifests {
+            if path == Path::new("-") {
+                let read = read_standard_input().and_then(|bytes| add(&mut manifests, bytes));
+                read.context("cannot use the standard input")?;
+                continue;
+            }
+            for file in files(path).with_context(|| format!("cannot use {}", path.display()))? {
+                let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
+                let read = bytes.and_then(|bytes| add(&mut manifests, bytes));
+                read.with_context(|| format!("cannot use {}", file.display()))?;
+            }
+        }
+        Ok(Some(manifests))
+    }
+}
+
+fn add(manifests: &mut Manifests, bytes: Vec<u8>) -> anyhow::Result<()> {
+    Ok(manifests.read(&decode(bytes)?)?)
+}
+
+/// Does not open /dev/stdin, which fails if the standard input is a socket.
+fn read_standard_input() -> anyhow::Result<Vec<u8>> {
+    let limit = u64::from(MAX_FILE_MIB) << 20;
+    let mut bytes = Vec::new();
+    io::copy(&mut io::Read::take(io::stdin(), limit + 1), &mut bytes)?;
+    ensure!(bytes.len() as u64 <= limit, "expected at most {MAX_FILE_MIB} MiB");
+    Ok(bytes)
+}
+
+/// Returns the file itself, or the files in a directory. Like `kubectl apply -f`, it does not enter
+/// subdirectories, which often hold other versions of the same objects.
+fn files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    ensure!(
+        !path.join("Chart.yaml").exists(),
+        "expected Kubernetes objects, got a Helm chart; render it with `helm template`"
+    );
+    ensure!(
+        !path.join("kustomization.yaml").exists(),
+        "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`"
+    );
+    let mut files = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let file = entry?.path();
+        if file.is_file() && EXTENSIONS.iter().any(|known| file.extension() == Some(known.as_ref()))
+        {
+            files.push(file);
+        }
+    }
+    ensure!(!files.is_empty(), "the directory has no .yaml, .yml or .json file");
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,149 @@
+//! Writes the report of `verify` in each format that the user has asked for.
+
+use std::fs::File;
+use std::io::{Seek, Write};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::{Context, ensure};
+use clap::ValueEnum;
+use csi_testkit::Report;
+use csi_testkit::verify::{Notes, Verdict, volumes};
+
+use crate::output::{for_terminal, write_json};
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(super) enum Format {
+    Text,
+    Json,
+    Junit,
+    Markdown,
+}
+
+/// A format, and its file if that is not standard output.
+#[derive(Clone, Debug)]
+pub(super) struct Output {
+    pub(super) format: Format,
+    path: Option<PathBuf>,
+}
+
+/// The results of a run.
+pub(super) enum Results {
+    Plain(Report, Notes),
+    WithVolumes(volumes::Report),
+}
+
+/// The open outputs. Opening them first finds a wrong path before the run, and removes an old report.
+pub(super) struct Reports<'a> {
+    outputs: Vec<(&'a Output, Option<File>)>,
+    stdout: &'a mut dyn Write,
+}
+
+impl<'a> Reports<'a> {
+    pub(super) fn open(outputs: &'a [Output], stdout: &'a mut dyn Write) -> anyhow::Result<Self> {
+        let mut opened: Vec<(&Output, _)> = Vec::new();
+        for output in outputs {
+            let file = output.path.as_ref().map(|path| {
+                let is_taken = opened.iter().any(|(other, _)| other.path == output.path);
+                ensure!(
+                    !(is_taken && path.is_file()),
+                    "two formats cannot share {}",
+                    path.display()
+                );
+                File::create(path).with_context(|| format!("cannot write {}", path.display()))
+            });
+            opened.push((output, file.transpose()?));
+        }
+        Ok(Self { outputs: opened, stdout })
+    }
+
+    /// Writes to every output, even if one of them fails.
+    pub(super) fn write(&mut self, render: impl Fn(Format) -> String) -> anyhow::Result<()> {
+        let mut result = Ok(());
+        for (output, file) in &mut self.outputs {
+            let text = render(output.format);
+            result = result.and(match file {
+                Some(file) => output.replace(file, &text),
+                None if output.format == Format::Text => {
+                    write!(self.stdout, "{}", for_terminal(&text)).map_err(Into::into)
+                }
+                None => write!(self.stdout, "{text}").map_err(Into::into),
+            });
+        }
+        result
+    }
+
+    /// Writes only to regular files, where a later report can replace this one.
+    pub(super) fn write_files(&mut self, results: &Results) {
+        for (output, file) in &mut self.outputs {
+            if let Some(file) = file.as_mut().filter(|file| is_regular(file)) {
+                // The final report will run into the same error, and report it.
+                let _ = output.replace(file, &results.render(output.format));
+            }
+        }
+    }
+}
+
+impl Results {
+    pub(super) fn verdict(&self) -> Verdict {
+        match self {
+            Self::Plain(report, notes) => report.with(notes).verdict(),
+            Self::WithVolumes(report) => report.verdict(),
+        }
+    }
+
+    pub(super) fn notes(&mut self) -> &mut Notes {
+        match self {
+            Self::Plain(_, notes) => notes,
+            Self::WithVolumes(report) => &mut report.notes,
+        }
+    }
+
+    pub(super) fn render(&self, format: Format) -> String {
+        let json = |value| {
+            let mut text = Vec::new();
+            // Writing to memory does not fail.
+            let _ = write_json(&mut text, &value);
+            String::from_utf8_lossy(&text).into_owned()
+        };
+        match (self, format) {
+            (Self::Plain(report, notes), Format::Text) => report.with(notes).to_string(),
+            (Self::Plain(report, notes), Format::Json) => json(report.with(notes).json()),
+            (Self::Plain(report, notes), Format::Junit) => report.with(notes).junit(),
+            (Self::Plain(report, notes), Format::Markdown) => report.with(notes).markdown(),
+            (Self::WithVolumes(report), Format::Text) => report.to_string(),
+            (Self::WithVolumes(report), Format::Json) => json(report.json()),
+            (Self::WithVolumes(report), Format::Junit) => report.junit(),
+            (Self::WithVolumes(report), Format::Markdown) => report.markdown(),
+        }
+    }
+}
+
+impl Output {
+    fn replace(&self, file: &mut File, text: &str) -> anyhow::Result<()> {
+        let emptied =
+            if is_regular(file) { file.set_len(0).and_then(|()| file.rewind()) } else { Ok(()) };
+        let path = self.path.clone().unwrap_or_default();
+        emptied
+            .and_then(|()| file.write_all(text.as_bytes()))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+impl FromStr for Output {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (format, path) = match text.split_once('=') {
+            Some((format, path)) => (format, Some(path.into())),
+            None => (text, None),
+        };
+        let format = Format::from_str(format, false)
+            .map_err(|_| "expected text, json, junit or markdown")?;
+        Ok(Self { format, path })
+    }
+}
+
+fn is_regular(file: &File) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.is_file())
+}

@@ -1,0 +1,80 @@
+//! `--only` and `--skip`: the rules and cases that a run tests.
+
+use anyhow::bail;
+use csi_testkit::verify::{RULES, Rule, manifests, volumes};
+
+#[derive(Debug, clap::Args)]
+#[command(about = None, long_about = None)]
+pub(super) struct Selection {
+    /// Check only these rules, or these cases of rules with volumes
+    #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = selector)]
+    pub(super) only: Vec<String>,
+    /// Leave out these rules or cases, to accept their findings
+    ///
+    /// A finding shows its case, such as CSI-ID-243:running-pod. The cases raw-block, snapshot, clone
+    /// and inline can also be given alone, for all rules.
+    #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = selector)]
+    pub(super) skip: Vec<String>,
+}
+
+impl Selection {
+    /// For a rule without cases.
+    pub(super) fn wants(&self, rule: &Rule) -> bool {
+        let is_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
+        (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
+    }
+
+    pub(super) fn wants_plain_rules(&self) -> bool {
+        plain_rules().any(|rule| self.wants(rule))
+    }
+
+    /// Rejects a value of `--only` that this run cannot test. One list for `--skip` fits every run.
+    pub(super) fn check(
+        &self,
+        has_driver: bool,
+        has_volumes: bool,
+        has_manifests: bool,
+    ) -> anyhow::Result<()> {
+        for selector in &self.only {
+            let id = selector.split(':').next().unwrap_or_default();
+            let is_it = |rule: &Rule| rule.id == id;
+            let (is_given, flag) = if plain_rules().any(is_it) {
+                (has_driver, "--endpoint or --command")
+            } else if manifests::rules().any(is_it) {
+                if id != selector {
+                    bail!("--only takes {id} without a case; --skip takes its cases");
+                }
+                (has_manifests, "--manifests")
+            } else {
+                (has_volumes, "--volumes")
+            };
+            if !is_given {
+                bail!("{selector} needs {flag}");
+            }
+        }
+        Ok(())
+    }
+}
+
+fn plain_rules() -> impl Iterator<Item = &'static Rule> {
+    RULES.iter().flat_map(|(_, rules)| *rules)
+}
+
+/// Returns the value with the rule's ID as the rules spell it.
+fn selector(text: &str) -> Result<String, String> {
+    if volumes::cases(None).contains(&text) {
+        return Ok(text.to_owned());
+    }
+    let (id, case) = text.split_once(':').map_or((text, None), |(id, case)| (id, Some(case)));
+    let mut rules = plain_rules().chain(volumes::rules()).chain(manifests::rules());
+    let rule = rules.find(|rule| rule.id.eq_ignore_ascii_case(id));
+    let id = rule.ok_or("no such rule; --list shows all")?.id;
+    let Some(case) = case else { return Ok(id.to_owned()) };
+    // The cases of a rule about manifests are the user's objects.
+    let is_about_manifests = manifests::rules().any(|rule| rule.id == id);
+    match &*volumes::cases(Some(id)) {
+        cases if is_about_manifests || cases.contains(&case) => Ok(format!("{id}:{case}")),
+        [] => Err(format!("{id} has no cases")),
+        cases => Err(format!("expected one of these cases of {id}: {}", cases.join(", "))),
+    }
+}

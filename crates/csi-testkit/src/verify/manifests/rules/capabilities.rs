@@ -1,0 +1,195 @@
+//! Whether the manifests fit the name and capabilities of a running driver.
+
+use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
+
+use super::{BREAKS, Check};
+use crate::verify::Rule;
+use crate::verify::Severity::Advice;
+use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::installation::{Driver, Installation};
+use crate::verify::manifests::sidecar::{Job, Origin};
+use crate::verify::objects::{name, of_kind};
+use crate::verify::rules::Test::Manifests;
+
+const NEEDS_DRIVER: &str =
+    "needs --endpoint or --command, to compare the manifests with the driver";
+const NEEDS_CONTROLLER: &str = "needs --controller-endpoint, to know the Controller's capabilities";
+
+pub(super) static CHECKS: &[Check] = &[
+    Check {
+        rule: Rule {
+            id: "CSI-ID-350",
+            title: "The CSIDriver has the name that the driver returns",
+            severity: BREAKS,
+            source: "Kubernetes API, CSIDriver",
+            reason: "Kubernetes ignores the CSIDriver, and the sidecars ignore classes with its name.",
+            fix: "Use the name that GetPluginInfo returns. If a flag sets that name, start the driver \
+                with the same flag as in the manifests.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            let Some(running) = all.running.name() else {
+                return findings.not_tested(NEEDS_DRIVER);
+            };
+            let names: Vec<_> = of_kind(all.objects, "CSIDriver").map(name).collect();
+            if let Some(first) = names.first() {
+                let seen = format!("GetPluginInfo returns the name {running}");
+                findings.fail_if(!names.contains(&running), format!("CSIDriver/{first}"), &seen);
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-351",
+            title: "Kubernetes attaches the volumes of a driver that declares PUBLISH_UNPUBLISH_VOLUME",
+            severity: BREAKS,
+            source: "CSI specification, ControllerPublishVolume; CSIDriver.spec.attachRequired",
+            reason: "ControllerPublishVolume is never called, so the node does not find the volume.",
+            fix: "Set attachRequired: true and add the attacher, or do not declare the capability.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            let Some(driver) = running(all, findings) else { return };
+            match driver.declared.controller(Rpc::PublishUnpublishVolume) {
+                Some(attaches) => findings.fail_if(
+                    attaches && *driver.spec("attachRequired") == false,
+                    driver.case(),
+                    "the driver declares PUBLISH_UNPUBLISH_VOLUME, but attachRequired is false",
+                ),
+                None => findings.not_tested(NEEDS_CONTROLLER),
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-352",
+            title: "The driver declares the capability that each upstream sidecar requires",
+            severity: BREAKS,
+            source: "the main function of external-resizer and csi-snapshotter",
+            reason: "The sidecar exits when it starts, so the pod never becomes ready.",
+            fix: "Remove the sidecar, or implement and declare the capability.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            let Some(driver) = running(all, findings) else { return };
+            let modifies = driver.declared.controller(Rpc::ModifyVolume) == Some(true);
+            for (job, capability, is_declared) in [
+                (
+                    Job::Resizer,
+                    "EXPAND_VOLUME",
+                    driver.declared.expansion().map(|expands| expands || modifies),
+                ),
+                (
+                    Job::Snapshotter,
+                    "CREATE_DELETE_SNAPSHOT",
+                    driver.declared.controller(Rpc::CreateDeleteSnapshot),
+                ),
+            ] {
+                for (workload, container, sidecar) in driver.doing(job) {
+                    match (is_declared, sidecar.origin) {
+                        (Some(false), Origin::Upstream(_)) => findings.fail(
+                            workload.case(container),
+                            format!("the driver does not declare {capability}"),
+                        ),
+                        (Some(false), Origin::Other) => findings.not_tested(format!(
+                            "the version of {} is not known",
+                            workload.case(container)
+                        )),
+                        (Some(_), _) => findings.pass(),
+                        (None, _) => findings.not_tested(NEEDS_CONTROLLER),
+                    }
+                }
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-353",
+            title: "The manifests deploy each capability that the driver declares",
+            severity: Advice,
+            source: "CSI specification, ControllerGetCapabilities",
+            reason: "Users cannot use the capability in Kubernetes.",
+            fix: "Add the sidecar or the flag. If the capability is left out on purpose, accept the finding.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            if let Some(driver) = running(all, findings) {
+                report_unused(driver, findings);
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-354",
+            title: "The provisioner uses topology if the driver's nodes report one, and only then",
+            severity: Advice,
+            source: "external-provisioner, feature gate Topology",
+            reason: "Without the feature gate, PVs get no node affinity, so pods start on nodes that \
+                cannot reach their volume. With the gate but no node with a topology, PVCs stay Pending.",
+            fix: "Set --feature-gates=Topology=true or false in the provisioner. The default is true \
+                since v5.0.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            let Some(driver) = running(all, findings) else { return };
+            for (workload, container, sidecar) in driver.doing(Job::Provisioner) {
+                let asks_nodes = sidecar.flags.switch("immediate-topology", true) == Some(true)
+                    || driver.waits_for_consumer();
+                let case = workload.case(container);
+                match (driver.declared.topology(), driver.declared.node_has_topology(), sidecar.uses_topology()) {
+                    (Some(true), Some(true), Some(false)) => findings.fail(case, "the driver reports a topology, but the feature gate Topology is off"),
+                    (Some(true), Some(false), Some(true)) if asks_nodes => findings.fail(case, "the feature gate Topology is on, but NodeGetInfo returns no topology"),
+                    (Some(false), ..) | (Some(true), Some(_), Some(_)) => findings.pass(),
+                    _ => findings.not_tested("needs the result of NodeGetInfo, and the version and flags of the provisioner"),
+                }
+            }
+        },
+    },
+];
+
+/// Returns the running driver, or notes why it cannot be compared.
+fn running<'a>(all: &'a Installation<'a>, findings: &mut Findings) -> Option<Driver<'a>> {
+    let driver = all.drivers().find(|driver| driver.declared.name().is_some());
+    match all.running.name() {
+        _ if driver.is_some() => {}
+        Some(name) => findings.not_tested(format!("the manifests have no driver named {name}")),
+        None => findings.not_tested(NEEDS_DRIVER),
+    }
+    driver
+}
+
+fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
+    let declares = |rpc| driver.declared.controller(rpc);
+    // CSI-ID-342, CSI-ID-343 and CSI-ID-333 report what the manifests offer and cannot do.
+    let offers_expansion =
+        driver.classes("StorageClass").any(|class| class["allowVolumeExpansion"] == true);
+    for (job, capability, is_declared, is_offered) in [
+        (Job::Provisioner, "CREATE_DELETE_VOLUME", declares(Rpc::CreateDeleteVolume), false),
+        (Job::Resizer, "EXPAND_VOLUME", driver.declared.expansion(), offers_expansion),
+        (
+            Job::Snapshotter,
+            "CREATE_DELETE_SNAPSHOT",
+            declares(Rpc::CreateDeleteSnapshot),
+            driver.has_class("VolumeSnapshotClass"),
+        ),
+    ] {
+        match (is_declared, driver.has(job)) {
+            (None, _) => findings.not_tested(NEEDS_CONTROLLER),
+            (Some(true), Err(reason)) => findings.not_tested(reason),
+            (Some(true), Ok(false)) if !is_offered => findings.fail(
+                format!("{}/{}", driver.case(), job.name()),
+                format!("the driver declares {capability}, but no container runs a {}", job.name()),
+            ),
+            (Some(_), _) => findings.pass(),
+        }
+    }
+    let mut provisioners = driver.doing(Job::Provisioner).peekable();
+    if declares(Rpc::GetCapacity) == Some(true)
+        && *driver.spec("storageCapacity") != true
+        && provisioners.peek().is_some()
+        && provisioners.all(|(_, _, sidecar)| sidecar.publishes_capacity() == Some(false))
+    {
+        let seen = "the driver declares GET_CAPACITY, but the provisioner lacks --enable-capacity";
+        findings.fail(format!("{}/capacity", driver.case()), seen);
+    }
+}

@@ -1,0 +1,253 @@
+//! Whether the sidecars accept the driver's classes, and can do what the classes offer.
+
+use serde_json::Value;
+
+use super::{BREAKS, Check};
+use crate::verify::Rule;
+use crate::verify::Severity::Advice;
+use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::image::Version;
+use crate::verify::manifests::installation::{Driver, Installation};
+use crate::verify::manifests::sidecar::{Job, Origin};
+use crate::verify::objects::{label, of_kind, text};
+use crate::verify::rules::Test::Manifests;
+
+const RESERVED: &str = "csi.storage.k8s.io/";
+const ANY: Version = (0, 0, 0);
+
+/// A kind of class, and the Secrets that its sidecar knows.
+struct Kind {
+    name: &'static str,
+    job: Job,
+    /// What precedes `secret-name` and `secret-namespace`, and the first upstream version that knows it.
+    secrets: &'static [(&'static str, Version)],
+}
+
+const KINDS: [Kind; 2] = [
+    // external-provisioner, pkg/controller/controller.go removePrefixedParameters
+    Kind {
+        name: "StorageClass",
+        job: Job::Provisioner,
+        secrets: &[
+            ("", ANY),
+            ("provisioner-", ANY),
+            ("controller-publish-", ANY),
+            ("controller-expand-", ANY),
+            ("controller-modify-", (6, 2, 0)),
+            ("node-stage-", ANY),
+            ("node-publish-", ANY),
+            ("node-expand-", (3, 3, 0)),
+        ],
+    },
+    // external-snapshotter, pkg/utils/util.go RemovePrefixedParameters
+    Kind {
+        name: "VolumeSnapshotClass",
+        job: Job::Snapshotter,
+        secrets: &[
+            ("snapshotter-", ANY),
+            ("snapshotter-list-", ANY),
+            ("group-snapshotter-", (8, 0, 0)),
+            ("group-snapshotter-get-", (8, 2, 0)),
+        ],
+    },
+];
+
+pub(super) static CHECKS: &[Check] = &[
+    Check {
+        rule: Rule {
+            id: "CSI-ID-340",
+            title: "The sidecars know each parameter that starts with csi.storage.k8s.io/",
+            severity: BREAKS,
+            source: "the source code of external-provisioner and csi-snapshotter",
+            reason: "The sidecar refuses every PVC or VolumeSnapshot of the class.",
+            fix: "Correct the name of the parameter, remove the parameter, or upgrade the sidecar.",
+            test: Manifests,
+        },
+        run: |all, findings| for_each_class(all, findings, report_parameters),
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-341",
+            title: "A class gives both the name and the namespace of each Secret",
+            severity: BREAKS,
+            source: "the source code of external-provisioner and csi-snapshotter",
+            reason: "The sidecar refuses the PVCs or VolumeSnapshots of the class.",
+            fix: "Set both parameters to a value that is not empty, or remove both.",
+            test: Manifests,
+        },
+        run: |all, findings| for_each_class(all, findings, report_secrets),
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-342",
+            title: "Volumes of a StorageClass with allowVolumeExpansion can be expanded",
+            severity: BREAKS,
+            source: "Kubernetes API, StorageClass.allowVolumeExpansion",
+            reason: "Kubernetes accepts a larger size in the PVC, but the volume never grows.",
+            fix: "Add the resizer, which is also needed if only the node expands volumes. If the \
+                driver cannot expand volumes, remove allowVolumeExpansion.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for driver in all.drivers() {
+                for class in driver
+                    .classes("StorageClass")
+                    .filter(|class| class["allowVolumeExpansion"] == true)
+                {
+                    match (driver.has(Job::Resizer), driver.declared.expansion()) {
+                        (_, Some(false)) => {
+                            findings
+                                .fail(label(class), "the driver does not declare EXPAND_VOLUME");
+                        }
+                        (Ok(has), _) => {
+                            findings.fail_if(!has, label(class), "no container runs a resizer");
+                        }
+                        (Err(reason), _) => findings.not_tested(reason),
+                    }
+                }
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-343",
+            title: "A driver with a VolumeSnapshotClass has a snapshotter",
+            severity: BREAKS,
+            source: "Kubernetes API, VolumeSnapshotClass",
+            reason: "The VolumeSnapshots of the class never become ready.",
+            fix: "Add csi-snapshotter next to the driver, or remove the class. The snapshot-controller \
+                does not call the driver.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for driver in all.drivers() {
+                for class in driver.classes("VolumeSnapshotClass") {
+                    match driver.has(Job::Snapshotter) {
+                        Ok(has) => {
+                            findings.fail_if(!has, label(class), "no container runs a snapshotter");
+                        }
+                        Err(reason) => findings.not_tested(reason),
+                    }
+                }
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-344",
+            title: "The classes use the name of the CSIDriver",
+            severity: Advice,
+            source: "Kubernetes API, StorageClass.provisioner and VolumeSnapshotClass.driver",
+            reason: "Unless the class is for another driver, nothing handles its PVCs or snapshots, or \
+                the settings of the CSIDriver do not apply.",
+            fix: "Use the name that GetPluginInfo returns in the CSIDriver and in each class.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            let drivers: Vec<_> = all.drivers().filter(|driver| driver.object.is_some()).collect();
+            // The objects of a whole cluster have many classes that belong to no CSIDriver.
+            let [driver] = drivers[..] else { return };
+            for (kind, field) in
+                [("StorageClass", "provisioner"), ("VolumeSnapshotClass", "driver")]
+            {
+                for class in
+                    of_kind(all.objects, kind).filter(|class| !text(&class[field]).contains('/'))
+                {
+                    let seen = format!(
+                        "expected the {field} {}, got {}",
+                        driver.name,
+                        text(&class[field])
+                    );
+                    findings.fail_if(class[field] != driver.name, label(class), &seen);
+                }
+            }
+        },
+    },
+];
+
+fn for_each_class(
+    all: &Installation<'_>,
+    findings: &mut Findings,
+    report: fn(Driver<'_>, &Kind, &Value, &mut Findings),
+) {
+    for driver in all.drivers() {
+        for kind in &KINDS {
+            for class in driver.classes(kind.name) {
+                report(driver, kind, class, findings);
+            }
+        }
+    }
+}
+
+fn keys(class: &Value) -> impl Iterator<Item = &str> {
+    class["parameters"].as_object().into_iter().flatten().map(|(key, _)| key.as_str())
+}
+
+/// Returns the first version that knows a reserved parameter.
+fn known_since(kind: &Kind, parameter: &str) -> Option<Version> {
+    if (kind.job, parameter) == (Job::Provisioner, "fstype") {
+        return Some(ANY);
+    }
+    let purpose =
+        parameter.strip_suffix("secret-name").or(parameter.strip_suffix("secret-namespace"))?;
+    kind.secrets.iter().find(|(known, _)| *known == purpose).map(|(_, since)| *since)
+}
+
+fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
+    let origin = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar.origin);
+    findings.pass();
+    for parameter in keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
+        let case = format!("{}/{parameter}", label(class));
+        let sidecar = kind.job.name();
+        match (known_since(kind, parameter), origin) {
+            (Some(since), Some(Origin::Upstream(version))) if version < since => findings.fail(
+                case,
+                format!(
+                    "the {sidecar} knows {RESERVED}{parameter} only since v{}.{}",
+                    since.0, since.1
+                ),
+            ),
+            (Some(_), _) => {}
+            (None, None | Some(Origin::Other)) => findings.not_tested(format!(
+                "{} has {RESERVED}{parameter}, which no known version of the {sidecar} accepts",
+                label(class)
+            )),
+            (None, _) => {
+                findings.fail(case, format!("the {sidecar} does not know {RESERVED}{parameter}"));
+            }
+        }
+    }
+    let is_fs_type = |key: &&str| {
+        key.eq_ignore_ascii_case("fstype") || key.strip_prefix(RESERVED) == Some("fstype")
+    };
+    if kind.job == Job::Provisioner && keys(class).filter(is_fs_type).count() > 1 {
+        findings.fail(format!("{}/fstype", label(class)), "two parameters set the filesystem type");
+    }
+}
+
+fn report_secrets(_: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
+    // CSI-ID-340 reports a misspelled half of a pair.
+    let mut reserved = keys(class).filter_map(|key| key.strip_prefix(RESERVED));
+    if reserved.any(|parameter| known_since(kind, parameter).is_none()) {
+        return findings.not_tested(format!("{} has an unknown parameter", label(class)));
+    }
+    // The sidecars read the other Secrets only in some cases.
+    let is_always_read = |purpose: &str| {
+        kind.job == Job::Provisioner && !purpose.is_empty() || purpose == "snapshotter-"
+    };
+    for (purpose, _) in kind.secrets.iter().filter(|(purpose, _)| is_always_read(purpose)) {
+        let pair = ["name", "namespace"].map(|part| format!("{RESERVED}{purpose}secret-{part}"));
+        if keys(class).any(|key| pair.iter().any(|half| half == key)) {
+            let is_empty = |key: &&String| {
+                class["parameters"][key].is_null() || class["parameters"][key] == ""
+            };
+            match pair.iter().find(is_empty) {
+                Some(key) => findings.fail(
+                    format!("{}/{purpose}secret", label(class)),
+                    format!("{key} is missing or empty"),
+                ),
+                None => findings.pass(),
+            }
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! Whether the service account of each sidecar has the RBAC permissions that the sidecar needs.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::{BREAKS, Check};
+use crate::verify::Rule;
+use crate::verify::Severity::Advice;
+use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::flags::Setting;
+use crate::verify::manifests::installation::Installation;
+use crate::verify::manifests::needs::{self, Harm, LEASES, Need, When};
+use crate::verify::manifests::rbac::{Account, Scope, Verdict, role_allows};
+use crate::verify::manifests::sidecar::{Job, Sidecar};
+use crate::verify::manifests::workload::{Container, Workload};
+use crate::verify::objects::{entries, label, name, namespace, of_kind, text};
+use crate::verify::rules::Test::Manifests;
+
+pub(super) static CHECKS: &[Check] = &[
+    Check {
+        rule: Rule {
+            id: "CSI-ID-300",
+            title: "The controllers have a service account that is bound to their ClusterRole",
+            severity: BREAKS,
+            source: "Kubernetes, RBAC authorization and service account tokens",
+            reason: "The controllers cannot use the API server, so PVCs stay Pending.",
+            fix: "Use the same name and namespace in the pod, the ServiceAccount and the subject of \
+                the ClusterRoleBinding. Let the pod mount its token.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for workload in &all.workloads {
+                if workload.sidecars().any(|(_, sidecar)| sidecar.is_controller()) {
+                    match account(all, workload) {
+                        Ok(_) => findings.pass(),
+                        Err(NoAccount::Wrong(seen)) => findings.fail(&workload.label, seen),
+                        Err(NoAccount::Unknown(reason)) => findings.not_tested(reason),
+                    }
+                }
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-301",
+            title: "Each sidecar has the RBAC permissions that it cannot work without",
+            severity: BREAKS,
+            source: "the source code of each sidecar, at the version of its image",
+            reason: "The sidecar logs \"forbidden\", and its volumes or snapshots are stuck.",
+            fix: "Add the verbs to a role that is bound to the service account. Only a \
+                ClusterRoleBinding grants a permission in all namespaces.",
+            test: Manifests,
+        },
+        run: |all, findings| report(all, findings, Level::Breaks),
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-302",
+            title: "Each sidecar has the RBAC permissions for all features that are turned on",
+            severity: Advice,
+            source: "the source code of each sidecar, at the version of its image",
+            reason: "The sidecar logs errors, reacts late, or loses events or a safeguard. If the \
+                finding depends on a capability that the driver does declare, that feature fails.",
+            fix: "Add the verbs to a role that is bound to the service account, or turn the feature \
+                off. Add --endpoint or --command to compare with the driver's capabilities.",
+            test: Manifests,
+        },
+        run: |all, findings| report(all, findings, Level::Advice),
+    },
+];
+
+enum NoAccount {
+    Wrong(String),
+    Unknown(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Level {
+    Advice,
+    Breaks,
+}
+
+/// A verb that a container lacks, or may lack.
+struct Gap<'a> {
+    container: &'a str,
+    verb: &'static str,
+    scope: Scope,
+    when: When,
+    level: Level,
+    /// Why the manifests cannot show whether the verb is granted.
+    doubt: Option<String>,
+}
+
+/// Finds the permissions of a pod, if they can be judged one by one.
+fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Account<'a>, NoAccount> {
+    let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
+    if controllers.any(|(container, sidecar)| has_kubeconfig(container, sidecar)) {
+        return Err(NoAccount::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
+    }
+    let account_name = workload.service_account();
+    let account = Account::new(all.objects, account_name, workload.namespace);
+    let Some((_, controller)) = workload.sidecars().find(|(_, sidecar)| sidecar.is_controller())
+    else {
+        return match account.is_bound_in_cluster {
+            true => Ok(account),
+            false => Err(unbound(workload)),
+        };
+    };
+    if lacks_token(all, workload) && !controller.flags.is_hidden() {
+        let seen = "automountServiceAccountToken is false, so the controllers cannot log in";
+        return Err(NoAccount::Wrong(seen.to_owned()));
+    }
+    if account.is_bound_in_cluster {
+        return Ok(account);
+    }
+    // Without the role that was meant, or without any binding, RBAC is probably managed elsewhere.
+    let (verb, resource) = match controller.jobs.first() {
+        Some(Job::Attacher) => ("patch", "volumeattachments.storage.k8s.io/status"),
+        Some(Job::Resizer) => ("patch", "persistentvolumeclaims/status"),
+        Some(Job::Snapshotter) => ("watch", "volumesnapshotcontents.snapshot.storage.k8s.io"),
+        _ => ("create", "persistentvolumes"),
+    };
+    let is_built_in =
+        |role: &Value| name(role) == "cluster-admin" || name(role).starts_with("system:");
+    let role = of_kind(all.objects, "ClusterRole")
+        .find(|role| !is_built_in(role) && role_allows(role, verb, resource));
+    let has_bindings = of_kind(all.objects, "ClusterRoleBinding").next().is_some()
+        || of_kind(all.objects, "RoleBinding").any(|binding| {
+            binding["roleRef"]["kind"] == "ClusterRole"
+                && role.is_some_and(|role| binding["roleRef"]["name"] == name(role))
+        });
+    match role {
+        _ if account.may(verb, resource, &Scope::Cluster) == Verdict::Allowed => Ok(account),
+        Some(role) if has_bindings => Err(NoAccount::Wrong(format!(
+            "no ClusterRoleBinding binds a role such as {} to the service account {account_name}{}",
+            label(role),
+            workload.namespace.map(|place| format!(" in {place}")).unwrap_or_default(),
+        ))),
+        _ => Err(unbound(workload)),
+    }
+}
+
+fn unbound(workload: &Workload<'_>) -> NoAccount {
+    NoAccount::Unknown(format!("the manifests do not contain the roles of {}", workload.label))
+}
+
+fn has_kubeconfig(container: &Container<'_>, sidecar: &Sidecar) -> bool {
+    let flags = container.flags();
+    let has_flag =
+        ["kubeconfig", "master"].iter().any(|flag| flags.all(flag).any(|value| !value.is_empty()));
+    has_flag
+        || (sidecar.does(Job::Provisioner)
+            && matches!(container.variable("KUBECONFIG"), Setting::Given(_)))
+}
+
+fn lacks_token(all: &Installation<'_>, workload: &Workload<'_>) -> bool {
+    let account = of_kind(all.objects, "ServiceAccount").find(|account| {
+        name(account) == workload.service_account() && namespace(account) == workload.namespace
+    });
+    let of_account = account.and_then(|account| account["automountServiceAccountToken"].as_bool());
+    let mut mounts =
+        workload.containers.iter().flat_map(|container| entries(&container.spec["volumeMounts"]));
+    workload.pod["automountServiceAccountToken"].as_bool().or(of_account) == Some(false)
+        && !mounts.any(|mount| text(&mount["mountPath"]).contains("/run/secrets"))
+}
+
+/// Reports each resource once for a pod, however many verbs and containers it concerns.
+fn report(all: &Installation<'_>, findings: &mut Findings, level: Level) {
+    for workload in &all.workloads {
+        for (resource, gaps) in gaps(all, workload, findings) {
+            let (sure, open): (Vec<_>, Vec<_>) = gaps
+                .iter()
+                .partition(|gap| gap.doubt.is_none() && !matches!(gap.when, When::Unknown(_)));
+            let worst = |gaps: &[&Gap<'_>]| gaps.iter().map(|gap| gap.level).max();
+            if worst(&sure) == Some(level) {
+                let seen = format!(
+                    "the service account {} lacks {}",
+                    workload.service_account(),
+                    describe(resource, &sure)
+                );
+                findings.fail(format!("{}/{}", workload.label, without_group(resource)), seen);
+            } else if worst(&open) == Some(level) && worst(&sure) < Some(level) {
+                let doubt = open.iter().find_map(|gap| gap.doubt.clone());
+                findings.not_tested(doubt.unwrap_or_else(|| {
+                    format!("{} lacks {}", workload.label, describe(resource, &open))
+                }));
+            }
+        }
+    }
+}
+
+fn without_group(resource: &str) -> String {
+    let plural = resource.split(['.', '/']).next().unwrap_or_default();
+    let subresource = resource.find('/').map_or("", |slash| &resource[slash..]);
+    format!("{plural}{subresource}")
+}
+
+/// Returns what a pod lacks, by resource.
+fn gaps<'a>(
+    all: &Installation<'a>,
+    workload: &Workload<'a>,
+    findings: &mut Findings,
+) -> BTreeMap<&'static str, Vec<Gap<'a>>> {
+    let mut gaps = BTreeMap::<_, Vec<_>>::new();
+    let account = account(all, workload);
+    for (container, sidecar) in workload.sidecars() {
+        let needs = needs::of(all.driver_of(workload), workload, container, sidecar);
+        match (&account, needs) {
+            (_, Some(needs)) if needs.is_empty() => {}
+            (Err(NoAccount::Unknown(reason)), _) => findings.not_tested(reason),
+            (Err(NoAccount::Wrong(_)), _) => {
+                findings.not_tested(format!("{} fails CSI-ID-300", workload.label));
+            }
+            (Ok(_), None) => findings.not_tested(format!(
+                "the rules do not know the sidecar version in {}",
+                text(&container.spec["image"])
+            )),
+            (Ok(account), Some(needs)) => {
+                findings.pass();
+                for need in needs {
+                    let lacking = need
+                        .verbs
+                        .iter()
+                        .filter_map(|verb| gap(all, account, container.name, &need, verb));
+                    gaps.entry(need.resource).or_default().extend(lacking);
+                }
+            }
+        }
+    }
+    gaps
+}
+
+fn gap<'a>(
+    all: &Installation<'_>,
+    account: &Account<'_>,
+    container: &'a str,
+    need: &Need,
+    verb: &'static str,
+) -> Option<Gap<'a>> {
+    let may = |verb| account.may(verb, need.resource, &need.scope);
+    let has_lease = || of_kind(all.objects, "Lease").next().is_some();
+    let doubt = match may(verb) {
+        Verdict::Allowed => return None,
+        Verdict::Denied if (verb, need.resource) == ("create", LEASES) && has_lease() => {
+            Some("the manifests do not show whether they contain every Lease".to_owned())
+        }
+        Verdict::Denied => None,
+        Verdict::Unknown(reason) => Some(reason),
+    };
+    let fails = match need.harm {
+        Harm::Fails => true,
+        Harm::Degrades => false,
+        Harm::Informer { streams } => {
+            verb == "list" && !(streams && may("watch") != Verdict::Denied)
+        }
+    };
+    let level =
+        if fails && !matches!(need.when, When::Likely(_)) { Level::Breaks } else { Level::Advice };
+    Some(Gap { container, verb, scope: need.scope.clone(), when: need.when, level, doubt })
+}
+
+/// Such as "list, watch on pods (for csi-resizer)".
+fn describe(resource: &str, gaps: &[&Gap<'_>]) -> String {
+    let verbs = list(gaps.iter().map(|gap| gap.verb.to_owned()));
+    let containers = list(gaps.iter().map(|gap| gap.container.to_owned()));
+    let places = list(gaps.iter().filter_map(|gap| match &gap.scope {
+        Scope::Object(Some(place), Some(name)) => Some(format!("{place}/{name}")),
+        Scope::Namespace(place) | Scope::Object(place, _) => place.clone(),
+        Scope::Cluster => None,
+    }));
+    let places = if places.is_empty() { places } else { format!(" in {places}") };
+    let condition = match gaps.iter().map(|gap| gap.when).max() {
+        Some(When::Likely(condition) | When::Unknown(condition)) => format!(", if {condition}"),
+        _ => String::new(),
+    };
+    format!("{verbs} on {resource}{places} (for {containers}{condition})")
+}
+
+/// Joins words without repeating one.
+fn list(words: impl Iterator<Item = String>) -> String {
+    let mut unique = Vec::new();
+    for word in words {
+        if !unique.contains(&word) {
+            unique.push(word);
+        }
+    }
+    unique.join(", ")
+}

@@ -1,0 +1,330 @@
+//! Whether the sidecars and the kubelet find the driver's socket.
+
+use std::path::{Path, PathBuf};
+
+use super::{BREAKS, Check};
+use crate::verify::Severity::Advice;
+use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::flags::{HIDDEN, Setting};
+use crate::verify::manifests::installation::Installation;
+use crate::verify::manifests::paths::{
+    Place, clean, kubelet_directory, locate, mounts, registration_directory, socket_path,
+};
+use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
+use crate::verify::manifests::workload::{Container, Workload};
+use crate::verify::rules::Test::Manifests;
+use crate::verify::{Problem, Rule};
+
+pub(super) static CHECKS: &[Check] = &[
+    Check {
+        rule: Rule {
+            id: "CSI-ID-310",
+            title: "Each sidecar connects to the socket on which the driver listens",
+            severity: BREAKS,
+            source: "the sidecars' flag --csi-address",
+            reason: "The sidecar waits for a socket that never appears.",
+            fix: "Mount one volume in the driver and in the sidecar, and let the driver's endpoint \
+                and --csi-address lead to the same file in that volume.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for workload in &all.workloads {
+                report_sockets(all, workload, findings);
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-311",
+            title: "--kubelet-registration-path is the path of the driver's socket on the host",
+            severity: BREAKS,
+            source: "node-driver-registrar; the kubelet's plugin registration",
+            reason: "The kubelet cannot connect to the driver, so no volume is mounted on the node.",
+            fix: "Put the socket in a hostPath volume, and set --kubelet-registration-path to that \
+                hostPath plus the socket's file name.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for (workload, container, sidecar) in registrars(all) {
+                match registered_path(all, workload, container, sidecar) {
+                    // CSI-ID-313 reports a difference in the kubelet's directory.
+                    Ok((given, real)) => findings.fail_if(
+                        below_kubelet(&given) != below_kubelet(&real),
+                        workload.case(container),
+                        &wrong_path(&given, &real),
+                    ),
+                    Err(Problem::Failed(seen)) => findings.fail(workload.case(container), seen),
+                    Err(Problem::NotTested(reason)) => findings.not_tested(reason),
+                }
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-312",
+            title: "The registration socket is in the kubelet's directory plugins_registry",
+            severity: BREAKS,
+            source: "node-driver-registrar; the kubelet's plugin watcher",
+            reason: "The kubelet never notices the driver, so no volume is mounted on the node.",
+            fix: "Mount the hostPath /var/lib/kubelet/plugins_registry at /registration, or at the \
+                value of --plugin-registration-path.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for (workload, container, sidecar) in registrars(all) {
+                let place = registration_directory(workload, container, sidecar);
+                let seen = format!("the directory for the registration socket is {place}");
+                match &place {
+                    Place::Unknown => findings.not_tested(hidden(workload)),
+                    Place::Host(path) if path.iter().any(|part| part == "plugins_registry") => {
+                        findings.pass();
+                    }
+                    _ => findings.fail(workload.case(container), seen),
+                }
+            }
+        },
+    },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-313",
+            title: "All paths of a pod use the same directory of the kubelet",
+            severity: Advice,
+            source: "the kubelet's flag --root-dir",
+            reason: "Unless one directory is a link to the other, the kubelet does not find the \
+                socket, or the driver does not find the paths that the kubelet sends.",
+            fix: "Build every path from one value. Mount the kubelet's directory in the driver at \
+                the same path as on the host.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            for (workload, container, sidecar) in registrars(all) {
+                match other_kubelet_directory(all, workload, container, sidecar) {
+                    Ok(()) => findings.pass(),
+                    Err(Problem::Failed(seen)) => findings.fail(&workload.label, seen),
+                    Err(Problem::NotTested(reason)) => findings.not_tested(reason),
+                }
+            }
+        },
+    },
+];
+
+fn registrars<'a>(
+    all: &'a Installation<'a>,
+) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
+    all.workloads.iter().flat_map(|workload| {
+        workload
+            .doing(Job::Registrar)
+            .map(move |(container, sidecar)| (workload, container, sidecar))
+    })
+}
+
+fn hidden(workload: &Workload<'_>) -> String {
+    match workload.is_for_windows() {
+        true => "paths on Windows are not checked".to_owned(),
+        false => format!("the manifests do not show all paths of {}", workload.label),
+    }
+}
+
+/// If all sidecars miss the socket, the mistake is probably in the driver, and is reported once.
+fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mut Findings) {
+    let mut failed = Vec::new();
+    let clients: Vec<_> =
+        workload.sidecars().filter(|(_, sidecar)| sidecar.origin != Origin::BuiltIn).collect();
+    for (container, sidecar) in &clients {
+        match reaches_driver(all, workload, container, sidecar) {
+            Ok(()) => findings.pass(),
+            Err(Problem::Failed(seen)) => failed.push((workload.case(container), seen)),
+            Err(Problem::NotTested(reason)) => findings.not_tested(reason),
+        }
+    }
+    let places: Vec<_> = clients
+        .iter()
+        .map(|(container, sidecar)| socket(workload, container, sidecar).map(|(_, place)| place))
+        .collect();
+    let agree = places.iter().all(|place| *place == places[0]);
+    if agree && failed.len() == clients.len() && failed.len() > 1 {
+        failed.truncate(1);
+        failed[0].0 = workload.label.clone();
+    }
+    for (case, seen) in failed {
+        findings.fail(case, seen);
+    }
+}
+
+/// Returns the path of the driver's socket in the container, and where that is stored.
+fn socket<'a>(
+    workload: &Workload<'a>,
+    container: &Container<'a>,
+    sidecar: &Sidecar,
+) -> Result<(PathBuf, Place), Problem> {
+    let address = container.socket(sidecar).filter(|_| !workload.is_for_windows());
+    let unknown = || Problem::NotTested(hidden(workload));
+    let address = address.ok_or_else(unknown)?;
+    if address.contains("$(") {
+        return Err(Problem::Failed(format!(
+            "the address {address} uses a variable that the container does not define"
+        )));
+    }
+    let path = socket_path(&address).ok_or_else(unknown)?;
+    match locate(workload, container, &path) {
+        Place::Unknown => Err(unknown()),
+        place => Ok((path, place)),
+    }
+}
+
+fn reaches_driver<'a>(
+    all: &Installation<'a>,
+    workload: &Workload<'a>,
+    container: &Container<'a>,
+    sidecar: &Sidecar,
+) -> Result<(), Problem> {
+    let (path, place) = socket(workload, container, sidecar)?;
+    let seen = format!("the sidecar's socket {} is {place}", path.display());
+    if place == Place::Container {
+        return Err(Problem::Failed(seen));
+    }
+    let is_on_host = matches!(place, Place::Host(_));
+    let mut pods = all
+        .workloads
+        .iter()
+        .chain(&all.other_workloads)
+        .filter(|other| is_on_host || std::ptr::eq(other.object, workload.object));
+    if pods.any(|pod| pod.drivers().any(|driver| may_listen(pod, driver, &place))) {
+        return Ok(());
+    }
+
+    let has_access = |driver: &&Container<'a>| {
+        mounts(workload, driver).iter().any(|mount| mount.source.contains(&place))
+    };
+    let with_access: Vec<_> = workload.drivers().filter(has_access).collect();
+    let stated: Vec<_> =
+        workload.drivers().filter_map(|driver| Some((driver, endpoint(driver)?))).collect();
+    // Any other container with access to the volume could listen there by default.
+    let is_complete = with_access.iter().all(|driver| endpoint(driver).is_some());
+    match stated.first() {
+        Some((driver, own)) if is_complete => Err(Problem::Failed(format!(
+            "{seen}, but the socket {} of the container {} is {}",
+            own.display(),
+            driver.name,
+            locate(workload, driver, own)
+        ))),
+        None if with_access.is_empty() && !is_on_host => {
+            Err(Problem::Failed(format!("{seen}, which no driver mounts")))
+        }
+        _ => Err(Problem::NotTested(format!(
+            "the manifests do not show where the driver of {} listens",
+            workload.label
+        ))),
+    }
+}
+
+/// Whether any argument or variable of a container leads to the place.
+fn may_listen<'a>(workload: &Workload<'a>, driver: &Container<'a>, place: &Place) -> bool {
+    let paths = driver.tokens().filter(|token| token.contains('/')).map(clean);
+    paths.chain(endpoint(driver)).any(|path| locate(workload, driver, &path) == *place)
+}
+
+/// Returns the socket that a driver is told to listen on, if it uses one of the usual names.
+fn endpoint(driver: &Container<'_>) -> Option<PathBuf> {
+    let address = match &driver.sidecar {
+        Some(sidecar) if sidecar.origin == Origin::BuiltIn => driver.socket(sidecar)?,
+        Some(_) => return None,
+        None => {
+            let flags = driver.flags();
+            let flag = flags.get("csi-endpoint").or(flags.get("endpoint"));
+            // A script may put the path together.
+            let is_script = driver.tokens().any(|token| token == "-c");
+            let address =
+                flag.or(driver.variable("CSI_ENDPOINT")).given().filter(|_| !is_script)?;
+            address.to_owned()
+        }
+    };
+    socket_path(&address).filter(|_| !address.contains(['$', '{']) && !address.contains(HIDDEN))
+}
+
+/// Returns the path that the kubelet is given, and the real path of the socket on the host.
+fn registered_path<'a>(
+    all: &Installation<'a>,
+    workload: &Workload<'a>,
+    container: &Container<'a>,
+    sidecar: &Sidecar,
+) -> Result<(PathBuf, PathBuf), Problem> {
+    if sidecar.origin != Origin::BuiltIn
+        && matches!(reaches_driver(all, workload, container, sidecar), Err(Problem::Failed(_)))
+    {
+        return Err(Problem::NotTested(format!("{} fails CSI-ID-310", workload.label)));
+    }
+    let (path, place) = socket(workload, container, sidecar)?;
+    let given = match sidecar.flags.get("kubelet-registration-path") {
+        Setting::Given(given) => clean(given.strip_prefix("unix:").unwrap_or(given)),
+        Setting::Absent if matches!(sidecar.origin, Origin::Agent | Origin::BuiltIn) => {
+            path.clone()
+        }
+        Setting::Absent => {
+            return Err(Problem::Failed("--kubelet-registration-path is missing".into()));
+        }
+        Setting::Hidden => return Err(Problem::NotTested(hidden(workload))),
+    };
+    match place {
+        Place::Host(real) => Ok((given, real)),
+        _ => Err(Problem::Failed(format!(
+            "the socket {} is {place}, not on the host",
+            path.display()
+        ))),
+    }
+}
+
+fn wrong_path(given: &Path, real: &Path) -> String {
+    format!(
+        "the kubelet is given {}, but the socket is {} on the host",
+        given.display(),
+        real.display()
+    )
+}
+
+/// Returns the part of a path from a directory such as `plugins` on.
+fn below_kubelet(path: &Path) -> PathBuf {
+    let below: PathBuf =
+        path.iter().skip_while(|part| !part.to_string_lossy().ends_with("plugins")).collect();
+    if below.as_os_str().is_empty() { path.to_owned() } else { below }
+}
+
+fn other_kubelet_directory<'a>(
+    all: &Installation<'a>,
+    workload: &Workload<'a>,
+    container: &Container<'a>,
+    sidecar: &Sidecar,
+) -> Result<(), Problem> {
+    let Some(kubelet) = kubelet_directory(workload) else {
+        return Err(Problem::NotTested(hidden(workload)));
+    };
+    if let Ok((given, real)) = registered_path(all, workload, container, sidecar)
+        && given != real
+        && below_kubelet(&given) == below_kubelet(&real)
+    {
+        return Err(Problem::Failed(wrong_path(&given, &real)));
+    }
+    let pods = kubelet.join("pods");
+    for driver in workload.drivers() {
+        let place = locate(workload, driver, &pods);
+        let is_elsewhere = mounts(workload, driver).iter().any(|mount| {
+            mount.is_bidirectional()
+                && mount.source != Place::Host("/".into())
+                && mount.source.contains(&Place::Host(pods.clone()))
+        });
+        let is_wrong = match &place {
+            Place::Host(path) => *path != pods,
+            Place::Container => is_elsewhere,
+            Place::EmptyDir(..) | Place::Unknown => false,
+        };
+        if is_wrong {
+            return Err(Problem::Failed(format!(
+                "the kubelet's directory is {}, but {} in the container {} is {place}",
+                kubelet.display(),
+                pods.display(),
+                driver.name
+            )));
+        }
+    }
+    Ok(())
+}

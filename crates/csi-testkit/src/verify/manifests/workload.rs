@@ -1,0 +1,187 @@
+//! Reads the pods of the manifests, with their containers and environment.
+
+use std::collections::{BTreeMap, HashSet};
+
+use serde_json::Value;
+
+use super::flags::{Flags, HIDDEN, Setting, Syntax, expand};
+use super::image::Image;
+use super::sidecar::{Job, Origin, Sidecar};
+use crate::verify::objects::{entries, label, name, namespace, text};
+
+const KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
+
+/// A Deployment, DaemonSet or similar object.
+#[derive(Debug)]
+pub(super) struct Workload<'a> {
+    pub(super) object: &'a Value,
+    /// Such as `Deployment/csi-controller`.
+    pub(super) label: String,
+    pub(super) namespace: Option<&'a str>,
+    /// The specification of its pods.
+    pub(super) pod: &'a Value,
+    pub(super) containers: Vec<Container<'a>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Container<'a> {
+    pub(super) spec: &'a Value,
+    pub(super) name: &'a str,
+    pub(super) image: Image<'a>,
+    /// The command and its arguments, with the variables expanded.
+    words: Vec<String>,
+    variables: BTreeMap<&'a str, String>,
+    has_env_from: bool,
+    pub(super) sidecar: Option<Sidecar>,
+}
+
+impl<'a> Workload<'a> {
+    /// Leaves out the Pods and ReplicaSets that repeat another object, as in `kubectl get all`.
+    pub(super) fn all(objects: &'a [Value]) -> Vec<Self> {
+        let workloads: Vec<_> =
+            objects.iter().filter(|object| KINDS.contains(&text(&object["kind"]))).collect();
+        let present: HashSet<_> =
+            workloads.iter().map(|object| (text(&object["kind"]), name(object))).collect();
+        let is_copy = |object: &Value| {
+            entries(&object["metadata"]["ownerReferences"]).iter().any(|owner| {
+                let kind = text(&owner["kind"]);
+                let owner_name = text(&owner["name"]);
+                let deployment = owner_name.rsplit_once('-').unwrap_or_default().0;
+                present.contains(&(kind, owner_name))
+                    || (kind == "ReplicaSet" && present.contains(&("Deployment", deployment)))
+            })
+        };
+        workloads.iter().filter(|object| !is_copy(object)).map(|object| Self::new(object)).collect()
+    }
+
+    fn new(object: &'a Value) -> Self {
+        let spec = &object["spec"];
+        let pod = if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] };
+        let namespace = namespace(object);
+        let native_sidecars =
+            entries(&pod["initContainers"]).iter().filter(|spec| spec["restartPolicy"] == "Always");
+        let containers = entries(&pod["containers"]).iter().chain(native_sidecars);
+        let mut containers: Vec<_> =
+            containers.map(|spec| Container::new(spec, namespace)).collect();
+        if object["kind"] == "DaemonSet" {
+            for container in &mut containers {
+                container.sidecar = container.sidecar.take().map(Sidecar::in_daemon_set);
+            }
+        }
+        Self { object, label: label(object), namespace, pod, containers }
+    }
+
+    pub(super) fn sidecars(&self) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
+        self.containers
+            .iter()
+            .filter_map(|container| Some((container, container.sidecar.as_ref()?)))
+    }
+
+    pub(super) fn doing(&self, job: Job) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
+        self.sidecars().filter(move |(_, sidecar)| sidecar.does(job))
+    }
+
+    /// Returns the containers that may be the driver.
+    pub(super) fn drivers(&self) -> impl Iterator<Item = &Container<'a>> {
+        self.containers.iter().filter(|container| {
+            container.sidecar.as_ref().is_none_or(|sidecar| {
+                sidecar.origin == Origin::BuiltIn || sidecar.flags.is_hidden()
+            })
+        })
+    }
+
+    /// Returns the case of a finding about one container.
+    pub(super) fn case(&self, container: &Container<'_>) -> String {
+        format!("{}/{}", self.label, container.name)
+    }
+
+    pub(super) fn service_account(&self) -> &'a str {
+        let names = [&self.pod["serviceAccountName"], &self.pod["serviceAccount"]].map(text);
+        names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
+    }
+
+    pub(super) fn is_for_windows(&self) -> bool {
+        self.pod["nodeSelector"]["kubernetes.io/os"] == "windows"
+            || self.pod["os"]["name"] == "windows"
+            || self.host_paths().any(|path| path.contains('\\') || path.get(1..2) == Some(":"))
+    }
+
+    /// Whether a word is in the arguments, variables or host paths.
+    pub(super) fn mentions(&self, word: &str) -> bool {
+        self.containers.iter().any(|container| container.mentions(word))
+            || self.host_paths().any(|path| path.split(['/', '\\']).any(|part| part == word))
+    }
+
+    fn host_paths(&self) -> impl Iterator<Item = &'a str> {
+        entries(&self.pod["volumes"])
+            .iter()
+            .filter_map(|volume| volume["hostPath"]["path"].as_str())
+    }
+}
+
+impl<'a> Container<'a> {
+    fn new(spec: &'a Value, namespace: Option<&str>) -> Self {
+        let has_env_from = !entries(&spec["envFrom"]).is_empty();
+        let mut variables = BTreeMap::new();
+        let read = |value: &Value, variables: &BTreeMap<&str, String>| match value {
+            Value::String(text) => expand(text, variables, has_env_from),
+            Value::Null => String::new(),
+            other => other.to_string(),
+        };
+        for variable in entries(&spec["env"]) {
+            let source = &variable["valueFrom"];
+            let value = match namespace {
+                _ if source.is_null() => read(&variable["value"], &variables),
+                Some(own) if source["fieldRef"]["fieldPath"] == "metadata.namespace" => own.into(),
+                _ => HIDDEN.to_owned(),
+            };
+            variables.insert(text(&variable["name"]), value);
+        }
+        let command = entries(&spec["command"]);
+        let words = command.iter().chain(entries(&spec["args"]));
+        let words: Vec<_> = words.map(|word| read(word, &variables)).collect();
+        let (binary, arguments) = words.split_at(command.len().min(1));
+        let name = text(&spec["name"]);
+        let image = Image::parse(text(&spec["image"]));
+        let sidecar =
+            Sidecar::recognize(name, image, binary.first().map(String::as_str), arguments);
+        Self { spec, name, image, words, variables, has_env_from, sidecar }
+    }
+
+    pub(super) fn variable(&self, name: &str) -> Setting<'_> {
+        match self.variables.get(name) {
+            Some(value) => Setting::new(value),
+            None if self.has_env_from => Setting::Hidden,
+            None => Setting::Absent,
+        }
+    }
+
+    /// Reads the command line of any container, for flags that many drivers have.
+    pub(super) fn flags(&self) -> Flags {
+        Flags::parse(&self.words, Syntax::Gnu)
+    }
+
+    /// Returns the parts of all arguments and variables: paths, names and numbers.
+    pub(super) fn tokens(&self) -> impl Iterator<Item = &str> {
+        let texts = self.words.iter().chain(self.variables.values());
+        texts.flat_map(|text| text.split([' ', '\n', '\t', '=', ',', ':', ';', '"', '\'']))
+    }
+
+    pub(super) fn mentions(&self, word: &str) -> bool {
+        self.tokens().flat_map(|token| token.split(['/', '\\'])).any(|part| part == word)
+    }
+
+    /// Returns the address of the driver's socket, as this container is given it.
+    pub(super) fn socket(&self, sidecar: &Sidecar) -> Option<String> {
+        let flag = |name| sidecar.flags.get(name);
+        let own = flag("endpoint").or(flag("e")).or(flag("csi-address"));
+        let address = match sidecar.origin {
+            Origin::Agent => own.or(self.variable("CSI_ENDPOINT")),
+            Origin::BuiltIn => {
+                own.or(self.variable("CSI_ENDPOINT")).or(Setting::Given("/csi/csi.sock"))
+            }
+            _ => flag("csi-address").or(Setting::Given("/run/csi/socket")),
+        };
+        address.given().map(str::to_owned)
+    }
+}

@@ -1,0 +1,44 @@
+//! The rows of the table of capabilities.
+
+use std::fmt;
+
+use csi_identity::{ControllerCapability, NodeCapability};
+use csi_proto::csi::v1::plugin_capability::service::Type as Service;
+
+/// What a driver can declare, and what it claims by accepting a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Capability {
+    Service(Service),
+    OnlineExpansion,
+    Controller(ControllerCapability),
+    Node(NodeCapability),
+    RawBlock,
+    Inline,
+    MountOptions,
+}
+
+impl From<ControllerCapability> for Capability {
+    fn from(capability: ControllerCapability) -> Self {
+        Self::Controller(capability)
+    }
+}
+
+impl From<NodeCapability> for Capability {
+    fn from(capability: NodeCapability) -> Self {
+        Self::Node(capability)
+    }
+}
+
+impl fmt::Display for Capability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Service(service) => write!(f, "Plugin {}", service.as_str_name()),
+            Self::OnlineExpansion => write!(f, "Plugin ONLINE expansion"),
+            Self::Controller(rpc) => write!(f, "Controller {}", rpc.as_str_name()),
+            Self::Node(rpc) => write!(f, "Node {}", rpc.as_str_name()),
+            Self::RawBlock => write!(f, "raw block volumes"),
+            Self::MountOptions => write!(f, "mount options"),
+            Self::Inline => write!(f, "inline volumes"),
+        }
+    }
+}

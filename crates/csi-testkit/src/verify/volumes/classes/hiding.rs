@@ -1,0 +1,76 @@
+//! Removes secrets from the driver's text.
+
+use std::cmp::Reverse;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::Value;
+
+const HIDDEN: &str = "***";
+
+/// Secrets also hold settings, such as `lun: "0"`. Hiding those would garble every message.
+pub(super) fn hide<'a>(
+    text: &str,
+    secrets: impl Iterator<Item = (&'a String, &'a String)>,
+) -> String {
+    let mut anywhere = Vec::new();
+    let mut as_word = Vec::new();
+    for (key, value) in secrets {
+        // A secret may be a whole file of settings, of which a driver prints one value.
+        let setting = |line: &'a str| {
+            Some(line.split_once(['=', ':'])?.1.trim().trim_matches(['"', '\'', ',']))
+        };
+        let settings = value
+            .lines()
+            .filter(|line| is_credential(line.split(['=', ':']).next().unwrap_or_default()));
+        let parts =
+            value.lines().chain([&**value]).chain(settings.filter_map(setting)).map(str::trim);
+        anywhere.extend(parts.filter(|part| !is_common(part)).flat_map(spellings));
+        if is_credential(key) && is_common(value.trim()) && !value.trim().is_empty() {
+            as_word.push(value.trim());
+        }
+    }
+    // One secret may be a part of another.
+    anywhere.sort_by_key(|secret| Reverse(secret.len()));
+    let text = anywhere.iter().fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN));
+    as_word.iter().fold(text, |text, secret| hide_word(&text, secret))
+}
+
+pub(super) fn is_credential(key: &str) -> bool {
+    let key = key.to_lowercase();
+    ["pass", "pwd", "pin", "key", "secret", "token"].iter().any(|word| key.contains(word))
+}
+
+/// Whether a value is likely to appear in a message by chance.
+fn is_common(value: &str) -> bool {
+    value.chars().count() < 4 || ["true", "false"].contains(&value)
+}
+
+fn hide_word(text: &str, word: &str) -> String {
+    let mut hidden = String::new();
+    let mut copied = 0;
+    for (start, _) in text.match_indices(word) {
+        let end = start + word.len();
+        if !text[..start].ends_with(char::is_alphanumeric)
+            && !text[end..].starts_with(char::is_alphanumeric)
+        {
+            hidden += &text[copied..start];
+            hidden += HIDDEN;
+            copied = end;
+        }
+    }
+    hidden + &text[copied..]
+}
+
+fn spellings(secret: &str) -> [String; 6] {
+    let json = Value::from(secret).to_string();
+    let json = json[1..json.len() - 1].to_owned();
+    let of_go = json.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e");
+    let in_url =
+        secret.bytes().map(|byte| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
+        });
+    let debug = secret.escape_debug().to_string();
+    [secret.to_owned(), debug, json, of_go, in_url.collect(), BASE64_STANDARD.encode(secret)]
+}

@@ -1,0 +1,106 @@
+//! Files that are not Kubernetes objects: csi-sanity's parameters and secrets, and `KEY=VALUE` lines.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+
+use serde_json::Value;
+
+use crate::verify::objects::invalid;
+
+pub(super) type Map = HashMap<String, String>;
+
+/// Each RPC with secrets, and the word by which a class refers to its Secret. csi-sanity's file has
+/// the key `RPCSecret`.
+pub(super) const RPCS: [(&str, &str); 12] = [
+    ("CreateVolume", "provisioner"),
+    ("DeleteVolume", "provisioner"),
+    ("ControllerPublishVolume", "controller-publish"),
+    ("ControllerUnpublishVolume", "controller-publish"),
+    ("ControllerExpandVolume", "controller-expand"),
+    ("NodeStageVolume", "node-stage"),
+    ("NodePublishVolume", "node-publish"),
+    ("NodeExpandVolume", "node-expand"),
+    ("CreateSnapshot", "snapshotter"),
+    ("DeleteSnapshot", "snapshotter"),
+    ("ListSnapshots", "snapshotter-list"),
+    ("GetSnapshot", "snapshotter-list"),
+];
+
+/// csi-sanity's file also has secrets for these RPCs, which no rule calls.
+const OTHER_RPCS: [&str; 2] = ["ControllerValidateVolumeCapabilities", "ControllerModifyVolume"];
+
+pub(super) enum Plain {
+    Values(Map),
+    ByRpc(BTreeMap<String, Map>),
+}
+
+/// Reads lines of `KEY=VALUE`. Returns `None` if the first line is not one.
+pub(super) fn read_assignments(text: &str) -> io::Result<Option<Map>> {
+    let mut values = Map::new();
+    for (line, number) in text.lines().map(str::trim_start).zip(1..) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
+        let is_key = |key: &str| {
+            !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+        };
+        let problem = match assignment.filter(|(key, _)| is_key(key)) {
+            None if values.is_empty() => return Ok(None),
+            None => "expected KEY=VALUE, as in the lines before",
+            // A shell removes the quotes, and `kubectl --from-env-file` keeps them.
+            Some((_, value)) if value.starts_with(['"', '\'']) => {
+                "the quotes may or may not be part of the value; remove them, or write KEY: VALUE"
+            }
+            Some((key, value)) => match values.insert(key.to_owned(), value.to_owned()) {
+                Some(_) => "the key has a value already",
+                None => continue,
+            },
+        };
+        return Err(invalid(format!("line {number}: {problem}")));
+    }
+    Ok(Some(values).filter(|values| !values.is_empty()))
+}
+
+/// Reads a file with a single map that is not a Kubernetes object. Returns `None` for other files.
+pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Plain>> {
+    let [Value::Object(map)] = documents else { return Ok(None) };
+    // Some drivers have a parameter such as `kind: Managed`.
+    let has_kind = |kind: &str| map.get("kind").is_some_and(|found| found == kind);
+    let is_known =
+        ["StorageClass", "VolumeSnapshotClass", "Secret", "CSIDriver"].into_iter().any(has_kind);
+    if is_known
+        || map.contains_key("apiVersion")
+        || (map.contains_key("kind") && map.contains_key("metadata"))
+    {
+        return Ok(None);
+    }
+    let is_rpc =
+        |name: &str| RPCS.iter().any(|(rpc, _)| *rpc == name) || OTHER_RPCS.contains(&name);
+    let is_for_rpc = |key: &String| key.strip_suffix("Secret").is_some_and(is_rpc);
+    // Parsing it again as text keeps `0640` and `1.10` as they are written, as csi-sanity does.
+    let unreadable = |_| invalid("expected one document, each key once, and text as each value");
+    if !map.keys().any(is_for_rpc) {
+        if let Some((key, _)) = map.iter().find(|(_, value)| value.is_object() || value.is_array())
+        {
+            return Err(invalid(format!(
+                "expected a Kubernetes object, or plain keys and values, got a nested value for {key:?}"
+            )));
+        }
+        return Ok(Some(Plain::Values(texts(serde_saphyr::from_str(text).map_err(unreadable)?))));
+    }
+    if let Some(key) = map.keys().find(|key| !is_for_rpc(key)) {
+        return Err(invalid(format!(
+            "expected the keys of csi-sanity's secrets, such as CreateVolumeSecret, got {key:?}"
+        )));
+    }
+    let by_key: BTreeMap<String, Option<_>> = serde_saphyr::from_str(text).map_err(unreadable)?;
+    let by_rpc = by_key.into_iter().map(|(key, values)| {
+        (key.trim_end_matches("Secret").to_owned(), texts(values.unwrap_or_default()))
+    });
+    Ok(Some(Plain::ByRpc(by_rpc.collect())))
+}
+
+fn texts(values: HashMap<String, Option<String>>) -> Map {
+    values.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect()
+}

@@ -1,0 +1,338 @@
+//! Chooses the classes of one driver and the secrets of each RPC, as the sidecars would.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use serde_json::Value;
+
+use super::plain::{Map, RPCS};
+use super::{Classes, Secret, field, strings};
+use crate::verify::objects::invalid;
+use crate::verify::reserved::{self, RESERVED};
+
+/// The fields of both kinds of classes.
+const FIELDS: [&str; 12] = [
+    "apiVersion",
+    "kind",
+    "metadata",
+    "parameters",
+    "provisioner",
+    "mountOptions",
+    "reclaimPolicy",
+    "allowVolumeExpansion",
+    "volumeBindingMode",
+    "allowedTopologies",
+    "driver",
+    "deletionPolicy",
+];
+
+/// What the driver gets in its requests.
+#[derive(Default)]
+pub(in super::super) struct Settings {
+    pub(in super::super) parameters: Map,
+    pub(in super::super) snapshot_parameters: Map,
+    pub(in super::super) fs_type: String,
+    pub(in super::super) mount_options: Vec<String>,
+    /// The CSIDriver's `podInfoOnMount`.
+    pub(in super::super) has_pod_info: bool,
+    /// Tells the user which objects are used, and which are not.
+    pub(in super::super) remarks: Vec<String>,
+    /// By RPC.
+    secrets: BTreeMap<&'static str, Map>,
+}
+
+/// How a class refers to a Secret. Both parts may have placeholders such as `${pvc.name}`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Reference<'a> {
+    name: &'a str,
+    namespace: &'a str,
+}
+
+impl Settings {
+    pub(in super::super) fn secrets(&self, rpc: &str) -> Map {
+        self.secrets.get(rpc).cloned().unwrap_or_default()
+    }
+}
+
+impl Classes {
+    pub(in super::super) fn for_driver(&self, driver: &str) -> io::Result<Settings> {
+        let mut settings = Settings::default();
+        let storage = self.class("StorageClass", driver, &mut settings.remarks)?;
+        let snapshot = self.class("VolumeSnapshotClass", driver, &mut settings.remarks)?;
+        let is_used =
+            |name: &&String| storage.iter().chain(&snapshot).any(|class| name_of(class) == *name);
+        if let Some(name) = self.chosen.iter().find(|name| !is_used(name)) {
+            return Err(invalid(format!(
+                "the files have no class {name:?} for the driver {driver:?}"
+            )));
+        }
+        let for_volumes = parameters(storage, &self.parameters, reserved::is_for_volumes)?;
+        let for_snapshots =
+            parameters(snapshot, &self.snapshot_parameters, reserved::is_for_snapshots)?;
+
+        let references = RPCS.map(|(rpc, purpose)| {
+            let is_for_snapshots = purpose.starts_with("snapshotter");
+            let found =
+                reference(if is_for_snapshots { &for_snapshots } else { &for_volumes }, purpose);
+            (rpc, found)
+        });
+        self.assign_secrets(&references, &mut settings)?;
+
+        let fs_type = [&format!("{RESERVED}fstype"), "fstype"].into_iter().find_map(|wanted| {
+            for_volumes.iter().find(|(key, _)| key.eq_ignore_ascii_case(wanted))
+        });
+        settings.fs_type = fs_type.map(|(_, name)| name.clone()).unwrap_or_default();
+        settings.mount_options = mount_options(storage)?;
+        settings.has_pod_info = self.objects.iter().any(|object| {
+            field(object, "/kind") == "CSIDriver"
+                && name_of(object) == driver
+                && object["spec"]["podInfoOnMount"] == true
+        });
+        settings.parameters = for_driver(for_volumes, storage.is_some(), &mut settings.remarks);
+        settings.snapshot_parameters =
+            for_driver(for_snapshots, snapshot.is_some(), &mut settings.remarks);
+        Ok(settings)
+    }
+
+    fn class(
+        &self,
+        kind: &str,
+        driver: &str,
+        remarks: &mut Vec<String>,
+    ) -> io::Result<Option<&Value>> {
+        let of_kind = self.objects.iter().filter(|object| field(object, "/kind") == kind);
+        let (mut ours, others): (Vec<_>, Vec<_>) =
+            of_kind.partition(|class| driver_of(class) == driver);
+        let is_chosen = |class: &&Value| self.chosen.iter().any(|name| name == name_of(class));
+        if ours.iter().any(is_chosen) {
+            ours.retain(is_chosen);
+        }
+        // A cluster may have snapshots only for its other drivers. Otherwise the name is misspelt.
+        let is_explained = |class: &&&Value| {
+            let mut siblings =
+                self.objects.iter().filter(|other| field(other, "/kind") == "StorageClass");
+            kind != "StorageClass" && siblings.any(|other| driver_of(other) == driver_of(class))
+        };
+        match (&ours[..], others.iter().find(|class| !is_explained(class))) {
+            ([], Some(other)) => Err(invalid(format!(
+                "the {kind} is for {:?}, but the driver is {driver:?}",
+                driver_of(other)
+            ))),
+            ([], None) => Ok(None),
+            ([class], _) => {
+                remarks.push(format!("using the {kind} {:?}", name_of(class)));
+                Ok(Some(class))
+            }
+            (several, _) => {
+                let names: Vec<_> = several.iter().map(|class| name_of(class)).collect();
+                Err(invalid(format!(
+                    "expected one {kind} for the driver, got {names:?}; select one with --class-name"
+                )))
+            }
+        }
+    }
+
+    /// If the classes refer to no Secret at all, each RPC gets all that the user has given as secrets.
+    fn assign_secrets(
+        &self,
+        references: &[(&'static str, Option<Reference>)],
+        settings: &mut Settings,
+    ) -> io::Result<()> {
+        let all: BTreeSet<_> = references.iter().filter_map(|(_, reference)| *reference).collect();
+        for Reference { name, .. } in all.iter().filter(|reference| reference.namespace.is_empty())
+        {
+            let remark = format!(
+                "warning: the sidecars reject a class without the namespace of the Secret {name:?}"
+            );
+            settings.remarks.push(remark);
+        }
+        let mut used = Vec::new();
+        for &(rpc, reference) in references {
+            let secrets = match (self.by_rpc.get(rpc), reference) {
+                (Some(values), _) => {
+                    settings.secrets.insert(rpc, values.clone());
+                    continue;
+                }
+                (None, None) if all.is_empty() => self.explicit().collect(),
+                (None, None) => continue,
+                (None, Some(reference)) => match self.find(reference, &all) {
+                    // csi-sanity's file says which RPCs get no secrets.
+                    Err(_) if !self.by_rpc.is_empty() => continue,
+                    found => found?,
+                },
+            };
+            settings.secrets.insert(rpc, merged(&secrets)?);
+            used.extend(secrets);
+        }
+        let (used, unused): (Vec<_>, Vec<_>) =
+            self.secrets.iter().partition(|secret| used.contains(secret));
+        let names = |secrets: &[&Secret]| {
+            let names = secrets.iter().map(|secret| secret.label());
+            Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ")
+        };
+        if !used.is_empty() {
+            settings.remarks.push(format!("sending these secrets: {}", names(&used)));
+        }
+        if !unused.is_empty() {
+            let names = names(&unused);
+            settings.remarks.push(format!(
+                "not sending these secrets, because no class refers to them: {names}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn explicit(&self) -> impl Iterator<Item = &Secret> {
+        self.secrets.iter().filter(|secret| secret.is_explicit)
+    }
+
+    /// Several results are parts of one secret: files of plain keys and values, or equal objects.
+    fn find(&self, wanted: Reference, all: &BTreeSet<Reference>) -> io::Result<Vec<&Secret>> {
+        let name = wanted.name;
+        let mut candidates: Vec<_> =
+            self.secrets.iter().filter(|secret| secret.name == name).collect();
+        if candidates.iter().any(|secret| secret.namespace == wanted.namespace) {
+            candidates.retain(|secret| secret.namespace == wanted.namespace);
+        }
+        // Without --secrets, a Secret in another namespace may belong to another system.
+        let is_literal = !wanted.namespace.is_empty() && !wanted.namespace.contains("${");
+        let is_elsewhere =
+            |secret: &Secret| is_literal && !["", wanted.namespace].contains(&&*secret.namespace);
+        candidates.retain(|secret| secret.is_explicit || !is_elsewhere(secret));
+        if candidates.is_empty() {
+            // Another Secret can stand in only if it is clear for which one.
+            let is_given = |name: &str| self.secrets.iter().any(|secret| secret.name == name);
+            let missing: BTreeSet<_> =
+                all.iter().map(|other| other.name).filter(|name| !is_given(name)).collect();
+            if missing.len() > 1 {
+                return Err(invalid(format!(
+                    "the classes need the Secrets {:?}; add each as a Secret of that name with --secrets",
+                    Vec::from_iter(missing)
+                )));
+            }
+            let spare = self
+                .secrets
+                .iter()
+                .filter(|secret| all.iter().all(|other| other.name != secret.name));
+            candidates = spare
+                .filter(|secret| secret.is_explicit || (secret.fits(name) && !is_elsewhere(secret)))
+                .collect();
+        }
+        if candidates.iter().any(|secret| secret.is_explicit) {
+            candidates.retain(|secret| secret.is_explicit);
+        }
+        let labels: BTreeSet<_> = candidates.iter().map(|secret| secret.label()).collect();
+        match labels.len() {
+            0 => Err(invalid(format!("a class needs the Secret {name:?}; add it with --secrets"))),
+            1 => Ok(candidates),
+            _ => Err(invalid(format!(
+                "expected one Secret for {name:?}, got {}; give only the right one with --secrets",
+                Vec::from_iter(labels).join(" and ")
+            ))),
+        }
+    }
+}
+
+impl Secret {
+    fn label(&self) -> String {
+        match (&*self.namespace, &*self.name) {
+            (_, "") => "the plain keys and values".to_owned(),
+            ("", name) => name.to_owned(),
+            (namespace, name) => format!("{namespace}/{name}"),
+        }
+    }
+
+    /// Whether a name with placeholders can stand for this Secret.
+    fn fits(&self, template: &str) -> bool {
+        let Some((prefix, rest)) = template.split_once("${") else { return false };
+        let suffix = rest.rsplit('}').next().unwrap_or_default();
+        !self.has_other_purpose && self.name.starts_with(prefix) && self.name.ends_with(suffix)
+    }
+}
+
+fn parameters(
+    class: Option<&Value>,
+    plain: &Option<Map>,
+    is_known: fn(&str) -> bool,
+) -> io::Result<Map> {
+    let Some(class) = class else { return Ok(plain.clone().unwrap_or_default()) };
+    let kind = field(class, "/kind");
+    let rejected = |reason: String| invalid(format!("the {kind} {:?}: {reason}", name_of(class)));
+    if plain.is_some() {
+        return Err(invalid(format!(
+            "expected a {kind} or a file of plain parameters, got both; secrets belong after --secrets"
+        )));
+    }
+    let mut fields = class.as_object().into_iter().flat_map(|object| object.keys());
+    if let Some(unknown) = fields.find(|name| !FIELDS.contains(&name.as_str())) {
+        return Err(rejected(format!("unknown field {unknown:?}")));
+    }
+    let parameters = strings(&class["parameters"]).map_err(rejected)?;
+    match parameters.keys().find(|key| !is_known(key)) {
+        Some(key) => Err(rejected(format!(
+            "unknown parameter {key:?}, for which the sidecars reject the class"
+        ))),
+        None => Ok(parameters),
+    }
+}
+
+/// The sidecars keep their own parameters from the driver. csi-sanity sends a plain file as it is.
+fn for_driver(mut parameters: Map, is_class: bool, remarks: &mut Vec<String>) -> Map {
+    if is_class {
+        parameters.retain(|key, _| !key.starts_with(RESERVED));
+    } else if !parameters.is_empty() {
+        let keys = BTreeSet::from_iter(parameters.keys());
+        remarks.push(format!("sending these keys as parameters, not as secrets: {keys:?}"));
+    }
+    parameters
+}
+
+fn mount_options(class: Option<&Value>) -> io::Result<Vec<String>> {
+    let options = class.map(|class| class["mountOptions"].clone()).unwrap_or_default();
+    let options: Option<Vec<String>> = serde_json::from_value(options)
+        .map_err(|_| invalid("invalid mountOptions: expected a list with text as each entry"))?;
+    Ok(options.unwrap_or_default())
+}
+
+/// The Secret for one purpose, under its current or its deprecated keys, or else the Secret for all.
+fn reference<'a>(parameters: &'a Map, purpose: &str) -> Option<Reference<'a>> {
+    let capitalized = |word: &str| word[..1].to_uppercase() + &word[1..];
+    let old = format!("csi{}Secret", purpose.split('-').map(capitalized).collect::<String>());
+    let keys = [
+        [
+            format!("{RESERVED}{purpose}-secret-name"),
+            format!("{RESERVED}{purpose}-secret-namespace"),
+        ],
+        [format!("{old}Name"), format!("{old}Namespace")],
+        [format!("{RESERVED}secret-name"), format!("{RESERVED}secret-namespace")],
+    ];
+    keys.iter().find_map(|[name, namespace]| {
+        let namespace = parameters.get(namespace).map_or("", String::as_str);
+        Some(Reference { name: parameters.get(name)?, namespace })
+    })
+}
+
+fn merged(secrets: &[&Secret]) -> io::Result<Map> {
+    let mut all = Map::new();
+    for secret in secrets {
+        let values = secret.values.as_ref();
+        for (key, value) in
+            values.map_err(|reason| invalid(format!("the Secret {:?}: {reason}", secret.name)))?
+        {
+            if all.insert(key.clone(), value.clone()).is_some_and(|other| other != *value) {
+                return Err(invalid(format!(
+                    "two secrets have different values for {key:?}; let the StorageClass say which RPC gets which Secret"
+                )));
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn name_of(object: &Value) -> &str {
+    field(object, "/metadata/name")
+}
+
+fn driver_of(class: &Value) -> &str {
+    field(class, if field(class, "/kind") == "StorageClass" { "/provisioner" } else { "/driver" })
+}

@@ -1,0 +1,53 @@
+//! What one case of a rule has shown.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::capability::Capability;
+use super::case::Case;
+use super::outcome::{Finding, Step, Stop};
+use crate::verify::{Rule, Severity};
+
+pub(super) struct Evidence {
+    pub(super) rule: &'static Rule,
+    pub(super) case: Case,
+    /// Whether the rule has other cases too.
+    pub(super) is_one_of_several: bool,
+    /// A case that the user has not selected runs as a precaution, and is reported only if it fails.
+    pub(super) is_selected: bool,
+    pub(super) result: Step,
+    /// An earlier rule that has failed with the same cause.
+    pub(super) duplicate_of: Option<&'static str>,
+    pub(super) shown: Shown,
+}
+
+/// What a case records while it runs.
+#[derive(Default)]
+pub(super) struct Shown {
+    /// These capabilities fail with the case.
+    pub(super) subjects: BTreeSet<Capability>,
+    /// The capabilities whose effect was seen, or the reason why it could not be seen.
+    pub(super) effects: BTreeMap<Capability, Result<(), String>>,
+    /// The driver's last lines before the failure.
+    pub(super) log: Vec<String>,
+}
+
+impl Evidence {
+    pub(super) fn finding(&self) -> Option<&Finding> {
+        if let Err(Stop::Failed(finding)) = &self.result { Some(finding) } else { None }
+    }
+
+    /// Whether the case fails the run even without `--strict`.
+    pub(super) fn fails_run(&self) -> bool {
+        let finding = self.finding();
+        finding
+            .is_some_and(|finding| finding.is_data_loss || self.rule.severity != Severity::Advice)
+    }
+
+    /// The value for `--skip` or `--only` that selects this case.
+    pub(super) fn selector(&self) -> String {
+        match self.is_one_of_several {
+            true => format!("{}:{}", self.rule.id, self.case.name()),
+            false => self.rule.id.to_owned(),
+        }
+    }
+}

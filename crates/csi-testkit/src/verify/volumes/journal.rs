@@ -1,0 +1,167 @@
+//! What a run has found so far. Another thread can turn it into a report at any time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use csi_identity::ControllerCapability::CreateDeleteVolume;
+
+use super::Options;
+use super::capability::Capability;
+use super::evidence::Evidence;
+use super::outcome::Stop;
+use super::plan::{self, Planned};
+use super::proofs::proofs;
+use super::report::Report;
+use super::resources::Ledger;
+use super::rules::{self, BASE, LEAKS};
+use crate::verify::{self, Detail, Incomplete, Notes, Problem, Row};
+
+pub(super) struct Journal {
+    /// The driver's name, version and socket.
+    pub(super) driver: String,
+    pub(super) declared: BTreeSet<Capability>,
+    /// One entry for each case of the plan that has ended.
+    pub(super) evidence: Vec<Evidence>,
+    pub(super) ledger: Arc<Ledger>,
+    /// What the lists have shown and the ledger does not know.
+    pub(super) leaked: Vec<String>,
+    /// Why the run could not do what the user has asked for.
+    pub(super) unchecked: Option<String>,
+    options: Options,
+    started: Instant,
+}
+
+impl Journal {
+    pub(super) fn new(driver: String, options: Options) -> Self {
+        Self {
+            driver,
+            declared: BTreeSet::new(),
+            evidence: Vec::new(),
+            ledger: Arc::default(),
+            leaked: Vec::new(),
+            unchecked: None,
+            options,
+            started: Instant::now(),
+        }
+    }
+
+    pub(super) fn report(&self, was_stopped: bool) -> Report {
+        let mut notes = Notes::default();
+        let mut rows = Vec::new();
+        let plan = plan::plan(&self.options);
+        for cases in plan.chunk_by(Planned::has_rule_of) {
+            let rule = &cases[0].check.rule;
+            let row = self.row(rule.id).unwrap_or_else(|| Row {
+                rule,
+                result: Err(Problem::NotTested("the run ended before this rule".into())),
+            });
+            let has_failed = matches!(row.result, Err(Problem::Failed(_)));
+            if has_failed {
+                notes.details.insert(rule.id, self.detail(rule.id));
+            }
+            if has_failed || cases.iter().any(|case| case.is_selected) {
+                rows.push(row);
+            }
+        }
+        rows.sort_by_key(|row| row.rule.id);
+        notes.incomplete = match was_stopped {
+            true => Some(Incomplete::Stopped),
+            false => {
+                self.why_untested().or_else(|| self.why_cut_short()).map(Incomplete::NotChecked)
+            }
+        };
+        if !notes.details.is_empty() || notes.incomplete.is_some() {
+            notes.log = self.options.launch.log.as_ref().and_then(|log| log.keep());
+        }
+        let left = self.ledger.left().into_iter().chain(self.leaked.iter().cloned());
+        let took = self.started.elapsed();
+        Report {
+            rules: verify::Report { plugin: self.driver.clone(), rows, strict: false, took },
+            capabilities: proofs(&self.declared, &self.evidence),
+            left: left.map(|text| self.options.classes.hide_secrets(&text)).collect(),
+            was_stopped,
+            notes,
+        }
+    }
+
+    /// A rule fails if a case fails, and otherwise passes if a case passes. `None` if it has not run.
+    pub(super) fn row(&self, id: &str) -> Option<Row> {
+        let cases = self.evidence.iter().filter(|case| case.rule.id == id);
+        let first = cases.clone().next()?;
+        let mut rule = first.rule;
+        let mut seen = Vec::new();
+        for case in self.findings(id) {
+            let Err(stop) = &case.result else { continue };
+            rule = if stop.is_data_loss() { rules::with_lost_data(case.rule) } else { rule };
+            let name = if case.is_one_of_several {
+                format!("{}: ", case.case.name())
+            } else {
+                String::new()
+            };
+            let is_forced = id == BASE && !case.is_selected;
+            let note = if is_forced {
+                " (this case always runs, because all others depend on it)"
+            } else {
+                ""
+            };
+            seen.push(format!("{name}{stop}{note}"));
+        }
+        let mut selected = cases.filter(|case| case.is_selected);
+        let result = if !seen.is_empty() {
+            Err(Problem::Failed(seen.join(". ")))
+        } else if let Some(other) = selected.clone().find_map(|case| case.duplicate_of) {
+            Err(Problem::NotTested(format!("it runs into the same error as {other}")))
+        } else if selected.clone().any(|case| case.result.is_ok()) {
+            Ok(())
+        } else {
+            let case = selected.next().unwrap_or(first);
+            case.result.clone().map_err(|stop| Problem::NotTested(stop.to_string()))
+        };
+        Some(Row { rule, result })
+    }
+
+    fn findings(&self, id: &str) -> impl Iterator<Item = &Evidence> {
+        let cases = self.evidence.iter().filter(move |case| case.rule.id == id);
+        cases.filter(|case| case.finding().is_some() && case.duplicate_of.is_none())
+    }
+
+    fn detail(&self, id: &str) -> Detail {
+        Detail {
+            cases: self.findings(id).map(Evidence::selector).collect(),
+            log: self.findings(id).next().map(|case| case.shown.log.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn why_cut_short(&self) -> Option<String> {
+        let exhausted = self.evidence.iter().find_map(|case| match &case.result {
+            Err(stop) if stop.is_lack_of_capacity() => Some(format!("{}: {stop}", case.selector())),
+            _ => None,
+        });
+        exhausted.or_else(|| self.unchecked.clone())
+    }
+
+    /// A run that has tested no volume says nothing about the driver.
+    fn why_untested(&self) -> Option<String> {
+        let reason = |case: &Evidence| match &case.result {
+            Err(Stop::NotTested(reason)) => Some(reason.clone()),
+            _ => None,
+        };
+        // Inline volumes do not make up for the volumes that the driver declares.
+        let base = self.evidence.iter().find(|case| case.rule.id == BASE).and_then(reason);
+        let selected =
+            self.evidence.iter().filter(|case| case.is_selected && case.rule.id != LEAKS);
+        let reasons: Option<Vec<_>> = selected.map(reason).collect();
+        match (base, reasons) {
+            (Some(reason), reasons)
+                if reasons.is_some() || self.declared.contains(&CreateDeleteVolume.into()) =>
+            {
+                Some(format!("no volume could be tested: {reason}"))
+            }
+            (_, reasons) => {
+                let first = reasons?.into_iter().next()?;
+                Some(format!("none of the selected rules with volumes could be tested: {first}"))
+            }
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Asks the driver which volumes and snapshots exist.
+
+use csi_identity::ControllerCapability::{ListVolumes, ListVolumesPublishedNodes};
+use csi_proto::csi::v1::*;
+use tonic::Code;
+
+use super::driver::Driver;
+use super::outcome::{Step, not_tested};
+
+/// More than any test system has. A driver may return the same page forever.
+const MAX_PAGES: usize = 1000;
+
+impl Driver {
+    /// All volumes, with the nodes that each is attached to.
+    pub(super) fn list_volumes(&self) -> Step<Vec<(Volume, Vec<String>)>> {
+        all_pages("ListVolumes", |starting_token| {
+            let request = ListVolumesRequest { starting_token, ..Default::default() };
+            let page: ListVolumesResponse = self.call("Controller/ListVolumes", request)?;
+            let entries = page.entries.into_iter().filter_map(|entry| {
+                Some((entry.volume?, entry.status.unwrap_or_default().published_node_ids))
+            });
+            Ok((entries.collect(), page.next_token))
+        })
+    }
+
+    /// The snapshot with this ID, or all snapshots if the ID is empty.
+    pub(super) fn list_snapshots(&self, id: &str) -> Step<Vec<Snapshot>> {
+        all_pages("ListSnapshots", |starting_token| {
+            let request = ListSnapshotsRequest {
+                starting_token,
+                snapshot_id: id.to_owned(),
+                secrets: self.secrets("ListSnapshots"),
+                ..Default::default()
+            };
+            let page: ListSnapshotsResponse = self.call("Controller/ListSnapshots", request)?;
+            let snapshots = page.entries.into_iter().filter_map(|entry| entry.snapshot);
+            Ok((snapshots.collect(), page.next_token))
+        })
+    }
+
+    pub(super) fn is_listed(&self, id: &str) -> Step<bool> {
+        Ok(self.list_volumes()?.iter().any(|(volume, _)| volume.volume_id == id))
+    }
+
+    pub(super) fn lists_nodes(&self) -> bool {
+        self.has(ListVolumes) && self.has(ListVolumesPublishedNodes)
+    }
+
+    /// Whether ListVolumes shows the volume as attached to the driver's node.
+    pub(super) fn is_listed_as_attached(&self, id: &str) -> Step<bool> {
+        let mut volumes = self.list_volumes()?.into_iter();
+        Ok(volumes
+            .any(|(volume, nodes)| volume.volume_id == id && nodes.contains(&self.node.node_id)))
+    }
+
+    /// Whether ControllerGetVolume returns a volume with this ID.
+    pub(super) fn finds_volume(&self, id: &str) -> Step<bool> {
+        let request = ControllerGetVolumeRequest { volume_id: id.to_owned() };
+        let response: ControllerGetVolumeResponse =
+            empty_if_not_found(self.call("Controller/ControllerGetVolume", request))?;
+        Ok(response.volume.is_some_and(|volume| volume.volume_id == id))
+    }
+
+    pub(super) fn get_snapshot(&self, id: &str) -> Step<Option<Snapshot>> {
+        let request =
+            GetSnapshotRequest { snapshot_id: id.to_owned(), secrets: self.secrets("GetSnapshot") };
+        let response: GetSnapshotResponse =
+            empty_if_not_found(self.call("Controller/GetSnapshot", request))?;
+        Ok(response.snapshot)
+    }
+}
+
+fn all_pages<T>(rpc: &str, page: impl Fn(String) -> Step<(Vec<T>, String)>) -> Step<Vec<T>> {
+    let mut all = Vec::new();
+    let mut token = String::new();
+    for _ in 0..MAX_PAGES {
+        let (entries, next) = page(token)?;
+        all.extend(entries);
+        if next.is_empty() {
+            return Ok(all);
+        }
+        token = next;
+    }
+    not_tested(format!("{rpc} returns more than {MAX_PAGES} pages"))
+}
+
+fn empty_if_not_found<T: Default>(response: Step<T>) -> Step<T> {
+    match response {
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(T::default()),
+        other => other,
+    }
+}

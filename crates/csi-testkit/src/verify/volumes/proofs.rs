@@ -1,0 +1,110 @@
+//! Decides which capabilities a run has proved.
+
+use std::collections::BTreeSet;
+
+use csi_identity::{ControllerCapability as Controller, NodeCapability as Node};
+use csi_proto::csi::v1::plugin_capability::service::Type as Service;
+
+use super::capability::Capability;
+use super::evidence::Evidence;
+use super::outcome::Stop;
+use crate::verify::Problem;
+
+/// Whether a capability works.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Proof {
+    /// Such as `Controller CLONE_VOLUME`.
+    pub capability: String,
+    /// A capability is proved if the run has seen its effect, so that a driver which only returns OK
+    /// would not get this result, and if no MUST or BREAKS rule about the capability has failed.
+    pub result: Result<(), Problem>,
+    /// The cases that could not be tested, although the capability is proved for other cases.
+    pub gaps: Vec<String>,
+}
+
+/// The rules that all have to see the effect of a capability, or the reason why no rule can.
+fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'static str> {
+    use Capability::{Controller as C, Node as N};
+    Ok(match capability {
+        N(Node::StageUnstageVolume) | Capability::RawBlock => &["CSI-ID-200"],
+        Capability::MountOptions => &["CSI-ID-204"],
+        C(Controller::SingleNodeMultiWriter) | N(Node::SingleNodeMultiWriter) => &["CSI-ID-205"],
+        C(Controller::ExpandVolume) | N(Node::ExpandVolume) | Capability::OnlineExpansion => {
+            &["CSI-ID-207"]
+        }
+        Capability::Inline => &["CSI-ID-208"],
+        C(Controller::CreateDeleteVolume) => &["CSI-ID-209"],
+        C(
+            Controller::ListVolumes | Controller::ListVolumesPublishedNodes | Controller::GetVolume,
+        ) => &["CSI-ID-210"],
+        C(Controller::ListSnapshots | Controller::GetSnapshot) => &["CSI-ID-211"],
+        C(Controller::GetCapacity) => &["CSI-ID-212"],
+        N(Node::GetVolumeStats) => &["CSI-ID-213"],
+        C(Controller::PublishUnpublishVolume) => &["CSI-ID-216"],
+        C(Controller::CloneVolume) => &["CSI-ID-220"],
+        C(Controller::CreateDeleteSnapshot) => &["CSI-ID-220", "CSI-ID-225"],
+        C(Controller::GetVolumeHealth | Controller::ListVolumeHealth)
+        | N(Node::GetVolumeHealth | Node::GetStorageHealth) => {
+            return Err(
+                "verify cannot break the storage, so CSI-ID-214 sees only a healthy volume",
+            );
+        }
+        Capability::Service(Service::VolumeAccessibilityConstraints) => {
+            return Err("verify has no rule for topology, because it uses one node");
+        }
+        _ => return Err("verify has no rule for it"),
+    })
+}
+
+pub(super) fn proofs(declared: &BTreeSet<Capability>, evidence: &[Evidence]) -> Vec<Proof> {
+    let subjects = evidence.iter().flat_map(|case| &case.shown.subjects);
+    let all: BTreeSet<_> = declared.iter().chain(subjects).collect();
+    all.into_iter().map(|capability| proof(*capability, evidence)).collect()
+}
+
+fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
+    let effect = proving_rules(capability).map_err(str::to_owned).and_then(|rules| {
+        rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, evidence))
+    });
+    let cases = evidence.iter().filter(|case| case.shown.subjects.contains(&capability));
+    let failed = cases.clone().filter(|case| match effect {
+        Ok(()) => case.fails_run(),
+        Err(_) => case.finding().is_some(),
+    });
+    let failed: BTreeSet<_> =
+        failed.map(|case| case.duplicate_of.unwrap_or(case.rule.id)).collect();
+    let result = match effect {
+        _ if !failed.is_empty() => Err(Problem::Failed(Vec::from_iter(failed).join(", "))),
+        effect => effect.map_err(Problem::NotTested),
+    };
+
+    // That a driver has no raw block volumes is said once, in their own row.
+    let has_block = evidence.iter().any(|case| case.case.is_block() && case.result.is_ok());
+    let cases = cases.filter(|case| result.is_ok() && (has_block || !case.case.is_block()));
+    let gaps = cases.filter_map(|case| match &case.result {
+        Err(Stop::NotTested(reason)) => Some(format!("{}: {reason}", case.selector())),
+        _ => None,
+    });
+    let gaps = gaps.collect();
+    Proof { capability: capability.to_string(), result, gaps }
+}
+
+/// Succeeds if a case of the rule has passed and has seen the effect of the capability.
+fn effect_in_rule(capability: Capability, rule: &str, evidence: &[Evidence]) -> Result<(), String> {
+    let mut cases: Vec<_> = evidence.iter().filter(|case| case.rule.id == rule).collect();
+    // A case that was about the capability has the best reason.
+    cases.sort_by_key(|case| !case.shown.subjects.contains(&capability));
+    let mut first_reason = None;
+    for case in cases {
+        let reason = match (&case.result, case.shown.effects.get(&capability)) {
+            (Ok(()), Some(Ok(()))) => return Ok(()),
+            (_, Some(Err(reason))) => reason.clone(),
+            (Err(Stop::Failed(_)), _) => format!("{rule} fails"),
+            (Err(stop), _) => stop.to_string(),
+            (Ok(()), None) => continue,
+        };
+        first_reason.get_or_insert(reason);
+    }
+    Err(first_reason.unwrap_or_else(|| format!("{rule} was not selected for it")))
+}

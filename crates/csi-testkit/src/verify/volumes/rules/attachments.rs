@@ -1,0 +1,128 @@
+//! ControllerPublishVolume and ControllerUnpublishVolume.
+
+use csi_identity::ControllerCapability::PublishUnpublishVolume;
+
+use super::{Case, Check};
+use crate::verify::Severity;
+use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::resources::Testbed;
+
+pub(super) static RULES: &[Check] = &[
+    Check::new(
+        "CSI-ID-216",
+        "A detached volume is no longer listed on the node", Severity::Advice,
+        detaches,
+    )
+    .explained(
+        "CSI specification, ControllerUnpublishVolume",
+        "If the volume is still attached, its pod cannot move to another node. CSI also allows a list \
+         that is only out of date.",
+        "Return OK only after the backend has detached the volume.",
+    )
+    .relies_on(&["CSI-ID-210"]),
+    Check::new(
+        "CSI-ID-217",
+        "A detach from another node leaves the volume on its node",
+        Severity::Must,
+        ignores_other_node,
+    )
+    .explained(
+        "CSI specification, ControllerUnpublishVolume",
+        "After a failed attach to a second node, a running pod loses its disk.",
+        "Compare node_id with the node that has the volume. Return OK without a detach if they \
+         differ.",
+    )
+    .relies_on(&["CSI-ID-210"]),
+];
+
+fn detaches(testbed: &Testbed, _: Case) -> Step {
+    testbed.needs(PublishUnpublishVolume)?;
+    let driver = &testbed.driver;
+    let volume = testbed.mounted(false)?;
+    let is_listed = || driver.is_listed_as_attached(&volume.id());
+    let was_listed = driver.lists_nodes() && driver.eventually(is_listed)?;
+    let disk = testbed.machine.disk_at(&volume.target(0));
+    volume.unmount_on_node()?;
+    // NodeUnstageVolume removes the device of iSCSI, which then says nothing about the detach.
+    let disk = disk.filter(|disk| disk.is_present());
+    volume.unmount()?;
+    let is_detached = match (was_listed, disk) {
+        (true, _) => {
+            let is_unlisted = driver.eventually(|| Ok(!is_listed()?))?;
+            ensure!(
+                is_unlisted,
+                "ControllerUnpublishVolume returns OK, but ListVolumes still has the node"
+            );
+            true
+        }
+        // The device may also stay for a good reason: many volumes can share it.
+        (false, Some(disk)) => {
+            !disk.is_present()
+                || driver.pause(driver.options.retry_for).map(|()| !disk.is_present())?
+        }
+        (false, None) => false,
+    };
+    let reason = "neither ListVolumes nor a device of this node shows that a detach has an effect";
+    testbed.prove_if(is_detached, PublishUnpublishVolume, reason);
+    if is_detached { Ok(()) } else { Err(Stop::NotTested(reason.into())) }
+}
+
+fn ignores_other_node(testbed: &Testbed, _: Case) -> Step {
+    testbed.needs(PublishUnpublishVolume)?;
+    let driver = &testbed.driver;
+    let (volume, _) = testbed.filled(false)?;
+    let is_listed = || driver.eventually(|| driver.is_listed_as_attached(&volume.id()));
+    let was_listed = driver.lists_nodes() && is_listed()?;
+    let other =
+        driver.options.other_node_id.clone().unwrap_or_else(|| similar_id(&driver.node.node_id));
+    let detached = volume.detach_from(&other);
+    let still_works = || {
+        let data = volume.add_files(0)?;
+        // A mount may outlive its attachment, so the kubelet starts again without a new attach.
+        volume.unmount_on_node()?;
+        volume.mount(1)?;
+        volume.expect_data(1, &data, "in the next pod")?;
+        ensure!(!was_listed || is_listed()?, "ListVolumes no longer has the volume's node");
+        Ok(())
+    };
+    still_works()
+        .map_err(|stop: Stop| stop.when("after ControllerUnpublishVolume for another node"))?;
+    detached.or_else(|error| {
+        not_tested(format!(
+            "the driver rejects the node {other:?}; pass a real one with --other-node-id: {error}"
+        ))
+    })
+}
+
+/// Another ID in the same format, so that the driver does not reject it as malformed. An ID may have
+/// several parts that each identify the node, and the driver may ignore case.
+fn similar_id(id: &str) -> String {
+    let parts = id.split_inclusive([';', ',', '|', '#']).map(|part| {
+        let Some((index, last)) = part.rmatch_indices(|c: char| c.is_ascii_alphanumeric()).next()
+        else {
+            return format!("{part}2");
+        };
+        let other = match last.as_bytes()[0] {
+            b'9' => '8',
+            b'a' => 'b',
+            b'A' => 'B',
+            b'0'..=b'8' => '9',
+            b'B'..=b'Z' => 'A',
+            _ => 'a',
+        };
+        format!("{}{other}{}", &part[..index], &part[index + 1..])
+    });
+    parts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_similar_id_differs_in_each_part_even_without_case() {
+        for (id, similar) in
+            [("node-1", "node-9"), ("4F1C22BA", "4F1C22BB"), ("host9;iqn:a.", "host8;iqn:b.")]
+        {
+            assert_eq!(super::similar_id(id), similar);
+        }
+    }
+}

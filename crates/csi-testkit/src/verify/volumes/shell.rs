@@ -1,0 +1,70 @@
+//! Runs the user's commands that list the backend and restart the driver.
+
+use std::io::{self, Read};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use csi_identity::Endpoint;
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::DriverLog;
+
+/// Returns the output of a command that lists volumes.
+pub(super) fn list(command: &str, limit: Duration) -> io::Result<String> {
+    // grep exits with 1 if there is no volume.
+    output_of(command, limit, Some(1))
+}
+
+/// Returns the standard output of a shell command, or fails with its standard error. The exit code
+/// `if_empty` is a success if the command prints nothing at all.
+fn output_of(command: &str, limit: Duration, if_empty: Option<i32>) -> io::Result<String> {
+    // With pipes, we would wait for a daemon that the command has started.
+    let stdout = DriverLog::temporary()?;
+    let stderr = DriverLog::temporary()?;
+    let mut shell = Command::new("/bin/sh");
+    shell
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stdout(stdout.writer()?)
+        .stderr(stderr.writer()?);
+    // Ctrl-C must not reach the command, because the cleanup needs it.
+    let mut shell = shell.process_group(0).spawn()?;
+    let start = Instant::now();
+    while start.elapsed() < limit {
+        match shell.try_wait()? {
+            Some(status) if status.success() => return Ok(stdout.since(0, u64::MAX)),
+            Some(status)
+                if if_empty.is_some()
+                    && status.code() == if_empty
+                    && stdout.end() + stderr.end() == 0 =>
+            {
+                return Ok(String::new());
+            }
+            Some(status) => {
+                return Err(io::Error::other(format!("{status}: {}", stderr.since(0, 4096))));
+            }
+            None => sleep(Duration::from_millis(2)),
+        }
+    }
+    kill_process_group(Pid::from_child(&shell), Signal::KILL)?;
+    shell.wait()?;
+    Err(io::Error::other(format!("it did not finish within {limit:?}")))
+}
+
+/// Runs a command that restarts the driver, and waits until the old process has closed its socket.
+pub(super) fn restart(command: &str, driver: &Endpoint, limit: Duration) -> io::Result<()> {
+    let witness = UnixStream::connect(driver.path());
+    output_of(command, limit, None)?;
+    let Ok(mut witness) = witness else { return Ok(()) };
+    // A server closes an idle connection by itself after some time, so this wait has to be short.
+    witness.set_read_timeout(Some(Duration::from_secs(3)))?;
+    match witness.read_to_end(&mut Vec::new()) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(io::Error::other("the old process of the driver is still running"))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,324 @@
+//! Manifests with and without mistakes.
+
+mod input;
+mod permissions;
+mod running;
+
+use csi_testkit::verify::Problem;
+use csi_testkit::verify::manifests::{Manifests, Options, check};
+use csi_testkit::{Observation, Report};
+
+const GOOD: &str = include_str!("manifests/driver.yaml");
+
+/// A small change of the good manifests.
+#[derive(Clone, Copy, Debug)]
+enum Edit {
+    Replace(&'static str, &'static str),
+    /// Removes the lines that contain a text.
+    Remove(&'static str),
+    /// Removes the objects of a kind.
+    Without(&'static str),
+    Add(&'static str),
+}
+use Edit::{Add, Remove, Replace, Without};
+
+const NO_ATTACHER: Edit = Remove("csi-attacher");
+const NO_RESIZER: Edit = Remove("csi-resizer");
+const NO_SNAPSHOTTER: Edit = Remove("csi-snapshotter");
+const NO_PROPAGATION: Edit = Replace(", mountPropagation: Bidirectional", "");
+const DEFAULT_POLICY: Edit = Replace("Policy: File", "Policy: ReadWriteOnceWithFSType");
+const WITH_CAPACITY: [Edit; 3] = [
+    Replace("(ADDRESS),", "(ADDRESS), --enable-capacity, --capacity-ownerref-level=-1,"),
+    Replace("env: [{name: ADDRESS", "env: [{name: NAMESPACE, value: acme}, {name: ADDRESS"),
+    Replace(
+        "[coordination.k8s.io], resources: [leases], verbs: [get, create, update]",
+        "['*'], resources: [leases, csistoragecapacities], verbs: ['*']",
+    ),
+];
+
+fn edited(edits: &[Edit]) -> String {
+    edits.iter().fold(GOOD.to_owned(), |text, edit| {
+        let without = |separator: &str, part: &str| {
+            text.split(separator)
+                .filter(|piece| !piece.contains(part))
+                .collect::<Vec<_>>()
+                .join(separator)
+        };
+        let changed = match edit {
+            Replace(old, new) => text.replace(old, new),
+            Remove(part) => without("\n", part),
+            Without(kind) => without("---\n", &format!("\nkind: {kind}\n")),
+            Add(object) => format!("{text}\n---\n{object}\n"),
+        };
+        assert_ne!(changed, text, "{edit:?} changes nothing");
+        changed
+    })
+}
+
+fn report(text: &str, driver: Option<&Observation>) -> Report {
+    let mut manifests = Manifests::default();
+    manifests.read(text).unwrap();
+    check(&manifests, driver, &Options::default()).unwrap()
+}
+
+/// Returns each finding as the number of its rule and its case.
+fn findings(report: &Report) -> String {
+    let mut found = Vec::new();
+    for row in &report.rows {
+        if let Err(Problem::Failed(seen)) = &row.result {
+            let cases = seen.split("; ").map(|finding| finding.split_once(": ").unwrap().0);
+            found.extend(cases.map(|case| format!("{} {case}", &row.rule.id[7..])));
+        }
+    }
+    found.join(", ")
+}
+
+#[track_caller]
+fn expect(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
+    let mut wrong = String::new();
+    for (edits, expected) in table {
+        let report = report(&edited(edits), driver);
+        if findings(&report) != *expected {
+            wrong += &format!("{edits:?}: expected {expected:?}, got {report}\n");
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong}");
+}
+
+/// Asserts that there is no finding, and that a rule says why it was not tested.
+#[track_caller]
+fn expect_not_tested(edits: &[Edit], id: &str, reason: &str) {
+    let report = report(&edited(edits), None);
+    let row = report.rows.iter().find(|row| row.rule.id == id).unwrap();
+    let says_so = matches!(&row.result, Err(Problem::NotTested(text)) if text.contains(reason));
+    assert!(says_so && findings(&report).is_empty(), "{edits:?}: {report}");
+}
+
+#[test]
+fn good_manifests_pass() {
+    let report = report(GOOD, None);
+    let passed = report.rows.iter().filter(|row| row.result.is_ok()).count();
+    assert!(report.passed() && findings(&report).is_empty() && passed >= 23, "{report}");
+    assert_eq!(report.plugin, "manifests of disk.acme.io");
+}
+
+#[test]
+fn sockets_and_mounts() {
+    expect(
+        None,
+        &[
+            (
+                &[Replace("-csi-address, /csi/controller", "-csi-address, /csi/csi")],
+                "310 Deployment/controller/attacher",
+            ),
+            (
+                &[Replace("-csi-address, /csi/controller.sock, ", "")],
+                "310 Deployment/controller/attacher",
+            ),
+            (&[Replace("$(ADDRESS)", "$(SOCKET)")], "310 Deployment/controller/provisioner"),
+            (
+                &[Replace("--endpoint=unix:///csi/controller", "--endpoint=unix:///csi/other")],
+                "310 Deployment/controller",
+            ),
+            (
+                &[Replace("value: \"unix:///csi/csi", "value: \"unix:///csi/other")],
+                "310 DaemonSet/node",
+            ),
+            // Go stops reading flags at the word "true".
+            (
+                &[Replace("--leader-election=true", "--leader-election, 'true'")],
+                "310 Deployment/controller/resizer",
+            ),
+            (&[Replace("--endpoint=unix:///csi", "--endpoint=unix://csi")], ""),
+            (&[Replace("disk.acme.io/csi.sock", "acme/csi.sock")], "311 DaemonSet/node/registrar"),
+            (&[Remove("--kubelet-registration-path")], "311 DaemonSet/node/registrar"),
+            (&[Replace("plugins_registry", "plugins")], "312 DaemonSet/node/registrar"),
+            (
+                &[Replace("mountPath: /registration", "mountPath: /registry")],
+                "312 DaemonSet/node/registrar",
+            ),
+            (&[Replace("path=/var/lib/kubelet", "path=/data/kubelet")], "313 DaemonSet/node"),
+            (
+                &[Replace("mountPath: /var/lib/kubelet", "mountPath: /kubelet")],
+                "313 DaemonSet/node",
+            ),
+            (&[Replace("/var/lib/kubelet", "/data/k0s")], ""),
+            (&[NO_PROPAGATION], "315 DaemonSet/node/driver"),
+            (&[Replace("Bidirectional", "HostToContainer")], "316 DaemonSet/node/driver"),
+            (
+                &[NO_PROPAGATION, Replace("    spec:\n", "    spec:\n      hostPID: true\n")],
+                "316 DaemonSet/node/driver",
+            ),
+            (&[Remove("privileged")], "317 DaemonSet/node/driver"),
+        ],
+    );
+}
+
+#[test]
+fn containers_and_probes() {
+    let localhost = Replace("endpoint=:9809", "endpoint=localhost:9809");
+    expect(
+        None,
+        &[
+            (
+                &[Replace("--leader-election=1", "--node-deployment")],
+                "320 Deployment/controller/snapshotter/NODE_NAME",
+            ),
+            (&[Replace(", -leader-election", "")], "321 Deployment/controller/attacher"),
+            (&[Replace(", -leader-election", ""), Remove("replicas")], ""),
+            (&[Replace("9809", "9808")], "322 DaemonSet/node/9808"),
+            (&[Remove("--http-endpoint")], "323 DaemonSet/node/registrar"),
+            (&[localhost], "323 DaemonSet/node/registrar"),
+            (
+                &[
+                    localhost,
+                    Replace("port: 9809", "port: 9809, host: localhost"),
+                    Replace("    spec:\n", "    spec:\n      hostNetwork: true\n"),
+                ],
+                "",
+            ),
+            (
+                &[Replace("containerPort: 9808", "containerPort: 9898")],
+                "324 DaemonSet/node/liveness",
+            ),
+            (&[Remove("containerPort")], "324 DaemonSet/node/driver"),
+            (
+                &[
+                    Replace("livenessprobe:v2.19.0", "livenessprobe:0.2.0"),
+                    Replace("/healthz, port: health", "/readyz, port: health"),
+                ],
+                "324 DaemonSet/node/driver",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn csi_driver() {
+    let capacity = Replace("Policy: File", "Policy: File, storageCapacity: true");
+    let shared_claim = Add(
+        "{kind: PersistentVolumeClaim, metadata: {name: data}, spec: {storageClassName: fast, accessModes: [ReadWriteMany]}}",
+    );
+    expect(
+        None,
+        &[
+            (
+                &[Replace("Policy: File", "Policy: file")],
+                "330 CSIDriver/disk.acme.io/fsGroupPolicy",
+            ),
+            (
+                &[Replace("Required: true", "Required: 'true'")],
+                "330 CSIDriver/disk.acme.io/attachRequired",
+            ),
+            (
+                &[Replace("parameters:", "parameters:\n  replicas: 3")],
+                "330 StorageClass/fast/replicas",
+            ),
+            (&[NO_ATTACHER], "331 CSIDriver/disk.acme.io"),
+            (&[NO_ATTACHER, Replace("attachRequired: true, ", "")], "331 CSIDriver/disk.acme.io"),
+            (&[NO_ATTACHER, Replace("Required: true", "Required: false")], ""),
+            (&[NO_ATTACHER, Without("CSIDriver")], "332 Deployment/controller"),
+            (&[Without("CSIDriver")], ""),
+            (&[capacity], "333 CSIDriver/disk.acme.io"),
+            (&WITH_CAPACITY, "334 CSIDriver/disk.acme.io"),
+            (&[&WITH_CAPACITY[..], &[capacity]].concat(), ""),
+            (&[Replace(", fsGroupPolicy: File", "")], "335 CSIDriver/disk.acme.io"),
+            (&[DEFAULT_POLICY], ""),
+            (&[DEFAULT_POLICY, Remove("fstype")], "335 CSIDriver/disk.acme.io"),
+            (
+                &[
+                    DEFAULT_POLICY,
+                    Remove("fstype"),
+                    Replace("(ADDRESS),", "(ADDRESS), --default-fstype=xfs,"),
+                ],
+                "",
+            ),
+            (&[DEFAULT_POLICY, Replace("ext4", "nfs")], "335 CSIDriver/disk.acme.io"),
+            (&[DEFAULT_POLICY, shared_claim], "335 CSIDriver/disk.acme.io"),
+        ],
+    );
+}
+
+#[test]
+fn classes() {
+    let modify = Replace("provisioner-secret", "controller-modify-secret");
+    expect(
+        None,
+        &[
+            (&[Replace("io/fstype", "io/fsType")], "340 StorageClass/fast/fsType"),
+            (
+                &[Replace("secret-name:", "secretname:")],
+                "340 StorageClass/fast/provisioner-secretname",
+            ),
+            (
+                &[Replace("parameters:", "parameters:\n  fsType: xfs")],
+                "340 StorageClass/fast/fstype",
+            ),
+            (&[modify], ""),
+            (
+                &[modify, Replace("v6.4.1", "v6.1.1")],
+                "340 StorageClass/fast/controller-modify-secret-name, 340 StorageClass/fast/controller-modify-secret-namespace",
+            ),
+            (&[Remove("secret-namespace")], "341 StorageClass/fast/provisioner-secret"),
+            (
+                &[Replace("secret-name: login", "secret-name: ''")],
+                "341 StorageClass/fast/provisioner-secret",
+            ),
+            (&[NO_RESIZER], "342 StorageClass/fast"),
+            (&[NO_SNAPSHOTTER], "343 VolumeSnapshotClass/daily"),
+            (
+                &[Replace("provisioner: disk.acme.io", "provisioner: disk.acme.com")],
+                "344 StorageClass/fast",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn what_the_manifests_do_not_show_is_not_tested() {
+    let from_config_map =
+        Replace("value: /csi/controller.sock", "valueFrom: {configMapKeyRef: {name: a, key: b}}");
+    expect_not_tested(&[from_config_map], "CSI-ID-310", "do not show all paths");
+    let script = Replace(
+        "args: [-csi-address, /csi/controller.sock, -leader-election]",
+        "command: [sh, -c, /start]",
+    );
+    expect_not_tested(&[script], "CSI-ID-310", "do not show all paths");
+    let default_socket = Replace("--endpoint=unix:///csi/controller.sock", "--controller");
+    expect_not_tested(
+        &[default_socket],
+        "CSI-ID-310",
+        "where the driver of Deployment/controller listens",
+    );
+    expect_not_tested(&[Remove("name: kubelet, mountPath")], "CSI-ID-315", "another process");
+    expect_not_tested(&[Without("Deployment")], "CSI-ID-331", "no controller of disk.acme.io");
+    let newer = [Replace("io/fstype", "io/new"), Replace("v6.4.1", "v7.0.0")];
+    expect_not_tested(&newer, "CSI-ID-340", "no known version");
+}
+
+#[test]
+fn the_sidecars_of_one_driver_do_not_serve_another() {
+    let other = edited(&[
+        NO_ATTACHER,
+        Replace("acme", "other"),
+        Replace("name: fast", "name: slow"),
+        Replace("daily", "weekly"),
+    ]);
+    let report = report(&format!("{GOOD}---\n{other}"), None);
+    assert_eq!(findings(&report), "331 CSIDriver/disk.other.io", "{report}");
+}
+
+#[test]
+fn accepting_one_case_leaves_the_others() {
+    let mut manifests = Manifests::default();
+    manifests.read(&edited(&[Remove("[pods]"), Remove("[leases]")])).unwrap();
+    let skipping = |entries: &[&str]| {
+        let mut options = Options::default();
+        options.skip = entries.iter().map(|entry| entry.to_string()).collect();
+        check(&manifests, None, &options).unwrap()
+    };
+    let pods = "CSI-ID-301:Deployment/controller/pods";
+    assert_eq!(findings(&skipping(&[pods, "CSI-ID-010"])), "301 Deployment/controller/leases");
+    skipping(&[pods, "CSI-ID-301:Deployment/controller/leases"]).assert_passed();
+    skipping(&["csi-id-301"]).assert_passed();
+}

@@ -1,0 +1,103 @@
+//! The forms in which manifests arrive.
+
+use csi_testkit::verify::Profile;
+use csi_testkit::verify::manifests::{Manifests, Options, check, rules};
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
+use serde_json::{Value, json};
+
+use super::{GOOD, NO_PROPAGATION, edited, findings, report};
+
+fn objects(text: &str) -> Vec<Value> {
+    serde_saphyr::from_multiple(text).unwrap()
+}
+
+#[test]
+fn a_list_from_kubectl_reports_each_pod_template_once() {
+    let mut items = objects(&edited(&[NO_PROPAGATION]));
+    let owner = json!({"kind": "DaemonSet", "name": "node"});
+    let spec = items.last().unwrap()["spec"]["template"]["spec"].clone();
+    items.push(json!({"kind": "Pod", "metadata": {"name": "node-x", "ownerReferences": [owner]}, "spec": spec}));
+    let list = json!({"kind": "List", "items": items});
+    assert_eq!(findings(&report(&list.to_string(), None)), "315 DaemonSet/node/driver");
+}
+
+#[test]
+fn a_later_file_replaces_an_object() {
+    let mut manifests = Manifests::default();
+    manifests.read(&edited(&[NO_PROPAGATION])).unwrap();
+    manifests.read(GOOD).unwrap();
+    check(&manifests, None, &Options::default()).unwrap().assert_passed();
+}
+
+#[test]
+fn unusable_input_is_an_error_that_names_the_cause() {
+    let crd = "kind: CustomResourceDefinition\nspec: {}\n---\n";
+    for (text, expected) in [
+        ("", "got 0 other objects"),
+        (
+            "{kind: Deployment, spec: {template: {spec: {containers: [{image: 'nfs-subdir-external-provisioner:v4.0.2'}]}}}}",
+            "got 1 other objects",
+        ),
+        ("{{- if .Values.rbac }}\nkind: Role\n{{- end }}\n", "got a Helm template"),
+        ("kind: CSIDriver\nmetadata:\n  name: {{ .Values.name }}\n", "got a Helm template"),
+        ("kind: CSIDriver\nmetadata:\n  name: '{{ .Values.name }}'\n", "got a Helm template"),
+        (&format!("{crd}a: b\nc: d: e\n"), "invalid YAML in line 5"),
+    ] {
+        let mut manifests = Manifests::default();
+        let result =
+            manifests.read(text).and_then(|()| check(&manifests, None, &Options::default()));
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    let mut options = Options::default();
+    options.profile = Profile::Nomad;
+    let error = check(&Manifests::default(), None, &options).unwrap_err();
+    assert!(error.to_string().contains("only with the profile kubernetes"), "{error}");
+}
+
+#[test]
+fn the_rules_are_in_the_order_of_their_ids() {
+    let ids: Vec<_> = rules().map(|rule| rule.id).collect();
+    assert!(ids.is_sorted_by(|one, next| one < next) && ids[0] == "CSI-ID-300", "{ids:?}");
+}
+
+/// Collects the JSON pointer of every value.
+fn pointers(value: &Value, pointer: String, all: &mut Vec<String>) {
+    for (key, child) in value.as_object().into_iter().flatten() {
+        pointers(child, format!("{pointer}/{}", key.replace('/', "~1")), all);
+    }
+    for (index, child) in value.as_array().into_iter().flatten().enumerate() {
+        pointers(child, format!("{pointer}/{index}"), all);
+    }
+    all.push(pointer);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
+
+    #[test]
+    fn objects_of_any_shape_get_a_report_or_an_error(
+        changes in prop::collection::vec((any::<Index>(), any::<Index>(), "[-$()/:=é.a0]{0,8}"), 1..40)
+    ) {
+        let good = Value::from(objects(GOOD));
+        let mut places = Vec::new();
+        pointers(&good, String::new(), &mut places);
+        places.pop();
+        let mut items = good.clone();
+        for (place, choice, text) in changes {
+            let other = good.pointer(choice.get::<String>(&places)).unwrap().clone();
+            let values = [json!(null), json!(-1), json!(true), json!([]), json!({}), json!(text), other];
+            if let Some(value) = items.pointer_mut(place.get::<String>(&places)) {
+                *value = choice.get(&values).clone();
+            }
+        }
+        let mut manifests = Manifests::default();
+        manifests.read(&json!({"kind": "List", "items": items}).to_string()).unwrap();
+        match check(&manifests, None, &Options::default()) {
+            Ok(report) => prop_assert_eq!(report.rows.len(), rules().count()),
+            Err(error) => prop_assert!(error.to_string().starts_with("expected a CSIDriver")),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+"""`verify --manifests` on the manifests of this repository."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from harness import conda
+from harness.pages import ROOT, blocks
+
+HELM = "4.2.0"
+CHART = ROOT / "deploy/charts/csi-driver-loop"
+CLOUD = ROOT / "crates/csi-volumes/examples/cloud/kubernetes.yaml"
+
+
+@pytest.fixture(scope="module")
+def render():
+    helm = shutil.which("helm") or conda.install("kubernetes-helm", HELM) / "helm"
+    command = [helm, "template", "loop", CHART, "--kube-version=1.34.0", "--api-versions=snapshot.storage.k8s.io/v1"]
+    return lambda values: subprocess.check_output([*command, f"--set={values}"], text=True)
+
+
+def verify(ours, *arguments, text=""):
+    command = [ours, "verify", "-o", "json", "--manifests", *arguments]
+    return subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+
+
+def results(ended):
+    """The IDs of the rules that passed, and what each failed rule has seen."""
+    assert ended.returncode in (0, 1), ended.stderr
+    rules = json.loads(ended.stdout)["rules"]
+    passed = {rule["id"] for rule in rules if rule["result"] == "passed"}
+    return passed, {rule["id"]: rule["seen"] for rule in rules if rule["result"] == "failed"}
+
+
+@pytest.mark.needs("command -v helm || command -v micromamba")
+@pytest.mark.parametrize(
+    "values",
+    [
+        "keepFree=20",
+        "sidecars=true",
+        "kubeletDir=/data/kubelet,dataDir=/data,driverName=loop.acme.io",
+        "startupTaint=acme.io/not-ready,publishIdentity=false,hostPID=false,seLinux=true",
+        "pools.fast=/mnt/fast,followHostMounts=false,monitoring.podMonitor.enabled=true",
+    ],
+)
+def test_the_chart_has_no_finding(ours, render, values):
+    passed, failed = results(verify(ours, "-", text=render(values)))
+    assert not failed
+    assert passed >= {"CSI-ID-300", "CSI-ID-301", "CSI-ID-311", "CSI-ID-315", "CSI-ID-333"}
+
+
+@pytest.mark.needs("command -v helm || command -v micromamba")
+@pytest.mark.parametrize("values", ["sidecars=false", "sidecars=true"])
+def test_a_permission_that_the_chart_loses_is_found(ours, render, values):
+    ended = verify(ours, "-", text=render(values).replace("[persistentvolumeclaims/status]", "[configmaps]"))
+    assert ended.returncode == 1
+    [(rule, seen)] = results(ended)[1].items()
+    assert (rule, seen.split(":")[0]) == ("CSI-ID-301", "DaemonSet/loop/persistentvolumeclaims/status")
+
+
+def test_the_examples_pass(ours):
+    tutorial = "---\n".join(blocks(ROOT / "docs/driver.md", "yaml"))
+    for ended in verify(ours, "-", text=tutorial), verify(ours, CLOUD):
+        passed, failed = results(ended)
+        assert not failed
+        assert passed >= {"CSI-ID-300", "CSI-ID-302", "CSI-ID-311", "CSI-ID-315"}
+    assert verify(ours, ROOT / "deploy").returncode == 0
+
+
+def test_a_directory_with_utf16_is_read(ours, folder):
+    (folder / "driver.yml").write_text(CLOUD.read_text(), encoding="utf-16")
+    (folder / "README.md").write_text("a: b: c")
+    assert results(verify(ours, folder)) == results(verify(ours, CLOUD))
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        (CHART, "got a Helm chart"),
+        (CHART / "templates/driver.yaml", "got a Helm template"),
+        (CHART / "values.yaml", "expected a CSIDriver"),
+        (ROOT / "docs", "the directory has no .yaml"),
+        ("-", "expected a CSIDriver"),
+    ],
+    ids=["chart", "template", "values", "directory", "empty"],
+)
+def test_other_input_is_an_error(ours, path, message):
+    ended = verify(ours, path)
+    assert (ended.returncode, ended.stdout) == (2, "")
+    assert message in ended.stderr

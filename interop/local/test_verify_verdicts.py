@@ -1,0 +1,209 @@
+"""`verify --volumes` as a gate in CI: its verdict, leaks, deployed drivers, and its report."""
+
+import json
+import os
+import signal
+import subprocess
+import xml.etree.ElementTree as xml
+from pathlib import Path
+
+import pytest
+
+from harness.processes import accepts, cargo, running, wait_for
+from local.volume_runs import QUICK, faulty, files, verify
+
+PLAIN = "--only=CSI-ID-200:filesystem"
+
+pytestmark = pytest.mark.needs("test $(id -u) = 0", "setpriv --version")
+
+
+@pytest.fixture(scope="module")
+def programs():
+    return cargo("faulty-driver", "faulty-driver").parent
+
+
+def run(ours, *flags):
+    return subprocess.run([ours, "verify", "--volumes", *QUICK, *flags], capture_output=True, text=True, check=False)
+
+
+def rule(report, number):
+    return next(rule for rule in report["rules"] if rule["id"] == f"CSI-ID-{number}")
+
+
+@pytest.mark.parametrize(
+    ("fault", "flags", "reason"),
+    [
+        ("has-no-quota-left", [], "quota exceeded"),
+        ("has-quota-for-one", ["--only=CSI-ID-200,CSI-ID-203"], "CSI-ID-200:raw-block: the storage has no capacity"),
+        ("none", ["--only=CSI-ID-208"], "needs --inline"),
+        (None, [], "--controller-endpoint"),
+    ],
+)
+def test_a_run_that_tests_no_volume_exits_with_2(ours, programs, folder, fault, flags, reason):
+    without_controller = f"{programs}/examples/inline --node-id=node-1"
+    command = faulty(programs, folder, fault) if fault else without_controller
+    # An inline volume does not make up for the others.
+    flags = flags or ["--inline"] * bool(fault)
+    code, report, _ = verify(ours, command, "--retry-for=100ms", f"--format=junit={folder}/report.xml", *flags)
+    assert (code, report["passed"], report["verdict"]) == (2, False, "not_checked") and reason in report["incomplete"]
+    assert [error.get("message") for error in xml.parse(folder / "report.xml").iter("error")] == [report["incomplete"]]
+
+
+@pytest.mark.parametrize(
+    ("fault", "words"), [("unpublish-deletes-files", "4 are missing"), ("unpublish-deletes-volume", "no pod can use")]
+)
+def test_lost_data_fails_a_rule_that_is_only_advice(ours, programs, folder, fault, words):
+    code, report, failed = verify(ours, faulty(programs, folder, fault), "--only=CSI-ID-235", *QUICK)
+    assert (code, rule(report, 235)["severity"]) == (1, "BREAKS") and words in failed["CSI-ID-235"]
+
+
+@pytest.mark.parametrize(("fault", "is_mounted"), [("none", True), ("short-ids", False)])
+def test_a_deleted_id_is_not_mounted_if_somebody_else_can_get_it(ours, programs, folder, fault, is_mounted):
+    code, _, _ = verify(ours, faulty(programs, folder, fault), "--only=CSI-ID-209", f"--log={folder}/log", *QUICK)
+    assert (code, "a missing volume is attached" in (folder / "log").read_text()) == (0, is_mounted)
+
+
+def test_a_detach_from_a_rejected_node_proves_nothing(ours, programs, folder):
+    flags = [faulty(programs, folder, "knows-its-nodes"), "--only=CSI-ID-217", *QUICK]
+    code, report, _ = verify(ours, *flags)
+    assert code == 2 and "--other-node-id" in rule(report, 217)["seen"]
+    assert list(verify(ours, *flags, "--other-node-id=node-2")[2]) == ["CSI-ID-217"]
+
+
+def test_state_in_home_is_found_after_the_checks_without_volumes(ours, programs, folder):
+    (folder / "home/.local/share").mkdir(parents=True)
+    command = f"mkdir -p ~/.local/share/d; {programs}/faulty-driver --node-id=node-1 --dir ~/.local/share/d"
+    flags = ["--only=CSI-ID-170,CSI-ID-243:filesystem", *QUICK]
+    _, _, failed = verify(ours, command, *flags, env={**os.environ, "HOME": f"{folder}/home"})
+    assert "without $HOME/.local/share/d," in failed["CSI-ID-243"] and not list(folder.glob("home/.local/share/*"))
+
+
+def test_a_failed_case_ends_the_cases_that_it_covers_and_can_be_accepted(ours, programs, folder):
+    flags = ["--only=CSI-ID-200,CSI-ID-202:raw-block,CSI-ID-230", *QUICK]
+    driver = faulty(programs, folder, "block-is-a-directory")
+    code, report, failed = verify(ours, driver, *flags)
+    assert (code, list(failed), rule(report, 200)["cases"]) == (1, ["CSI-ID-200"], ["CSI-ID-200:raw-block"])
+    assert rule(report, 202)["seen"] == "CSI-ID-200:raw-block has to pass first"
+    assert verify(ours, driver, "--skip=raw-block", *flags)[0] == 0
+    # The same error in later rules is one finding.
+    assert list(verify(ours, driver, "--skip=CSI-ID-200:raw-block", *flags)[2]) == ["CSI-ID-202"]
+
+
+def test_a_leak_with_our_name_is_reported_and_deleted(ours, programs, folder):
+    code, report, failed = verify(ours, faulty(programs, folder, "leaks-copies"), "--only=CSI-ID-241:clone", *QUICK)
+    assert (code, list(failed)) == (1, ["CSI-ID-250"]) and "after CSI-ID-241:clone" in failed["CSI-ID-250"]
+    assert not report["left"] and not list((folder / "data").iterdir())
+
+
+def test_other_leaks_are_listed_and_kept_even_if_they_are_accepted(ours, programs, folder):
+    driver = faulty(programs, folder, "leaks-anonymous-volumes")
+    (folder / "data/older").mkdir()
+    code, report, _ = verify(ours, driver, PLAIN, "--skip=CSI-ID-250", *QUICK)
+    leaks = [f"volume {leak.name} (new, but it may belong to somebody else)" for leak in folder.glob("data/vol-*")]
+    assert leaks and (code, report["left"]) == (0, sorted(leaks)) and (folder / "data/older").exists()
+
+
+def test_a_command_shows_leaks_even_if_it_lags_and_the_driver_lists_none(ours, programs, folder):
+    (folder / "history").write_text("\n" * 3)
+    # It prints the list of three calls ago. Rule 201 creates the second and third volume.
+    names = f"echo $(ls {folder}/data; grep -q -- -3 {folder}/log && echo hidden) >>{folder}/history"
+    lagging = f"--list-command={names}; tail -4 {folder}/history | head -1 | tr ' ' '\\n'"
+    flags = ["--only=CSI-ID-201", f"--log={folder}/log", lagging, *QUICK]
+    code, report, failed = verify(ours, faulty(programs, folder, "none"), *flags)
+    assert (code, list(failed)) == (1, ["CSI-ID-250"]) and "1 in the output of --list-command" in failed["CSI-ID-250"]
+    assert report["left"] == ["listed by --list-command: hidden (new, but it may belong to somebody else)"]
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        ("echo no login >&2; false", "--list-command failed: exit status: 1: no login"),
+        ("mkdir $TMPDIR/once", "a list fails at the end: --list-command failed"),
+        ("echo | grep pvc", "a new volume does not appear in the output of --list-command"),
+    ],
+)
+def test_a_list_command_that_does_not_work_is_no_pass(ours, programs, folder, command, reason):
+    driver = f"--command={faulty(programs, folder, 'none')}"
+    ended = run(ours, driver, f"--list-command={command}", PLAIN)
+    assert ended.returncode == 2 and reason in ended.stdout + ended.stderr
+
+
+def test_a_finding_has_the_log_and_what_is_left_but_no_secret(ours, programs, folder):
+    (folder / "secrets.env").write_text("password=exit status\n")
+    flags = ["--only=CSI-ID-241", f"--secrets={folder}/secrets.env", *QUICK]
+    code, report, failed = verify(ours, faulty(programs, folder, "cannot-delete"), *flags)
+    assert (code, list(failed)) == (1, ["CSI-ID-200"]) and "sh: ***: 1" in failed["CSI-ID-200"]
+    assert report["left"] == [f"volume {volume.name}" for volume in (folder / "data").iterdir()]
+    assert rule(report, 200)["log"][-1].startswith("a script has failed: sh: ***")
+    log = Path(report["log"])
+    assert "exit status" in log.read_text() and log.stat().st_mode & 0o077 == 0
+
+
+def test_a_volume_with_foreign_files_is_left_alone(ours, programs, folder):
+    (folder / "data/all/data").mkdir(parents=True)
+    (folder / "data/all/data/database").write_text("theirs")
+    code, report, _ = verify(ours, faulty(programs, folder, "one-directory-for-all"), "--only=CSI-ID-241", *QUICK)
+    assert (code, report["left"]) == (2, ["volume all"])
+    assert [file.name for file in files(folder / "data/all/data")] == ["database"]
+
+
+def test_one_command_starts_two_slow_processes_from_home(ours, programs, folder):
+    (folder / "home").mkdir()
+    (folder / "home/driver").write_text(f"#!/bin/sh\nsleep $1\nexec {faulty(programs, folder, 'done-before-copy')}\n")
+    (folder / "home/driver").chmod(0o755)
+    command = "CSI_ENDPOINT=$CSI_CONTROLLER_ENDPOINT ~/driver 0.3 & ~/driver 0"
+    sockets = [f"--endpoint={folder}/home/node.sock", f"--controller-endpoint={folder}/home/controller.sock"]
+    flags = [*sockets, "--only=CSI-ID-007,CSI-ID-170,CSI-ID-174,CSI-ID-175,CSI-ID-241:clone", *QUICK]
+    _, report, failed = verify(ours, command, *flags, env={**os.environ, "HOME": f"{folder}/home"})
+    assert list(failed) == ["CSI-ID-241"] and [rule["result"] for rule in report["rules"]][:4] == ["passed"] * 4
+    assert [path.name for path in (folder / "home").iterdir()] == ["driver"]
+    assert not list(folder.glob("csi-verify-*"))
+
+
+def test_the_start_has_its_own_time_limit(ours, programs, folder):
+    command = f"sleep 1; {faulty(programs, folder, 'none')}"
+    code, _, failed = verify(ours, command, "--only=CSI-ID-170,CSI-ID-200", "--start-timeout=200ms", *QUICK)
+    assert code == 1 and "no response within 200ms" in failed["CSI-ID-170"]
+
+
+def test_a_running_driver_is_killed_only_by_a_restart_command(ours, programs, folder):
+    socket = folder / "csi.sock"
+    start = f"{faulty(programs, folder, 'done-before-copy')} --endpoint={socket} & echo $! >{folder}/pid; wait"
+    supervisor = f"while :; do {start}; done"
+    with running("sh", "-c", f"trap 'kill $(cat {folder}/pid); exit' TERM; {supervisor}"):
+        wait_for("the driver starts", lambda: accepts(socket) and (folder / "pid").exists())
+        flags = [f"--endpoint={socket}", "--only=CSI-ID-220:clone,CSI-ID-241:clone,CSI-ID-244:filesystem", *QUICK]
+        first = (folder / "pid").read_text()
+        code, report, _ = verify(ours, None, *flags)
+        assert code == 0 and "--restart-command" in rule(report, 241)["seen"] and (folder / "pid").read_text() == first
+        ended = run(ours, *flags, "--restart-command=true")
+        assert ended.returncode == 2 and "the old process of the driver is still running" in ended.stderr
+        code, report, failed = verify(ours, None, *flags, f"--restart-command=kill -KILL $(cat {folder}/pid)")
+        assert (code, list(failed), rule(report, 244)["result"]) == (1, ["CSI-ID-241"], "passed")
+
+
+def test_a_cancelled_job_has_a_report_with_what_is_left(ours, programs, folder):
+    report = folder / "report.json"
+    flags = [f"--command={faulty(programs, folder, 'hangs')}", PLAIN, f"--format=json={report}", "--format=text"]
+    with subprocess.Popen([ours, "verify", "--volumes", *flags], stdout=subprocess.PIPE, text=True) as job:
+        wait_for("a volume is created", lambda: list(folder.glob("data/pvc-verify-*")))
+        [volume] = folder.glob("data/pvc-verify-*")
+        job.send_signal(signal.SIGINT)
+        wait_for("the report is there before a SIGKILL", lambda: report.read_text().endswith("}\n"))
+        assert volume.name in json.loads(report.read_text())["left"][0]
+        job.terminate()
+        text, _ = job.communicate(timeout=10)
+    assert job.returncode == 130 and ": stopped" in text and volume.name in text
+    assert json.loads(report.read_text())["verdict"] == "stopped"
+    wait_for("the driver terminates", lambda: subprocess.run(["pgrep", "-f", f"dir={folder}"], check=False).returncode)
+
+
+def test_bad_input_is_rejected_before_a_volume_is_created(ours, programs, folder):
+    command = f"--command={faulty(programs, folder, 'none')}"
+    ended = run(ours, command, f"--format=junit={folder}/missing/report.xml", "--format=text")
+    assert (ended.returncode, ended.stdout) == (2, "") and "cannot write" in ended.stderr
+    (folder / "class.yaml").write_text("kind: StorageClass\nprovisioner: other.example.org\n")
+    (folder / "report.xml").write_text("the report of an earlier run")
+    ended = run(ours, command, f"--class={folder}/class.yaml", f"--format=junit={folder}/report.xml", "--format=text")
+    assert ended.returncode == 2 and "not checked (" in ended.stdout and "creating and" not in ended.stderr
+    assert "other.example.org" in next(xml.parse(folder / "report.xml").iter("error")).get("message", "")
