@@ -3,11 +3,14 @@
 import json
 import shutil
 import subprocess
+import textwrap
+import xml.etree.ElementTree as xml
 
 import pytest
 
 from harness import conda
 from harness.pages import ROOT, blocks
+from harness.processes import cargo
 
 HELM = "4.2.0"
 CHART = ROOT / "deploy/charts/csi-driver-loop"
@@ -90,3 +93,20 @@ def test_other_input_is_an_error(ours, path, message):
     ended = verify(ours, path)
     assert (ended.returncode, ended.stdout) == (2, "")
     assert message in ended.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.needs("command -v helm || command -v micromamba", "test $(id -u) = 0", "setpriv --version")
+def test_the_ci_job_of_the_guide_writes_a_report(ours, render, folder):
+    [job] = blocks(ROOT / "docs/verify.md", "yaml")
+    step = textwrap.dedent(job.split("run: |\n")[1].split("    - uses")[0])
+    (folder / "tools/bin").mkdir(parents=True)
+    (folder / "tools/bin/csi-identity").symlink_to(ours)
+    driver = cargo("csi-driver-loop", "csi-driver-loop")
+    (folder / "my-driver").write_text(f'#!/bin/sh\nexec {driver} --data-dir={folder}/data --keep-free=0 "$@"\n')
+    (folder / "my-driver").chmod(0o755)
+    (folder / "manifests.yaml").write_text(render("keepFree=20"))
+    subprocess.run(["bash", "-ec", 'sudo() { "$@"; }\n' + step], cwd=folder, check=True)
+    names = [case.attrib["name"].split()[0] for case in xml.parse(folder / "report.xml").iter("testcase")]
+    assert {"CSI-ID-001", "CSI-ID-243", "CSI-ID-350"} <= set(names) and "CSI-ID-204" not in names
+    assert (folder / "driver.log").stat().st_size > 0

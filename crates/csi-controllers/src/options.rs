@@ -182,6 +182,21 @@ impl Controller {
     }
 }
 
+impl Topic {
+    /// None if the topic concerns all controllers.
+    pub(crate) fn controller(self) -> Option<Controller> {
+        match self {
+            Self::General | Self::NodeDeployment | Self::Election => None,
+            Self::Provisioner | Self::ClusterTopology | Self::Placement | Self::Capacity => {
+                Some(Controller::Provisioner)
+            }
+            Self::Attacher => Some(Controller::Attacher),
+            Self::Resizer => Some(Controller::Resizer),
+            Self::Snapshotter => Some(Controller::Snapshotter),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use clap::{CommandFactory, Parser};

@@ -8,7 +8,6 @@ use clap::{Args, Command, FromArgMatches};
 use csi_identity::parse_duration;
 use serde::Serialize;
 
-use crate::Controller;
 use crate::identity::IdentityOptions;
 
 pub(crate) const VOLUME_PREFIX: &str = "pvc";
@@ -280,19 +279,6 @@ impl Topic {
     /// The topic of a field of [`Settings`].
     pub(crate) fn of(field: &str) -> Option<Self> {
         TOPICS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
-    }
-
-    /// None if the topic concerns all controllers.
-    pub(crate) fn controller(self) -> Option<Controller> {
-        match self {
-            Self::General | Self::NodeDeployment | Self::Election => None,
-            Self::Provisioner | Self::ClusterTopology | Self::Placement | Self::Capacity => {
-                Some(Controller::Provisioner)
-            }
-            Self::Attacher => Some(Controller::Attacher),
-            Self::Resizer => Some(Controller::Resizer),
-            Self::Snapshotter => Some(Controller::Snapshotter),
-        }
     }
 
     /// Whether the topic applies to local volumes, or else to shared volumes.

@@ -2,31 +2,57 @@
 
 pub(super) const RESERVED: &str = "csi.storage.k8s.io/";
 
-/// Whether external-provisioner accepts this key in a StorageClass.
-pub(super) fn is_for_volumes(key: &str) -> bool {
-    let secrets = [
-        "provisioner",
-        "controller-publish",
-        "controller-expand",
-        "controller-modify",
-        "node-stage",
-        "node-publish",
-        "node-expand",
-    ];
-    is_known(key, &["fstype", "secret-name", "secret-namespace"], &secrets)
+/// The major, minor and patch version of a sidecar.
+pub(super) type Version = (u32, u32, u32);
+
+const ANY: Version = (0, 0, 0);
+
+/// The reserved parameters of one kind of class.
+pub(super) struct Reserved {
+    plain: &'static [&'static str],
+    /// What precedes `secret-name` and `secret-namespace`, and the first upstream version that knows it.
+    pub(super) secrets: &'static [(&'static str, Version)],
 }
 
-/// Whether csi-snapshotter accepts this key in a VolumeSnapshotClass.
-pub(super) fn is_for_snapshots(key: &str) -> bool {
-    is_known(
-        key,
-        &[],
-        &["snapshotter", "snapshotter-list", "group-snapshotter", "group-snapshotter-get"],
-    )
-}
+/// From external-provisioner, pkg/controller/controller.go, removePrefixedParameters.
+pub(super) const FOR_VOLUMES: Reserved = Reserved {
+    plain: &["fstype"],
+    secrets: &[
+        ("", ANY),
+        ("provisioner-", ANY),
+        ("controller-publish-", ANY),
+        ("controller-expand-", ANY),
+        ("controller-modify-", (6, 2, 0)),
+        ("node-stage-", ANY),
+        ("node-publish-", ANY),
+        ("node-expand-", (3, 3, 0)),
+    ],
+};
 
-fn is_known(key: &str, plain: &[&str], secrets: &[&str]) -> bool {
-    let Some(name) = key.strip_prefix(RESERVED) else { return true };
-    let secret = name.strip_suffix("-secret-name").or(name.strip_suffix("-secret-namespace"));
-    plain.contains(&name) || secret.is_some_and(|purpose| secrets.contains(&purpose))
+/// From external-snapshotter, pkg/utils/util.go, RemovePrefixedParameters.
+pub(super) const FOR_SNAPSHOTS: Reserved = Reserved {
+    plain: &[],
+    secrets: &[
+        ("snapshotter-", ANY),
+        ("snapshotter-list-", ANY),
+        ("group-snapshotter-", (8, 0, 0)),
+        ("group-snapshotter-get-", (8, 2, 0)),
+    ],
+};
+
+impl Reserved {
+    /// Returns the first version that knows a parameter, which is given without [`RESERVED`].
+    pub(super) fn known_since(&self, parameter: &str) -> Option<Version> {
+        if self.plain.contains(&parameter) {
+            return Some(ANY);
+        }
+        let purpose =
+            parameter.strip_suffix("secret-name").or(parameter.strip_suffix("secret-namespace"))?;
+        self.secrets.iter().find(|(known, _)| *known == purpose).map(|(_, since)| *since)
+    }
+
+    /// Whether the newest sidecar accepts a class with this key.
+    pub(super) fn accepts(&self, key: &str) -> bool {
+        key.strip_prefix(RESERVED).is_none_or(|parameter| self.known_since(parameter).is_some())
+    }
 }

@@ -1,7 +1,6 @@
 //! Reads the name and version in a reference to a container image.
 
-/// Major, minor and patch number.
-pub(super) type Version = (u32, u32, u32);
+pub(super) use crate::verify::reserved::Version;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Image<'a> {

@@ -7,12 +7,12 @@ mod ledger;
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, mpsc};
-use std::thread;
 
 use csi_identity::ControllerCapability::{CreateDeleteVolume, PublishUnpublishVolume};
 use csi_identity::NodeCapability::StageUnstageVolume;
+use csi_identity::run_with_timeout;
 use csi_proto::csi::v1::Volume;
 use parking_lot::Mutex;
 use tonic::Code;
@@ -174,13 +174,15 @@ impl Testbed {
         access: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Step<T> {
         self.driver.go_on()?;
-        let ((sender, answer), path, limit) =
-            (mpsc::channel(), path.to_owned(), self.driver.options.timeout);
-        let thread =
-            thread::Builder::new().name("pod".into()).spawn(move || _ = sender.send(access(&path)));
-        thread.map_err(|error| Stop::NotTested(format!("cannot start a thread: {error}")))?;
-        let hangs = |_| Stop::failed(format!("a pod's access to its volume hangs for {limit:?}"));
-        Ok(answer.recv_timeout(limit).map_err(hangs)??)
+        let path = path.to_owned();
+        let limit = self.driver.options.timeout;
+        match run_with_timeout("pod", limit, move || access(&path)) {
+            Ok(accessed) => Ok(accessed?),
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                Err(Stop::failed(format!("a pod's access to its volume hangs for {limit:?}")))
+            }
+            Err(error) => not_tested(format!("cannot act as a pod: {error}")),
+        }
     }
 }
 

@@ -6,50 +6,22 @@ use super::{BREAKS, Check};
 use crate::verify::Rule;
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::Findings;
-use crate::verify::manifests::image::Version;
 use crate::verify::manifests::installation::{Driver, Installation};
 use crate::verify::manifests::sidecar::{Job, Origin};
 use crate::verify::objects::{label, of_kind, text};
+use crate::verify::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 use crate::verify::rules::Test::Manifests;
 
-const RESERVED: &str = "csi.storage.k8s.io/";
-const ANY: Version = (0, 0, 0);
-
-/// A kind of class, and the Secrets that its sidecar knows.
+/// A kind of class, and the parameters that its sidecar knows.
 struct Kind {
     name: &'static str,
     job: Job,
-    /// What precedes `secret-name` and `secret-namespace`, and the first upstream version that knows it.
-    secrets: &'static [(&'static str, Version)],
+    reserved: Reserved,
 }
 
 const KINDS: [Kind; 2] = [
-    // external-provisioner, pkg/controller/controller.go removePrefixedParameters
-    Kind {
-        name: "StorageClass",
-        job: Job::Provisioner,
-        secrets: &[
-            ("", ANY),
-            ("provisioner-", ANY),
-            ("controller-publish-", ANY),
-            ("controller-expand-", ANY),
-            ("controller-modify-", (6, 2, 0)),
-            ("node-stage-", ANY),
-            ("node-publish-", ANY),
-            ("node-expand-", (3, 3, 0)),
-        ],
-    },
-    // external-snapshotter, pkg/utils/util.go RemovePrefixedParameters
-    Kind {
-        name: "VolumeSnapshotClass",
-        job: Job::Snapshotter,
-        secrets: &[
-            ("snapshotter-", ANY),
-            ("snapshotter-list-", ANY),
-            ("group-snapshotter-", (8, 0, 0)),
-            ("group-snapshotter-get-", (8, 2, 0)),
-        ],
-    },
+    Kind { name: "StorageClass", job: Job::Provisioner, reserved: FOR_VOLUMES },
+    Kind { name: "VolumeSnapshotClass", job: Job::Snapshotter, reserved: FOR_SNAPSHOTS },
 ];
 
 pub(super) static CHECKS: &[Check] = &[
@@ -183,23 +155,13 @@ fn keys(class: &Value) -> impl Iterator<Item = &str> {
     class["parameters"].as_object().into_iter().flatten().map(|(key, _)| key.as_str())
 }
 
-/// Returns the first version that knows a reserved parameter.
-fn known_since(kind: &Kind, parameter: &str) -> Option<Version> {
-    if (kind.job, parameter) == (Job::Provisioner, "fstype") {
-        return Some(ANY);
-    }
-    let purpose =
-        parameter.strip_suffix("secret-name").or(parameter.strip_suffix("secret-namespace"))?;
-    kind.secrets.iter().find(|(known, _)| *known == purpose).map(|(_, since)| *since)
-}
-
 fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
     let origin = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar.origin);
     findings.pass();
     for parameter in keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
         let case = format!("{}/{parameter}", label(class));
         let sidecar = kind.job.name();
-        match (known_since(kind, parameter), origin) {
+        match (kind.reserved.known_since(parameter), origin) {
             (Some(since), Some(Origin::Upstream(version))) if version < since => findings.fail(
                 case,
                 format!(
@@ -228,14 +190,15 @@ fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &
 fn report_secrets(_: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
     // CSI-ID-340 reports a misspelled half of a pair.
     let mut reserved = keys(class).filter_map(|key| key.strip_prefix(RESERVED));
-    if reserved.any(|parameter| known_since(kind, parameter).is_none()) {
+    if reserved.any(|parameter| kind.reserved.known_since(parameter).is_none()) {
         return findings.not_tested(format!("{} has an unknown parameter", label(class)));
     }
     // The sidecars read the other Secrets only in some cases.
     let is_always_read = |purpose: &str| {
         kind.job == Job::Provisioner && !purpose.is_empty() || purpose == "snapshotter-"
     };
-    for (purpose, _) in kind.secrets.iter().filter(|(purpose, _)| is_always_read(purpose)) {
+    for (purpose, _) in kind.reserved.secrets.iter().filter(|(purpose, _)| is_always_read(purpose))
+    {
         let pair = ["name", "namespace"].map(|part| format!("{RESERVED}{purpose}secret-{part}"));
         if keys(class).any(|key| pair.iter().any(|half| half == key)) {
             let is_empty = |key: &&String| {

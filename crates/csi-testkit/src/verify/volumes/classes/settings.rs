@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::plain::{Map, RPCS};
 use super::{Classes, Secret, field, strings};
 use crate::verify::objects::invalid;
-use crate::verify::reserved::{self, RESERVED};
+use crate::verify::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 
 /// The fields of both kinds of classes.
 const FIELDS: [&str; 12] = [
@@ -66,9 +66,8 @@ impl Classes {
                 "the files have no class {name:?} for the driver {driver:?}"
             )));
         }
-        let for_volumes = parameters(storage, &self.parameters, reserved::is_for_volumes)?;
-        let for_snapshots =
-            parameters(snapshot, &self.snapshot_parameters, reserved::is_for_snapshots)?;
+        let for_volumes = parameters(storage, &self.parameters, &FOR_VOLUMES)?;
+        let for_snapshots = parameters(snapshot, &self.snapshot_parameters, &FOR_SNAPSHOTS)?;
 
         let references = RPCS.map(|(rpc, purpose)| {
             let is_for_snapshots = purpose.starts_with("snapshotter");
@@ -250,11 +249,7 @@ impl Secret {
     }
 }
 
-fn parameters(
-    class: Option<&Value>,
-    plain: &Option<Map>,
-    is_known: fn(&str) -> bool,
-) -> io::Result<Map> {
+fn parameters(class: Option<&Value>, plain: &Option<Map>, reserved: &Reserved) -> io::Result<Map> {
     let Some(class) = class else { return Ok(plain.clone().unwrap_or_default()) };
     let kind = field(class, "/kind");
     let rejected = |reason: String| invalid(format!("the {kind} {:?}: {reason}", name_of(class)));
@@ -268,7 +263,7 @@ fn parameters(
         return Err(rejected(format!("unknown field {unknown:?}")));
     }
     let parameters = strings(&class["parameters"]).map_err(rejected)?;
-    match parameters.keys().find(|key| !is_known(key)) {
+    match parameters.keys().find(|key| !reserved.accepts(key)) {
         Some(key) => Err(rejected(format!(
             "unknown parameter {key:?}, for which the sidecars reject the class"
         ))),
