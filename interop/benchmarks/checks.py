@@ -32,7 +32,8 @@ PAGE = """\
 | | measured | limit |
 | --- | --- | --- |
 {rows}
-Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does.
+Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does. A silent client connects
+but sends nothing. The command fails if a figure exceeds its limit.
 """
 
 

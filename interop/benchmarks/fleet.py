@@ -33,11 +33,11 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 | | {sizes} | {large:,} nodes (estimate) |
 | --- | --- | --- | --- |
 {rows}
-The figures are means over {rounds} PVCs and over {minutes} idle minutes without a resync. The table omits two requests per PVC that
+The figures are means over {rounds} PVCs and over {minutes} idle minutes. The periodic rereading of all objects is not included. The table omits two requests per PVC that
 update the capacity. Every node also receives every PVC change.
 
-The last column is extrapolated. Above 300 nodes, it assumes that you raise `--node-deployment-max-delay` to 200 ms per
-node. Otherwise, several nodes can compete for one PVC, and each of them sends two requests.
+The last column is extrapolated. It assumes that clusters above 300 nodes set `--node-deployment-max-delay` to 200 ms times the
+number of nodes. Otherwise, several nodes can compete for one PVC, and each of them sends two requests.
 """
 
 

@@ -41,7 +41,7 @@ SKIPPED = {
     "immediate": ("ephemeral volumes with immediate binding", "those of a pod could be on several nodes"),
     "performance test options": ("performance at scale", "the suite has no limits for other drivers"),
     "ephemeral|[Bb]lock|not support snapshots": (
-        "combinations not tested by the suite",
+        "tests that do not apply to the volume type or mode",
         "the suite does not have them",
     ),
 }

@@ -21,10 +21,10 @@ from local.disk_node import SIZE, Node, output
 PAGE = """\
 ## Disks that fail
 
-This test stages an ext4 volume during a failure, with `csi-node` and with `FormatAndMount` from {version}.
+This test makes a disk fail while its ext4 volume is being staged. It compares `csi-node` with `FormatAndMount` from {version}.
 `csi-node` also gets the disk's serial number and a record of whether it is blank. mount-utils leaves such checks to
-each driver. The data stays intact unless the table says otherwise. In the third row, an empty device replaces
-the real device, so only the empty device is formatted.
+each driver. The data stays intact unless the table says otherwise. The test simulates a device that reads as zeros
+with a second, empty device, so formatting it loses no data.
 """
 INTACT = "the data is intact"
 

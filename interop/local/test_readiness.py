@@ -31,7 +31,7 @@ STATES = {
     "ready": State("ready", {}, 0, "0a020801", "ready=true", "starts"),
     "starting": State("starting", CHECK, 0, "0a00", "ready=false", "waits"),
     "error": State(
-        "starting, with `while_starting: error`",
+        "starting, and configured with `while_starting: error`",
         CHECK | {"while_starting": "error"},
         9,
         "NOT_READY: ",
