@@ -1,6 +1,8 @@
 //! The numbers of pools and volumes for Prometheus. They come from memory, never from a disk.
 //!
 //! The text is written directly: a registry would keep a second copy of each volume's labels.
+//!
+//! A node exports no series for a pool that the node does not have.
 
 use std::fmt::Write;
 

@@ -52,6 +52,9 @@ pub(crate) enum Recovery {
     /// object, its PV or VolumeSnapshotContent, and its namespace. If the PVC already exists and is
     /// pending, the command binds the PVC to the image.
     ///
+    /// If you later bound the volume to another PVC, the image still records its first PVC. Use
+    /// --assign for such an image.
+    ///
     /// A new PVC gets the StorageClass that best matches the image's pool, filesystem and `thin`
     /// setting. The reclaim policy is Delete only if at least one StorageClass matches exactly, all
     /// exact matches have Delete, and no other image can belong to the PVC. Otherwise it is Retain.
@@ -84,6 +87,9 @@ pub(crate) enum Recovery {
     /// The command also deletes the pods that use these PVCs. It searches all pools of all installations
     /// of the driver, and keeps an object if its image exists, even if the image is damaged. It also
     /// keeps a newer PVC or VolumeSnapshot with the same name.
+    ///
+    /// The command cannot see a disk that no pool has ever had. If you reinstalled a node, mount its
+    /// disks first.
     #[command(after_help = AFTER_HELP)]
     DeleteLostVolumes {
         /// Delete the lost volumes of this node, which was removed or has lost a disk

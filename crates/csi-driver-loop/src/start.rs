@@ -22,6 +22,9 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Waits until the pools are open, as far as they can be. While another driver has the default pool,
 /// such as the old one during an update, health checks are answered. Returns false if the process is
 /// to stop.
+///
+/// If a disk hangs, the kernel keeps the old driver's process and its locks until the disk responds.
+/// After a restart, all pools of the node then wait.
 pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow::Result<bool> {
     let default = pools.default_pool();
     wait_for_first_look(pools).await;

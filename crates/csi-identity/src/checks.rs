@@ -123,6 +123,9 @@ impl Check {
 
     /// Passes if a command exits with 0. The command runs without a shell. At the timeout, its
     /// whole process group is killed.
+    ///
+    /// The last line of the command's stderr becomes the reason of a failure. Anyone who can reach the
+    /// HTTP port can read that reason, so the line must not contain secrets.
     pub fn exec<T: Into<OsString>>(command: impl IntoIterator<Item = T>) -> Self {
         Self::new(Probe::Exec(command.into_iter().map(Into::into).collect()))
     }

@@ -80,6 +80,9 @@ pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
 }
 
 /// Whether the PV surely has another disk than the VolumeAttachment was created for.
+///
+/// The attacher never detaches the disk of such a PV for this VolumeAttachment. If the VolumeAttachment
+/// does not record the old disk, an event asks the user to detach the old disk.
 pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
     // The handle of an in-tree volume is the result of a translation, which may change.
     let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { return false };

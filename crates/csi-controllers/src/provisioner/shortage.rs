@@ -2,6 +2,9 @@
 //!
 //! The scheduler only says that the nodes lack free storage. It chooses none, so Kubernetes never asks
 //! a provisioner for the volume.
+//!
+//! One node reports the driver's reason in an event. That node may be down, so two more nodes report
+//! after two and four minutes. external-provisioner emits no such event.
 
 use std::collections::HashMap;
 use std::sync::Arc;

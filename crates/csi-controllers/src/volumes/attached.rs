@@ -49,6 +49,9 @@ impl AttachedVolumes {
     }
 
     /// Like `has`, but it does not trust a watch that may be older than this version of the PV.
+    ///
+    /// It compares the watch with the API server's list. If there are more than 100 VolumeAttachments,
+    /// it compares only the first 100 and the total number.
     pub(crate) async fn has_now(
         &self,
         client: &Client,

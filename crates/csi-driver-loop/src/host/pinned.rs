@@ -1,4 +1,6 @@
 //! Paths that stay on one disk, whatever is mounted or unmounted later.
+//!
+//! The driver keeps each pool's directory open, so operators need `umount --lazy` to unmount its disk.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::{self, File};

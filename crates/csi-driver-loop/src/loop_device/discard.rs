@@ -28,6 +28,9 @@ pub(crate) fn is_turned_off(device: Device) -> bool {
 
 /// Gives a free device its discards back. Newer kernels keep the limit for the next image, of any
 /// program, and accept no other. So the device is replaced by a new one of the same name.
+///
+/// If other software takes the device before it is replaced, that software gets no discards. The same
+/// applies to an earlier version of the driver after a rollback.
 pub(crate) fn restore(device: Device) {
     for attempt in 1..=10 {
         if !device.is_free() || !is_turned_off(device) {

@@ -3,6 +3,9 @@
 //! An API server that has lost etcd keeps its connections, answers pings and accepts new watches, but
 //! sends no changes. Only a real read over the same connection shows that. If the read fails, all
 //! watches move to a new connection, which a load balancer gives to a healthy server.
+//!
+//! The read does not detect an API server that reaches etcd while its watch cache is stalled. Only the
+//! resync finds the missed work then.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -126,6 +129,8 @@ impl Session {
     }
 
     /// Checks the connection again and again, with each resource in turn.
+    ///
+    /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
     pub(crate) async fn keep_checking(&self) -> Infallible {
         let own = self.register("connection", true);
         let Pace { check_interval, recheck_interval, .. } = self.0.pace;
