@@ -172,13 +172,13 @@ def test_a_running_driver_is_killed_only_by_a_restart_command(ours, programs, fo
     supervisor = f"while :; do {start}; done"
     with running("sh", "-c", f"trap 'kill $(cat {folder}/pid); exit' TERM; {supervisor}"):
         wait_for("the driver starts", lambda: accepts(socket) and (folder / "pid").exists())
-        flags = [f"--endpoint={socket}", "--only=CSI-ID-220:clone,CSI-ID-241:clone,CSI-ID-244:filesystem", *QUICK]
+        flags = [f"--endpoint={socket}", "--only=CSI-ID-220:clone,CSI-ID-241:clone,CSI-ID-244:filesystem"]
         first = (folder / "pid").read_text()
-        code, report, _ = verify(ours, None, *flags)
+        code, report, _ = verify(ours, None, *flags, *QUICK)
         assert code == 0 and "--restart-command" in rule(report, 241)["seen"] and (folder / "pid").read_text() == first
         ended = run(ours, *flags, "--restart-command=true")
         assert ended.returncode == 2 and "the old process of the driver is still running" in ended.stderr
-        code, report, failed = verify(ours, None, *flags, f"--restart-command=kill -KILL $(cat {folder}/pid)")
+        code, report, failed = verify(ours, None, *flags, *QUICK, f"--restart-command=kill -KILL $(cat {folder}/pid)")
         assert (code, list(failed), rule(report, 244)["result"]) == (1, ["CSI-ID-241"], "passed")
 
 
