@@ -194,6 +194,67 @@ fn containers_and_probes() {
 }
 
 #[test]
+fn probes_that_get_no_response() {
+    let election = Replace(
+        ", -leader-election],",
+        ", -leader-election, '--http-endpoint=:8080'], livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8080}},",
+    );
+    expect(
+        None,
+        &[
+            (
+                &[Replace("port: 9809", "port: 9809, host: localhost")],
+                "323 DaemonSet/node/registrar",
+            ),
+            (&[election], ""),
+            (
+                &[election, Replace(", -leader-election", ""), Remove("replicas")],
+                "323 Deployment/controller/attacher",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn pods_in_the_network_of_the_host_share_its_ports() {
+    let port = Replace("election=true", "election=true, '--http-endpoint=:9808'");
+    let on_host = Replace("    spec:\n", "    spec:\n      hostNetwork: true\n");
+    let on_some_nodes =
+        Replace("      volumes:\n", "      nodeSelector: {storage: acme}\n      volumes:\n");
+    expect(
+        None,
+        &[
+            (&[port], ""),
+            (&[port, on_host], "325 Deployment/controller/9808"),
+            (&[port, on_host, on_some_nodes], ""),
+        ],
+    );
+}
+
+#[test]
+fn flags_and_feature_gates_depend_on_the_version() {
+    let gate = Replace(
+        "(ADDRESS),",
+        "(ADDRESS), '--feature-gates=Topology=true,HonorPVReclaimPolicy=true',",
+    );
+    let groups = Replace("election=1", "election=1, --enable-volume-group-snapshots=false");
+    expect(
+        None,
+        &[
+            (&[gate], "320 Deployment/controller/provisioner/HonorPVReclaimPolicy"),
+            (&[gate, Replace("v6.4.1", "v6.1.2")], ""),
+            (&[groups], "320 Deployment/controller/snapshotter/enable-volume-group-snapshots"),
+            (&[groups, Replace("v8.2.0", "v8.1.1")], ""),
+            (&[groups, Replace("v8.2.0", "0.2.0")], ""),
+            (
+                &[Replace("(ADDRESS),", "(ADDRESS), --leader-election-type=leases,")],
+                "320 Deployment/controller/provisioner/leader-election-type",
+            ),
+        ],
+    );
+}
+
+#[test]
 fn csi_driver() {
     let capacity = Replace("Policy: File", "Policy: File, storageCapacity: true");
     let shared_claim = Add(
@@ -264,6 +325,13 @@ fn classes() {
                 &[Replace("secret-name: login", "secret-name: ''")],
                 "341 StorageClass/fast/provisioner-secret",
             ),
+            (
+                &[Replace(
+                    "deletionPolicy: Delete",
+                    "parameters: {csi.storage.k8s.io/snapshotter-secret-name: null}",
+                )],
+                "",
+            ),
             (&[NO_RESIZER], "342 StorageClass/fast"),
             (&[NO_SNAPSHOTTER], "343 VolumeSnapshotClass/daily"),
             (
@@ -292,6 +360,13 @@ fn what_the_manifests_do_not_show_is_not_tested() {
     );
     expect_not_tested(&[Remove("name: kubelet, mountPath")], "CSI-ID-315", "another process");
     expect_not_tested(&[Without("Deployment")], "CSI-ID-331", "no controller of disk.acme.io");
+    let second_socket = Replace(
+        "--endpoint=unix:///csi/controller.sock",
+        "--endpoint=unix:///csi/node.sock, --directory=/csi, --controller=controller.sock",
+    );
+    expect_not_tested(&[second_socket], "CSI-ID-310", "listens");
+    let no_name = [Without("CSIDriver"), Without("DaemonSet")];
+    expect_not_tested(&no_name, "CSI-ID-340", "whether StorageClass/fast is for this driver");
     let newer = [Replace("io/fstype", "io/new"), Replace("v6.4.1", "v7.0.0")];
     expect_not_tested(&newer, "CSI-ID-340", "no known version");
 }
@@ -321,4 +396,9 @@ fn accepting_one_case_leaves_the_others() {
     assert_eq!(findings(&skipping(&[pods, "CSI-ID-010"])), "301 Deployment/controller/leases");
     skipping(&[pods, "CSI-ID-301:Deployment/controller/leases"]).assert_passed();
     skipping(&["csi-id-301"]).assert_passed();
+    // One of these rules fails, and the other has no finding.
+    for entry in ["CSI-ID-301:Deployment/other", "CSI-ID-310:Deployment/other"] {
+        let report = skipping(&[entry]).to_string();
+        assert!(report.contains("no finding has the accepted case Deployment/other"), "{report}");
+    }
 }

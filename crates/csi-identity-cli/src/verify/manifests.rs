@@ -35,7 +35,7 @@ impl Args {
         let mut manifests = Manifests::default();
         for path in &self.manifests {
             if path == Path::new("-") {
-                let read = read_standard_input().and_then(|bytes| add(&mut manifests, bytes));
+                let read = read_pipe(io::stdin()).and_then(|bytes| add(&mut manifests, bytes));
                 read.context("cannot use the standard input")?;
                 continue;
             }
@@ -54,11 +54,16 @@ fn add(manifests: &mut Manifests, bytes: Vec<u8>) -> anyhow::Result<()> {
 }
 
 /// Does not open /dev/stdin, which fails if the standard input is a socket.
-fn read_standard_input() -> anyhow::Result<Vec<u8>> {
+fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
     let limit = u64::from(MAX_FILE_MIB) << 20;
     let mut bytes = Vec::new();
-    io::copy(&mut io::Read::take(io::stdin(), limit + 1), &mut bytes)?;
+    io::copy(&mut input.take(limit + 1), &mut bytes)?;
     ensure!(bytes.len() as u64 <= limit, "expected at most {MAX_FILE_MIB} MiB");
+    // If `helm template` fails, the other files alone must not pass.
+    ensure!(
+        !bytes.trim_ascii().is_empty(),
+        "expected a CSIDriver or other Kubernetes objects, got no input"
+    );
     Ok(bytes)
 }
 
@@ -87,4 +92,15 @@ fn files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     ensure!(!files.is_empty(), "the directory has no .yaml, .yml or .json file");
     files.sort();
     Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_pipe_is_an_error() {
+        assert!(read_pipe(&b"\n"[..]).unwrap_err().to_string().ends_with("got no input"));
+        assert_eq!(read_pipe(&b"kind: Role"[..]).unwrap(), b"kind: Role");
+    }
 }

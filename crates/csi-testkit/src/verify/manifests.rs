@@ -20,6 +20,7 @@ mod flags;
 mod image;
 mod installation;
 mod needs;
+mod options;
 mod paths;
 mod rbac;
 mod rules;

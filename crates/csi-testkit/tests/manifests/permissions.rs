@@ -117,6 +117,66 @@ fn versions_and_flags_decide_what_is_needed() {
 }
 
 #[test]
+fn old_versions_need_more() {
+    let no_get = Replace("[nodes], verbs: [get, ", "[nodes], verbs: [");
+    let topology = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=Topology=true,");
+    let groups = [
+        Replace("election=1", "election=1, --enable-volume-group-snapshots"),
+        Replace(
+            "rules:\n",
+            "rules:\n  - {apiGroups: [groupsnapshot.storage.k8s.io], resources: ['*'], verbs: ['*']}\n",
+        ),
+        Add("{kind: VolumeGroupSnapshotClass, metadata: {name: all}, driver: disk.acme.io}"),
+        Replace("v8.2.0", "v8.1.1"),
+    ];
+    expect(
+        None,
+        &[
+            (&[no_get, topology, Replace("v6.4.1", "v2.0.5")], "301 Deployment/controller/nodes"),
+            (&[no_get, topology, Replace("v6.4.1", "v2.1.0")], ""),
+            (
+                &groups,
+                "301 Deployment/controller/volumesnapshotcontents, 301 Deployment/controller/volumesnapshots",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn only_what_is_used_breaks() {
+    let no_secrets = Remove("[secrets]");
+    let unused_attacher =
+        [Remove("[volumeattachments/status]"), Replace("Required: true", "Required: false")];
+    expect(
+        None,
+        &[
+            (&unused_attacher, "302 Deployment/controller/volumeattachments/status"),
+            (
+                &[no_secrets, Replace("provisioner-secret", "secret")],
+                "301 Deployment/controller/secrets",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn a_binding_that_only_admits_the_pod_is_not_its_rbac() {
+    let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(Without);
+    let binding = Add(
+        "{kind: ClusterRoleBinding, metadata: {name: admit}, roleRef: {kind: ClusterRole, name: privileged}, subjects: [{kind: ServiceAccount, name: controller, namespace: acme}]}",
+    );
+    for role in [
+        Add(
+            "{kind: ClusterRole, metadata: {name: privileged}, rules: [{resources: [securitycontextconstraints], verbs: [use]}]}",
+        ),
+        Replace("name: privileged", "name: 'system:openshift:scc:privileged'"),
+    ] {
+        let edits = [&no_rbac[..], &[binding, role]].concat();
+        expect_not_tested(&edits, "CSI-ID-301", "do not contain the roles");
+    }
+}
+
+#[test]
 fn capacities_need_their_owner() {
     let capacity = [
         &WITH_CAPACITY[..],
@@ -131,6 +191,11 @@ fn capacities_need_their_owner() {
         None,
         &[
             (&with(Replace("level=-1", "level=1")), PODS),
+            (
+                &[&with(Replace("level=-1", "level=1"))[..], &[Replace("v6.4.1", "0.2.0")]]
+                    .concat(),
+                "302 Deployment/controller/pods",
+            ),
             (
                 &with(Replace("level=-1", "level=2")),
                 "301 Deployment/controller/pods, 301 Deployment/controller/replicasets",
@@ -268,6 +333,22 @@ fn built_in_controllers_elect_a_leader_unless_they_run_on_every_node() {
     ];
     let on_nodes = [&built_in[..], &[Replace("kind: Deployment", "kind: DaemonSet")]].concat();
     expect(None, &[(&built_in, "301 Deployment/controller/leases"), (&on_nodes, "")]);
+}
+
+#[test]
+fn our_snapshotter_on_a_node_watches_pvs() {
+    let on_node = [
+        Without("Deployment"),
+        Without("StorageClass"),
+        Replace("Required: true", "Required: false"),
+        Replace("    spec:\n", "    spec:\n      serviceAccountName: controller\n"),
+        Replace(
+            "          securityContext",
+            "          args: [--controllers=snapshotter, --state-dir=/data]\n          securityContext",
+        ),
+    ];
+    let no_pvs = [&on_node[..], &[Remove("[persistentvolumes]")]].concat();
+    expect(None, &[(&on_node, ""), (&no_pvs, "301 DaemonSet/node/persistentvolumes")]);
 }
 
 #[test]

@@ -43,6 +43,11 @@ async fn driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
 
 #[tokio::test]
 async fn declared_capabilities_need_their_objects() {
+    let unused_secret = [
+        Replace("provisioner-secret", "controller-expand-secret"),
+        Remove("[secrets]"),
+        Remove("allowVolumeExpansion"),
+    ];
     let only_pods = [
         Replace("mountPath: /var/lib/kubelet,", "mountPath: /var/lib/kubelet/pods,"),
         Replace("path: /var/lib/kubelet}", "path: /var/lib/kubelet/pods}"),
@@ -55,6 +60,8 @@ async fn declared_capabilities_need_their_objects() {
             (&[Remove("[csinodes]")], "301 Deployment/controller/csinodes"),
             (&[Remove("[volumeattachments]")], "301 Deployment/controller/volumeattachments"),
             (&[Remove("[volumeattributesclasses]"), Replace("v2.0.0", "v2.1.0")], ""),
+            (&unused_secret, ""),
+            (&unused_secret[..2], "301 Deployment/controller/secrets"),
             (&only_pods, "316 DaemonSet/node"),
             (
                 &[

@@ -33,8 +33,14 @@ impl Findings {
         }
     }
 
-    /// A rule passes only if it could test everything that it applies to.
+    /// A rule passes only if it could test everything that it applies to. An accepted case without a
+    /// finding is mentioned, because it is misspelled or no longer needed.
     pub(super) fn into_result(mut self, accepted: &[&str]) -> Result<(), Problem> {
+        let is_found = |case: &str| self.failed.iter().any(|(found, _)| found == case);
+        let unused: Vec<_> = accepted.iter().copied().filter(|case| !is_found(case)).collect();
+        let remark = (!unused.is_empty())
+            .then(|| format!("no finding has the accepted case {}", unused.join(" or ")));
+        self.not_tested.extend(remark.clone());
         let mut failed = Vec::new();
         for (case, seen) in std::mem::take(&mut self.failed) {
             if accepted.contains(&case.as_str()) {
@@ -44,7 +50,8 @@ impl Findings {
             }
         }
         if !failed.is_empty() {
-            Err(Problem::Failed(failed.join("; ")))
+            let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
+            Err(Problem::Failed(failed.join("; ") + &remark))
         } else if !self.not_tested.is_empty() {
             Err(Problem::NotTested(self.not_tested.join("; ")))
         } else if self.has_passed {

@@ -11,6 +11,7 @@ use super::rbac::Scope;
 use super::sidecar::{Job, Origin, Sidecar};
 use super::workload::{Container, Workload};
 use crate::verify::objects::text;
+use crate::verify::reserved::RESERVED;
 
 const EVENTS: &str = "events";
 const NODES: &str = "nodes";
@@ -74,6 +75,10 @@ pub(super) fn of(
         Origin::StandIn | Origin::Agent | Origin::BuiltIn => ours::fill(&mut table),
         Origin::Other if sidecar.is_controller() => return None,
         Origin::Other => {}
+    }
+    // Kubernetes creates no VolumeAttachments for such a driver, so nothing waits for its attacher.
+    if sidecar.jobs == [Job::Attacher] && *driver.spec("attachRequired") == false {
+        table.needs.iter_mut().for_each(|need| need.harm = Harm::Degrades);
     }
     Some(table.needs)
 }
@@ -183,13 +188,17 @@ impl Table<'_> {
     /// Adds the Secrets that the driver's classes reference for one purpose, such as `provisioner`.
     fn secrets(&mut self, when: When, kind: &'static str, purpose: &str) {
         for class in self.driver.classes(kind) {
-            let parameter = |part| {
-                let value = text(
-                    &class["parameters"][format!("csi.storage.k8s.io/{purpose}-secret-{part}")],
-                );
-                Some(value).filter(|value| !value.is_empty())
+            if purpose == "controller-expand" && class["allowVolumeExpansion"] != true {
+                continue;
+            }
+            let secret = |prefix: &str| {
+                let key = |part| format!("{RESERVED}{prefix}secret-{part}");
+                let pair = ["name", "namespace"].map(|part| text(&class["parameters"][key(part)]));
+                Some(pair).filter(|pair| !pair.contains(&""))
             };
-            if let (Some(name), Some(namespace)) = (parameter("name"), parameter("namespace")) {
+            // A StorageClass can have one Secret for all purposes.
+            let default = secret("").filter(|_| kind == "StorageClass");
+            if let Some([name, namespace]) = secret(&format!("{purpose}-")).or(default) {
                 // A template such as ${pvc.namespace} has another value for each PVC.
                 let fixed = |value: &str| (!value.contains("${")).then(|| value.to_owned());
                 let scope = Scope::Object(fixed(namespace), fixed(name));

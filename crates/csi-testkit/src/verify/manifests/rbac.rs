@@ -49,6 +49,7 @@ impl<'a> Account<'a> {
                 bindings.push(binding);
             }
             is_bound_in_cluster |= binding["kind"] == "ClusterRoleBinding"
+                && !is_irrelevant(objects, text(&binding["roleRef"]["name"]))
                 && own.iter().any(|subject| {
                     subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
                 });
@@ -116,6 +117,16 @@ impl<'a> Account<'a> {
         }
         verdict
     }
+}
+
+/// Whether a ClusterRole has another purpose than the sidecars, such as admitting privileged pods.
+fn is_irrelevant(objects: &[Value], wanted: &str) -> bool {
+    let only_admits = |role: &Value| {
+        let rules = entries(&role["rules"]);
+        !rules.is_empty() && rules.iter().all(|rule| entries(&rule["verbs"]) == ["use"])
+    };
+    IRRELEVANT.iter().any(|known| wanted.starts_with(known))
+        || of_kind(objects, "ClusterRole").any(|role| name(role) == wanted && only_admits(role))
 }
 
 /// Whether a role allows a request for every object.

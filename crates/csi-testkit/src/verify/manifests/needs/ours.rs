@@ -59,7 +59,12 @@ fn provisioner(table: &mut Table<'_>) {
     };
     let namespace = table.namespace(table.sidecar.flags.get("capacity-namespace").or(variable));
     let verbs = &["list", "watch", "create", "update", "delete"];
-    table.add_in(Scope::Namespace(namespace), capacity, Fails, CAPACITIES, verbs);
+    table.add_in(Scope::Namespace(namespace.clone()), capacity, Fails, CAPACITIES, verbs);
+    // Without the permission, the objects get no owner.
+    let level = table.sidecar.flags.get("capacity-ownerref-level").given();
+    let has_owner = When::known(level.is_some_and(|level| !level.starts_with('-')));
+    let pod = Scope::Object(namespace, None);
+    table.add_in(pod, capacity.and(has_owner), Degrades, "pods", &["get"]);
     table.add(capacity.and(table.is_central()), Fails, CSI_NODES, LIST_WATCH);
 }
 
@@ -84,6 +89,10 @@ fn snapshotter(table: &mut Table<'_>) {
     table.add(Always, Fails, CONTENTS, &["get", "list", "watch", "patch"]);
     table.add(Always, Fails, CONTENT_STATUS, &["patch"]);
     table.add(Always, Fails, SNAPSHOT_CLASSES, &["get"]);
+    // To find the VolumeSnapshotContents of its node that have no label
+    let has_state = When::known(table.sidecar.flags.get("state-dir").given().is_some());
+    let is_per_node = When::set(table.sidecar.is_per_node());
+    table.add(has_state.and(is_per_node), Fails, PVS, LIST_WATCH);
 }
 
 fn attributes_classes(table: &mut Table<'_>) {

@@ -82,6 +82,8 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
         (_, Some(true)) => Never,
         (_, None) => When::Unknown("the driver declares no topology"),
     };
+    // csi-provisioner.go main passes the lister to lib only since 2.1.
+    let has_no_lister = has_no_lister.or(before((2, 1, 0)));
     let has_selected_node = When::known(table.driver.waits_for_consumer());
     table.add(has_selected_node.and(has_no_lister).and(before((6, 0, 0))), Fails, NODES, &["get"]);
     let grants = table.gate("CrossNamespaceVolumeDataSource", false).and(since((3, 4, 0)));
@@ -185,4 +187,10 @@ fn snapshotter(table: &mut Table<'_>, version: Version) {
     // groupsnapshot_helper.go setAnnVolumeGroupSnapshotBeingCreated and updateGroupSnapshotContentStatus
     table.add(groups.and(has_class), Fails, GROUP_CONTENTS, &["get", "patch"]);
     table.add(groups.and(has_class), Fails, GROUP_CONTENT_STATUS, &["update"]);
+    // Before 8.2, groupsnapshot_helper.go createGroupSnapshotWrapper creates the members of a group,
+    // and updateGroupSnapshotContentStatus looks for their PVs.
+    let creates_members = groups.and(has_class).and(When::known(version < (8, 2, 0)));
+    table.add(creates_members, Fails, CONTENTS, &["create"]);
+    table.add(creates_members, Fails, SNAPSHOTS, &["create"]);
+    table.add(creates_members.and(since((8, 0, 0))), Fails, PVS, &["list"]);
 }

@@ -142,6 +142,14 @@ fn for_each_class(
     findings: &mut Findings,
     report: fn(Driver<'_>, &Kind, &Value, &mut Findings),
 ) {
+    if all.drivers().next().is_none() {
+        for class in KINDS.iter().flat_map(|kind| of_kind(all.objects, kind.name)) {
+            findings.not_tested(format!(
+                "without a CSIDriver, the manifests do not show whether {} is for this driver",
+                label(class)
+            ));
+        }
+    }
     for driver in all.drivers() {
         for kind in &KINDS {
             for class in driver.classes(kind.name) {
@@ -152,7 +160,10 @@ fn for_each_class(
 }
 
 fn keys(class: &Value) -> impl Iterator<Item = &str> {
-    class["parameters"].as_object().into_iter().flatten().map(|(key, _)| key.as_str())
+    // The API server removes null from a custom resource, but reads it as "" in a StorageClass.
+    let keeps_null = class["kind"] == "StorageClass";
+    let parameters = class["parameters"].as_object().into_iter().flatten();
+    parameters.filter(move |(_, value)| keeps_null || !value.is_null()).map(|(key, _)| key.as_str())
 }
 
 fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {

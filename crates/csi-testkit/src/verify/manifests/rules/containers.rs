@@ -7,6 +7,7 @@ use crate::verify::Rule;
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::Findings;
 use crate::verify::manifests::flags::Setting;
+use crate::verify::manifests::options;
 use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
 use crate::verify::manifests::workload::{Container, Workload};
 use crate::verify::objects::{entries, text};
@@ -16,17 +17,19 @@ pub(super) static CHECKS: &[Check] = &[
     Check {
         rule: Rule {
             id: "CSI-ID-320",
-            title: "Each upstream controller has the variables that its flags require",
+            title: "Each upstream controller knows its flags, and has the variables that they require",
             severity: BREAKS,
-            source: "the main function of external-provisioner and csi-snapshotter",
+            source: "the main function of each upstream controller",
             reason: "The sidecar exits when it starts.",
-            fix: "Set the variable with a fieldRef: NODE_NAME from spec.nodeName, NAMESPACE from \
-                metadata.namespace, and POD_NAME from metadata.name.",
+            fix: "Remove a flag or feature gate that this version does not know. Set a variable with a \
+                fieldRef: NODE_NAME from spec.nodeName, NAMESPACE from metadata.namespace, and \
+                POD_NAME from metadata.name.",
             test: Manifests,
         },
         run: |all, findings| {
             for workload in &all.workloads {
                 for (container, sidecar) in workload.sidecars() {
+                    report_unknown_options(workload, container, sidecar, findings);
                     for (flag, variable) in required_variables(sidecar) {
                         findings.fail_if(
                             container.variable(variable) == Setting::Absent,
@@ -81,12 +84,7 @@ pub(super) static CHECKS: &[Check] = &[
             for workload in &all.workloads {
                 let listeners = listeners(workload);
                 for (index, one) in listeners.iter().enumerate() {
-                    let rival = listeners[..index].iter().find(|other| {
-                        other.port == one.port
-                            && (other.host == one.host
-                                || other.host.is_empty()
-                                || one.host.is_empty())
-                    });
+                    let rival = listeners[..index].iter().find(|other| other.overlaps(one));
                     match rival {
                         Some(other) => findings.fail(
                             format!("{}/{}", workload.label, one.port),
@@ -109,7 +107,8 @@ pub(super) static CHECKS: &[Check] = &[
             source: "Kubernetes, liveness probes",
             reason: "The probe always fails, so the kubelet restarts the container again and again.",
             fix: "Use the same port in the probe and in --http-endpoint or --health-port. Listen on \
-                localhost only with hostNetwork and with host: localhost in the probe.",
+                localhost only with hostNetwork and with host: localhost in the probe. \
+                /healthz/leader-election needs --leader-election.",
             test: Manifests,
         },
         run: |all, findings| {
@@ -141,7 +140,35 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
+    Check {
+        rule: Rule {
+            id: "CSI-ID-325",
+            title: "Pods in the network of the host listen on different ports",
+            severity: Advice,
+            source: "Kubernetes, hostNetwork",
+            reason: "If both pods are on one node, the second sidecar exits, or its pod stays Pending.",
+            fix: "Give each pod its own port in --http-endpoint or --health-port, and in its probes.",
+            test: Manifests,
+        },
+        run: |all, findings| {
+            let on_host = || all.workloads.iter().filter(|it| it.pod["hostNetwork"] == true);
+            for node_pod in on_host().filter(|it| it.object["kind"] == "DaemonSet") {
+                for other in on_host().filter(|other| runs_next_to(node_pod, other)) {
+                    let taken = listeners(node_pod);
+                    for one in listeners(other) {
+                        findings.fail_if(
+                            taken.iter().any(|rival| rival.overlaps(&one)),
+                            format!("{}/{}", other.label, one.port),
+                            &format!("{} listens on the same port of the host", node_pod.label),
+                        );
+                    }
+                }
+            }
+        },
+    },
 ];
+
+const LOCALHOST: [&str; 4] = ["localhost", "127.0.0.1", "[::1]", "::1"];
 
 /// The HTTP server of a sidecar.
 struct Listener<'a> {
@@ -152,8 +179,43 @@ struct Listener<'a> {
     port: u16,
 }
 
+impl Listener<'_> {
+    fn overlaps(&self, other: &Self) -> bool {
+        self.port == other.port
+            && (self.host == other.host || self.host.is_empty() || other.host.is_empty())
+    }
+}
+
+/// Whether a DaemonSet selects the nodes of a controller pod. Taints are not considered.
+fn runs_next_to(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
+    let mut selector = daemon_set.pod["nodeSelector"].as_object().into_iter().flatten();
+    other.object["kind"] != "DaemonSet"
+        && daemon_set.pod["affinity"]["nodeAffinity"].is_null()
+        && selector
+            .all(|(key, value)| *value == "linux" || other.pod["nodeSelector"][key] == *value)
+}
+
 fn hidden(workload: &Workload<'_>) -> String {
     format!("the manifests do not show all flags of {}", workload.label)
+}
+
+fn report_unknown_options(
+    workload: &Workload<'_>,
+    container: &Container<'_>,
+    sidecar: &Sidecar,
+    findings: &mut Findings,
+) {
+    let (Origin::Upstream(version), &[job]) = (sidecar.origin, &sidecar.jobs[..]) else { return };
+    if sidecar.flags.is_hidden() {
+        return findings.not_tested(hidden(workload));
+    }
+    findings.pass();
+    for (what, name) in options::unknown(job, version, &sidecar.flags) {
+        findings.fail(
+            format!("{}/{name}", workload.case(container)),
+            format!("the {} {} does not know the {what} {name}", job.name(), container.image.tag),
+        );
+    }
 }
 
 /// Returns flags that are set, each with a variable that it needs.
@@ -212,17 +274,10 @@ fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &m
     let listeners = listeners(workload);
     let on_port: Vec<_> = listeners.iter().filter(|listener| listener.port == port).collect();
     if !on_port.is_empty() {
-        let is_local = on_port
-            .iter()
-            .all(|listener| ["localhost", "127.0.0.1", "[::1]"].contains(&listener.host));
-        let seen = format!(
-            "the probe connects to the pod's IP address, but port {port} is open only on localhost"
-        );
-        return findings.fail_if(
-            is_local && text(&request["host"]).is_empty(),
-            workload.case(container),
-            &seen,
-        );
+        return match unanswered(workload, request, port, &on_port) {
+            Some(seen) => findings.fail(workload.case(container), seen),
+            None => findings.pass(),
+        };
     }
     // A driver may serve any port, also one that the manifests do not mention.
     let is_sidecar = container.sidecar.as_ref().is_some_and(|sidecar| {
@@ -241,6 +296,34 @@ fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &m
             workload.case(container),
             format!("the probe uses port {port}, on which no container listens"),
         );
+    }
+}
+
+/// Returns why a probe fails although sidecars listen on its port.
+fn unanswered(
+    workload: &Workload<'_>,
+    request: &Value,
+    port: u16,
+    listeners: &[&Listener<'_>],
+) -> Option<String> {
+    let host = text(&request["host"]);
+    let mut ports = workload.containers.iter().flat_map(|it| entries(&it.spec["ports"]));
+    let is_on_host = workload.pod["hostNetwork"] == true || ports.any(|it| it["hostPort"] == port);
+    let has_no_election = |listener: &&Listener<'_>| {
+        matches!(listener.sidecar.origin, Origin::Upstream(_))
+            && listener.sidecar.elects_leader() == Some(false)
+    };
+    if host.is_empty() && listeners.iter().all(|listener| LOCALHOST.contains(&listener.host)) {
+        Some(format!(
+            "the probe connects to the pod's IP address, but port {port} is open only on localhost"
+        ))
+    } else if LOCALHOST.contains(&host) && !is_on_host {
+        Some("the probe connects to localhost of the node, but the pod has no hostNetwork".into())
+    } else if request["path"] == "/healthz/leader-election" && listeners.iter().all(has_no_election)
+    {
+        Some("the sidecar serves /healthz/leader-election only with --leader-election".into())
+    } else {
+        None
     }
 }
 

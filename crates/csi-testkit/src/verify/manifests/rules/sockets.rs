@@ -200,7 +200,12 @@ fn reaches_driver<'a>(
     let stated: Vec<_> =
         workload.drivers().filter_map(|driver| Some((driver, endpoint(driver)?))).collect();
     // Any other container with access to the volume could listen there by default.
-    let is_complete = with_access.iter().all(|driver| endpoint(driver).is_some());
+    // A driver may also get the file name of a second socket apart from its directory.
+    let has_file_name = |driver: &Container<'_>| {
+        driver.tokens().any(|token| path.file_name().is_some_and(|name| name == token))
+    };
+    let is_complete =
+        with_access.iter().all(|driver| endpoint(driver).is_some() && !has_file_name(driver));
     match stated.first() {
         Some((driver, own)) if is_complete => Err(Problem::Failed(format!(
             "{seen}, but the socket {} of the container {} is {}",
