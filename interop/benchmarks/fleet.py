@@ -33,11 +33,11 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 | | {sizes} | {large:,} nodes (estimate) |
 | --- | --- | --- | --- |
 {rows}
-The figures are means over {rounds} PVCs and over {minutes} idle minutes. The periodic rereading of all objects is not included. The table omits two requests per PVC that
-update the capacity. Every node also receives every PVC change.
+The figures are means over {rounds} PVCs and over {minutes} idle minutes. They exclude periodic resyncs and capacity updates (two requests
+per PVC). Each node watches all PVCs.
 
-The last column is extrapolated. It assumes that clusters above 300 nodes set `--node-deployment-max-delay` to 200 ms times the
-number of nodes. Otherwise, several nodes can compete for one PVC, and each of them sends two requests.
+The estimate assumes a `--node-deployment-max-delay` of 200 ms per node. With the default delay and over 300 nodes,
+nodes compete for PVCs with immediate binding, at two requests per attempt.
 """
 
 

@@ -23,8 +23,8 @@ PAGE = """\
 
 This test makes a disk fail while its ext4 volume is being staged. It compares `csi-node` with `FormatAndMount` from {version}.
 `csi-node` also gets the disk's serial number and a record of whether it is blank. mount-utils leaves such checks to
-each driver. The data stays intact unless the table says otherwise. The test simulates a device that reads as zeros
-with a second, empty device, so formatting it loses no data.
+each driver. The data stays intact unless the table says otherwise. In the third row, the data survives only
+because the zeros come from a second device.
 """
 INTACT = "the data is intact"
 
