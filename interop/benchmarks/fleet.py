@@ -36,8 +36,8 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 The figures are means over {rounds} PVCs and over {minutes} idle minutes. They exclude periodic resyncs and capacity updates (two requests
 per PVC). Each node watches all PVCs.
 
-The estimate assumes a `--node-deployment-max-delay` of 200 ms per node. With the default delay and over 300 nodes,
-nodes compete for PVCs with immediate binding, at two requests per attempt.
+The estimate assumes that you raise `--node-deployment-max-delay` to 200 ms times the number of nodes. Otherwise, above 300 nodes,
+several nodes may try to take the same PVC with immediate binding. Each attempt costs two requests.
 """
 
 
