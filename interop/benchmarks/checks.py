@@ -23,7 +23,7 @@ CERTIFICATES = ROOT / "crates/csi-identity/tests/certificates"
 REST_SECONDS = 20
 CONNECTIONS, PROBES = 5000, 100
 # What the other clients send once they are connected
-CROWDS = {"silent": b"", "idle after one request": b"GET /none HTTP/1.1\r\nhost: node\r\n\r\n"}
+CROWDS = {"connected but send nothing": b"", "idle after one request": b"GET /none HTTP/1.1\r\nhost: node\r\n\r\n"}
 PAGE = """\
 ## Checks and the health port
 
@@ -32,8 +32,8 @@ PAGE = """\
 | | measured | limit |
 | --- | --- | --- |
 {rows}
-Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does. A silent client connects
-but sends nothing. The command fails if a figure exceeds its limit.
+Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does.
+The command fails if a figure exceeds its limit.
 """
 
 

@@ -36,8 +36,9 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 The figures are means over {rounds} PVCs and over {minutes} idle minutes. They exclude periodic resyncs and capacity updates (two requests
 per PVC). Each node watches all PVCs.
 
-The estimate assumes that you raise `--node-deployment-max-delay` to 200 ms times the number of nodes. Otherwise, above 300 nodes,
-several nodes may try to take the same PVC with immediate binding. Each attempt costs two requests.
+The estimate assumes that you raise `--node-deployment-max-delay` to 200 ms times the number of nodes. With immediate binding,
+nodes wait their turn to take a new PVC. Above 300 nodes, the default delay is too short, so several nodes may try at once.
+Each attempt costs two requests.
 """
 
 

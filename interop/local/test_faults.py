@@ -23,8 +23,8 @@ PAGE = """\
 
 This test makes a disk fail while its ext4 volume is being staged. It compares `csi-node` with `FormatAndMount` from {version}.
 `csi-node` also gets the disk's serial number and a record of whether it is blank. mount-utils leaves such checks to
-each driver. The data stays intact unless the table says otherwise. For the third row, the test swaps in
-an empty device, so formatting does not touch the real data.
+each driver. The data stays intact unless the table says otherwise. The device that reads as zeros is
+an empty substitute, so formatting it loses no data in this test.
 """
 INTACT = "the data is intact"
 

@@ -60,7 +60,7 @@ def kubelet_program():
 @pytest.fixture(scope="module")
 def record(page):
     text = KUBELET.format(pinned("k8s.io/kubernetes/pkg/kubelet/pluginmanager/reconciler", "kubelet"))
-    return lambda cause, cells: page.add(text, ["event", "the driver is"], [cause, *cells])
+    return lambda cause, cells: page.add(text, ["event", "the driver's state afterwards"], [cause, *cells])
 
 
 @pytest.fixture
