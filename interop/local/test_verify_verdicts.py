@@ -63,6 +63,13 @@ def test_a_deleted_id_is_not_mounted_if_somebody_else_can_get_it(ours, programs,
     assert (code, "a missing volume is attached" in (folder / "log").read_text()) == (0, is_mounted)
 
 
+def test_a_loop_device_may_take_a_moment_to_detach(ours, programs, folder):
+    assert verify(ours, faulty(programs, folder, "detaches-late"), "--only=CSI-ID-202:raw-block", *QUICK)[::2] == (
+        0,
+        {},
+    )
+
+
 def test_a_detach_from_a_rejected_node_proves_nothing(ours, programs, folder):
     flags = [faulty(programs, folder, "knows-its-nodes"), "--only=CSI-ID-217", *QUICK]
     code, report, _ = verify(ours, *flags)

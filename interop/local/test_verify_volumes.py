@@ -135,7 +135,8 @@ def test_fault_is_found_by_its_rule_alone(ours, programs, folder, fault):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", [*FAULTS, *MORE_FAULTS])
+# Without any lock, the first driver has several bugs.
+@pytest.mark.parametrize("fault", sorted({*FAULTS, *MORE_FAULTS} - {"no-lock-to-create"}))
 def test_one_bug_gives_one_finding_in_a_full_run(ours, programs, folder, fault):
     _, _, failed = verify(ours, faulty(programs, folder, fault), *QUICK)
     expected = [MORE_FAULTS.get(fault) or FAULTS[fault][0]]
@@ -169,7 +170,7 @@ def test_a_pretended_capability_is_not_proved(ours, programs, folder, pretender)
 
 
 @pytest.mark.needs("mkfs.xfs -V")
-@pytest.mark.parametrize("fs_type", ["ext4", "xfs"])
+@pytest.mark.parametrize("fs_type", [pytest.param("ext4", marks=pytest.mark.slow), "xfs"])
 def test_loop_driver_has_no_finding(ours, programs, folder, fs_type):
     for _ in ROUNDS:
         flags = [storage_class(folder, "loop.csi.internal", fs_type), "--strict"]

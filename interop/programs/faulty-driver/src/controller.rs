@@ -264,7 +264,7 @@ impl Driver {
             LosesTimes => "cp -aT --no-preserve=timestamps $1/data $2/data",
             // As slow as real storage, so that a check can look at it meanwhile
             OkWhileCopying | DoneBeforeCopy => {
-                "mkdir $2/data; touch $2/done; sleep 0.5; cp -aT $1/data $2/data"
+                "[ -f $1/data ] || mkdir $2/data; touch $2/done; sleep 0.5; cp -aT $1/data $2/data"
             }
             LeaksCopies => {
                 "[ ! -e $2/begun ] || mkdir $2-$$; touch $2/begun; sleep 0.3; cp -aT $1/data $2/data"

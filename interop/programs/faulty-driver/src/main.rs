@@ -82,6 +82,8 @@ enum Fault {
     DeletesOnSecondCall,
     /// Like `DetachesFromAnyNode`, but it returns NOT_FOUND except for node-1 and node-2.
     KnowsItsNodes,
+    /// No bug: another process has its loop devices open for a moment, as udev does.
+    DetachesLate,
     /// No bug: its IDs are small numbers, as for LUNs.
     ShortIds,
     /// CreateVolume returns a minute after it has created the volume.

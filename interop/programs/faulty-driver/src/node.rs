@@ -68,6 +68,12 @@ impl Node for Driver {
         if is_mounted(&path)? {
             self.sh("umount $1", &[&path])?;
         }
+        if self.has(DetachesLate) {
+            self.sh(
+                &format!("for it in {DEVICE}; do exec 3<$it; sleep 0.5 >&- 2>&- & done"),
+                &[&id],
+            )?;
+        }
         self.sh(
             &format!("for it in {DEVICE}; do losetup --detach $it; done; rm -f $1/staged"),
             &[&id],

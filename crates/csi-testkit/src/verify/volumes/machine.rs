@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use csi_identity::Mounts;
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_chang
 use rustix::thread::UnshareFlags;
 
 const TABLE: &str = "/proc/thread-self/mountinfo";
+const DETACH_WITHIN: Duration = Duration::from_secs(3);
 const CAP_SYS_RESOURCE: u32 = 24;
 
 pub(super) struct Machine {
@@ -127,11 +129,20 @@ impl Machine {
         }
     }
 
+    /// The kernel delays a detach while another process, such as udev, has the device open.
+    pub(super) fn wait_for_detach(&self) {
+        let start = Instant::now();
+        while self.ours.lock().iter().any(Loop::is_still_attached)
+            && start.elapsed() < DETACH_WITHIN
+        {
+            sleep(Duration::from_millis(10));
+        }
+    }
+
     /// Detaches the loop devices of our volumes, and returns the names of those that were attached.
     pub(super) fn detach_devices(&self) -> Vec<String> {
         let mut ours = std::mem::take(&mut *self.ours.lock());
-        let now = |it: &Loop| Loop::at(&Path::new("/sys/block").join(&it.name));
-        ours.retain(|it| now(it).iter().any(Loop::is_attached_as(it)));
+        ours.retain(Loop::is_still_attached);
         let names = ours.into_iter().map(|device| format!("/dev/{}", device.name));
         let detach = |name: &String| {
             let _ = Command::new("losetup").args(["--detach", name]).stderr(Stdio::null()).status();
@@ -179,6 +190,10 @@ impl Loop {
     pub(super) fn has_file(&self, file: &Path) -> bool {
         let ends_with = |a: &Path, b: &Path| a.ends_with(b.strip_prefix("/").unwrap_or(b));
         ends_with(&self.file, file) || ends_with(file, &self.file)
+    }
+
+    fn is_still_attached(&self) -> bool {
+        Self::at(&Path::new("/sys/block").join(&self.name)).iter().any(Self::is_attached_as(self))
     }
 
     fn is_attached_as(earlier: &Self) -> impl Fn(&Self) -> bool {

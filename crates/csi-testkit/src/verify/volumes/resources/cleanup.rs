@@ -26,6 +26,7 @@ impl Testbed {
             }
             resources.retain(|resource| !resource.object.state.lock().is_foreign);
             let mut deleted: Vec<_> = resources.iter().map(Resource::remove).collect();
+            self.machine.wait_for_detach();
             let devices = self.machine.detach_devices();
             // A device may have been in the way, or a clone that the driver deletes last.
             for (resource, deleted) in resources.iter().zip(&mut deleted) {
