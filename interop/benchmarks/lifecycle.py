@@ -26,7 +26,7 @@ Each cell shows the upstream value, then our value. Each value is the mean of tw
 {rows}
 Time is measured from the first driver call until the API server has the last result. Requests and CPU seconds include startup. The delete row
 is the total for the provisioner and the attacher. Both sides have {workers} workers and unlimited API requests. Under load, both drop some
-Kubernetes events. They share {cores} cores with only the API server, etcd and a driver that responds immediately.
+Kubernetes events. The controllers share {cores} cores with only the API server, etcd and a driver that responds immediately.
 """
 
 

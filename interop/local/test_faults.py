@@ -23,8 +23,8 @@ PAGE = """\
 
 This test makes a disk fail while its ext4 volume is being staged. It compares `csi-node` with `FormatAndMount` from {version}.
 `csi-node` also gets the disk's serial number and a record of whether it is blank. mount-utils leaves such checks to
-each driver. The data stays intact unless the table says otherwise. The device that reads as zeros is
-an empty substitute, so formatting it loses no data in this test.
+each driver. The data stays intact unless the table says otherwise. To simulate a disk that reads as zeros, the test
+swaps in an empty device. Formatting that device leaves the real disk intact.
 """
 INTACT = "the data is intact"
 
