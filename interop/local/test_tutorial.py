@@ -100,5 +100,6 @@ def test_example_for_shared_storage(ours, folder):
     share = folder / "share"
     share.mkdir()
     command = f"{cargo('csi-volumes', 'examples/shared')} --node-id=node-1 --share={share}"
-    subprocess.run([ours, "verify", "--volumes", "--read-write-many", f"--command={command}"], check=True)
+    flags = ["--volumes", "--read-write-many", f"--list-command=ls {share}", f"--command={command}"]
+    subprocess.run([ours, "verify", *flags], check=True)
     assert not list(share.iterdir())

@@ -72,8 +72,11 @@ fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
         Ok(()) => case.fails_run(),
         Err(_) => case.finding().is_some(),
     });
-    let failed: BTreeSet<_> =
-        failed.map(|case| case.duplicate_of.unwrap_or(case.rule.id)).collect();
+    let failed = failed.map(|case| match case.duplicate_of.unwrap_or(case.rule.id) {
+        id if case.duplicate_of.is_some() || case.fails_run() => id.to_owned(),
+        id => format!("{id} (only ADVICE)"),
+    });
+    let failed: BTreeSet<_> = failed.collect();
     let result = match effect {
         _ if !failed.is_empty() => Err(Problem::Failed(Vec::from_iter(failed).join(", "))),
         effect => effect.map_err(Problem::NotTested),

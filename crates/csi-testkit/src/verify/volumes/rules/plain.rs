@@ -238,7 +238,7 @@ fn is_shared(testbed: &Testbed, _: Case) -> Step {
         volume.expect_data(3, &data, "after two pods have written to the volume")?;
     }
     let has_mode = !testbed.driver.options.read_write_many;
-    let reason = "--read-write-many asks for another access mode";
+    let reason = "with --read-write-many, two pods wrote to a ReadWriteMany volume instead";
     testbed.prove_if(has_mode, NodeCapability::SingleNodeMultiWriter, reason);
     testbed.prove_if(has_mode, ControllerCapability::SingleNodeMultiWriter, reason);
     Ok(())
