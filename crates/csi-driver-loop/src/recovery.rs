@@ -3,6 +3,8 @@
 //! They run on the operator's machine, with the operator's credentials. Each collects facts, computes a
 //! plan in a pure function, and applies the plan after confirmation.
 //!
+//! The binary from the driver's image needs Linux, glibc 2.36 or later, and the node's CPU architecture.
+//!
 //! | file | what it does |
 //! |---|---|
 //! | `facts.rs`, `collect.rs` | the API objects and the images of all nodes, and how they are read |
@@ -50,7 +52,7 @@ pub(crate) enum Recovery {
     ///
     /// Each image records the PVC or VolumeSnapshot that it was created for. The command creates that
     /// object, its PV or VolumeSnapshotContent, and its namespace. If the PVC already exists and is
-    /// pending, the command binds the PVC to the image.
+    /// pending, the command binds the PVC to the image and keeps the PVC's settings.
     ///
     /// If you later bound the volume to another PVC, the image still records its first PVC. Use
     /// --assign for such an image.
@@ -74,6 +76,9 @@ pub(crate) enum Recovery {
     /// The node of a PV is immutable, so the command deletes and recreates each PV. Meanwhile, a
     /// ConfigMap in the driver's namespace holds the PV. If the old node still runs, it stops waiting
     /// for the disk.
+    ///
+    /// The command skips an image that exists in two places. If a PV's PVC was deleted, the new PV
+    /// gets the reclaim policy Retain.
     #[command(after_help = AFTER_HELP)]
     MoveVolumes {
         /// Move the volumes that were on this node
@@ -87,6 +92,9 @@ pub(crate) enum Recovery {
     /// The command also deletes the pods that use these PVCs. It searches all pools of all installations
     /// of the driver, and keeps an object if its image exists, even if the image is damaged. It also
     /// keeps a newer PVC or VolumeSnapshot with the same name.
+    ///
+    /// If an image may be on a missing disk, the command keeps its objects unless you pass that disk
+    /// to --disk.
     ///
     /// The command cannot see a disk that no pool has ever had. If you reinstalled a node, mount its
     /// disks first.

@@ -1,4 +1,6 @@
 //! Brings the state of the pools to the log, Probe, the health of the storage, and the metrics.
+//!
+//! The driver stays ready as long as it can read at least one pool.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

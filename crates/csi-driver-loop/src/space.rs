@@ -2,6 +2,9 @@
 //!
 //! All pools on a file system share one ledger. Each operation reserves space before it allocates,
 //! and keeps the reservation until the kernel or the pool's index accounts for that space.
+//!
+//! The ledger is in memory, so separate installations do not see each other's reservations. A pool
+//! that has been down since the driver started reserves nothing, so other pools can use up its space.
 
 pub(crate) mod needs;
 

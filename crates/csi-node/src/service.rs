@@ -109,6 +109,9 @@ use crate::volume::NodeVolume;
 /// - A killed driver terminates only the tools that it has started itself. Their children, such as
 ///   the helper `mount.nfs`, terminate with the driver's container or systemd unit. A tool that is
 ///   in a system call finishes that call first.
+/// - The service refuses inline volumes, but supports generic ephemeral volumes.
+/// - Other processes on the node can read the arguments of `mount`, including passwords. A password
+///   that contains `"` or `,` does not work as a mount option.
 /// - Unstaging does not notice a process that only has the device of a raw block volume open.
 /// - A read-only raw block volume relies on the container runtime, because the kernel ignores `ro`
 ///   for device files.

@@ -47,6 +47,15 @@ use crate::{
 /// Pass the service to [`Plugin::with`], which declares its capabilities and runs each call on a
 /// separate thread.
 ///
+/// # Sizes and existing volumes
+///
+/// - A clone or restore is never smaller than its source, and volumes never shrink.
+/// - If a volume with the requested name exists, CreateVolume compares its size, origin, topology
+///   and volume capabilities with the request, and returns ALREADY_EXISTS if they differ. It does
+///   not compare parameters.
+/// - If the driver supports only offline expansion, the service returns FAILED_PRECONDITION instead
+///   of expanding an attached volume.
+///
 /// # Locks and retries
 ///
 /// - Only one call at a time changes a volume or snapshot. A second call gets ABORTED.

@@ -44,6 +44,9 @@ pub(crate) fn decide(evidence: &Evidence) -> Verdict {
 }
 
 /// Whether the note of an earlier disk in the same directory is obsolete, now that `new` is there.
+///
+/// A directory on the kubelet's disk that was emptied or renamed while no driver ran makes its note
+/// obsolete, so its volumes are treated as deleted.
 pub(crate) fn is_superseded((disk, old): &Noted, new: &Note, is_kubelets_disk: bool) -> bool {
     let is_same_place = (&old.place, old.file_system) == (&new.place, new.file_system);
     // Another disk can get the same file system ID, but the kubelet's disk has the notes too.

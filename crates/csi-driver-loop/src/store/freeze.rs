@@ -11,6 +11,9 @@
 //!
 //! If our freeze ends without our knowledge, because somebody thaws the volume or the driver is killed
 //! at that moment, we also thaw a freeze that somebody else has started since.
+//!
+//! A killed driver leaves the volume frozen until the driver runs again. A normal shutdown has the same
+//! effect if the copy takes over 25 seconds.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};

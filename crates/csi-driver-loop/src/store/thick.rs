@@ -2,7 +2,7 @@
 //!
 //! A loop device makes a hole for a discard, and also to write zeros, as for the inode tables of an
 //! ext4 that has grown. Without discards it does neither. That cannot be set if /sys is read-only, and
-//! kernels before 5.19 ignore it, so holes are also filled again.
+//! kernels before 5.19 ignore it, so the pool's thread also fills holes again, every two seconds.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
