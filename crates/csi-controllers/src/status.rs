@@ -85,6 +85,11 @@
 //! Each list is read in pages, and only objects that wait are kept. Besides the drivers' pods, [`read`]
 //! reads the pods that do not run. It reads a running pod only if the pod fails to mount, or may use a
 //! volume that waits. It always reads the warnings of pods, and other events only if something waits.
+//!
+//! # Limits
+//!
+//! A VolumeSnapshot whose deletion waits for the snapshot-controller is not shown. A failing
+//! NodeUnstageVolume is shown only when a pod on another node needs the volume.
 
 mod claims;
 mod events;

@@ -3,6 +3,9 @@
 //! Each wait has a limit. A broken watch resumes at its last version, and a resync reads all objects
 //! again from time to time, so that lost work is found. kube's `watcher` has no resync, and stops for
 //! good at an object that it cannot parse.
+//!
+//! During a resync, a controller receives no new changes for that resource. A low `--kube-api-qps`
+//! therefore delays new work in a large cluster.
 
 mod changes;
 mod session;

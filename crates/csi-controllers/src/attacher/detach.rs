@@ -1,4 +1,7 @@
 //! Detaches a disk from each machine to which it may be attached.
+//!
+//! A disk stays attached to an earlier machine if another VolumeAttachment needs it there. An
+//! attachment can leak if the driver finishes a slow ControllerPublishVolume after the detach call.
 
 use std::time::Duration;
 

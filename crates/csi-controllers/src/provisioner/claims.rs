@@ -1,4 +1,8 @@
 //! Finds the claims that need a volume, and collects what it is made from.
+//!
+//! A PVC's selected node can change, or its StorageClass can be replaced, after CreateVolume has
+//! timed out. The retry then uses the new node or StorageClass. If the driver returns
+//! ALREADY_EXISTS, the earlier call is repeated, and the PVC gets the volume from that call.
 
 mod creation;
 mod home;

@@ -3,6 +3,10 @@
 //!
 //! This is the only work without the Lease. It does not protect the source of a clone or restore. If
 //! the PVC cannot be read for 30 s, it may have held data meanwhile, so the volume is not deleted.
+//!
+//! If the PVC is deleted, the former leader repeats CreateVolume and records the volume in a PV.
+//! The new leader sees that this PV has no PVC, and deletes the volume. A clone or restore can
+//! still leak if its source is deleted too.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

@@ -1,4 +1,7 @@
 //! Decides when a controller is stuck, and shows that in the health check and the metrics.
+//!
+//! A controller is stuck if its watch, its connection check or its Lease requests have failed for
+//! [`STUCK_AFTER`]. A missing RBAC permission is such a failure, but a missing CRD is not.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

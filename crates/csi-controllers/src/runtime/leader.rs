@@ -3,6 +3,9 @@
 //! The Leases have the names of the sidecars of Kubernetes, and the same rules: a replica that sees
 //! no change of a Lease for its whole duration takes it. So a sidecar and this program never work at
 //! the same time. No crate does this for us, because these Leases must not trust clocks.
+//!
+//! When the process stops, it releases its Leases only if its calls finish within 10 s. Otherwise
+//! the other replicas wait for the Leases to expire.
 
 mod election;
 

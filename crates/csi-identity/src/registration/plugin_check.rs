@@ -1,5 +1,9 @@
 //! Asks a driver what its callers will ask. Only what every cluster refuses prevents the
 //! registration. The rest is a warning, and the kubelet decides.
+//!
+//! For example, a topology key in a domain that Kubernetes reserves causes only a warning. An
+//! invalid driver is never offered, because kubelets before 1.36 do not retry a failed
+//! registration.
 
 use std::convert::Infallible;
 use std::fs;

@@ -13,6 +13,22 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Rare cases
+//!
+//! - If a case fails with an injected timeout or crash, it is repeated without that interruption.
+//!   If it fails again, the interruption was not the cause, and the result is "not tested". Data
+//!   loss is a failure in both runs.
+//! - To confirm a deletion, rule 209 tries to mount the deleted volume, and rule 225 tries to
+//!   restore the deleted snapshot. Both rules skip this step if the ID is short, like a LUN number,
+//!   because the storage may have reused that ID.
+//! - The first retry of a failed call comes after one second, and the backoff then doubles. The
+//!   first retry of an interrupted snapshot, restore or clone is immediate.
+//! - ABORTED and DEADLINE_EXCEEDED are retried for [`Options::timeout`], because the driver may
+//!   still be working. Other errors are retried for [`Options::retry_for`].
+//! - A simulated reboot also detaches the volumes' loop devices, unless the driver has
+//!   ControllerPublishVolume.
+//! - The driver's `HOME` has no link to the user's `.cache`.
 
 mod capability;
 mod case;

@@ -1,4 +1,8 @@
 //! Finds the node that has the source of a copy, for drivers whose volumes stay on one node.
+//!
+//! With leader election, a PVC moves to that node only if the driver's topology contains the node's
+//! name, as in `topology.disk.acme.io/node=node-1`. CreateVolume must also have returned NOT_FOUND
+//! or INVALID_ARGUMENT. After RESOURCE_EXHAUSTED, the scheduler chooses a node again.
 
 use std::time::Duration;
 
