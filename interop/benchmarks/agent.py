@@ -177,7 +177,7 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
         [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
         [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
         ["time from startup until the registration socket is ready", *medians(early)],
-        ["the same, measured from the driver's startup if the driver starts last", *medians(late)],
+        ["time from a late driver's startup until the registration socket is ready", *medians(late)],
         ["`/healthz` requests per second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
         ["`/healthz` requests per second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
         ["time until `/healthz` reports a killed driver", *(f"{it.death_ms:,.0f} ms" for it in lives)],

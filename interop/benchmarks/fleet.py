@@ -37,7 +37,8 @@ The figures are means over {rounds} PVCs and over {minutes} idle minutes. They e
 per PVC). Each node watches all PVCs.
 
 The estimate assumes that you raise `--node-deployment-max-delay` to 200 ms times the number of nodes. With immediate binding,
-nodes wait their turn to take a new PVC. Above 300 nodes, the default delay is too short, so several nodes may try at once.
+the nodes take turns to try to claim a new PVC, and this flag limits how long a node waits. Above 300 nodes, the default limit
+is too short, so several nodes may try to claim the same PVC at once.
 Each attempt costs two requests.
 """
 
