@@ -252,7 +252,6 @@ fn mounts(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
 }
 
 fn restarts(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
-    testbed.uses_lifecycle();
     let driver = &testbed.driver;
     let (volume, data) = testbed.filled(case.is_block())?;
     let restart = || {
@@ -280,7 +279,6 @@ fn restarts(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
 }
 
 fn reboots(testbed: &Testbed, case: Case, is_disturbed: bool) -> Step {
-    testbed.uses_lifecycle();
     let driver = &testbed.driver;
     let (volume, data) = testbed.filled(case.is_block())?;
     let reboot = || {
