@@ -213,7 +213,7 @@ impl From<h2::Error> for Failure {
     fn from(error: h2::Error) -> Self {
         match error.reason() {
             Some(reason) if error.is_reset() => {
-                Self::Lost(format!("the plugin reset the call with {reason:?}"))
+                Self::Lost(format!("the driver reset the call with {reason:?}"))
             }
             _ => Self::Lost(format!("connection lost: {error}")),
         }
