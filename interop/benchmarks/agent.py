@@ -48,7 +48,7 @@ connect to the driver for each request, retry once per second, and time out afte
 The `csi-identity` binary is {size:.1f} MB. GetPluginInfo takes {latencies[1]:.1f} µs on `csi-identity serve`, and {latencies[0]:.1f} µs on a
 plain tonic server with Cargo's default release settings.
 
-The figures are medians of {rounds} alternating rounds ({starts} for registration) on {machine}. Before the run, the load
+The figures are medians of {rounds} rounds ({starts} for the registration socket), in which the two sides take turns, on {machine}. Before the run, the load
 average was {load:.1f}. The command needs Rust's musl target, `musl-gcc`, Go and Python.
 """
 
@@ -177,7 +177,7 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
         [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
         [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
         ["time from startup until the registration socket is ready", *medians(early)],
-        ["time from a late driver's startup until the registration socket is ready", *medians(late)],
+        ["the same, if the driver starts last (timed from the driver's startup)", *medians(late)],
         ["`/healthz` requests per second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
         ["`/healthz` requests per second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
         ["time until `/healthz` reports a killed driver", *(f"{it.death_ms:,.0f} ms" for it in lives)],

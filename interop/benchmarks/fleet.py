@@ -33,11 +33,11 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 | | {sizes} | {large:,} nodes (estimate) |
 | --- | --- | --- | --- |
 {rows}
-The figures are means over {rounds} PVCs and over {minutes} idle minutes. They exclude periodic resyncs and capacity updates (two requests
-per PVC). Each node watches all PVCs.
+The figures are means over {rounds} PVCs and over {minutes} idle minutes. They exclude periodic resyncs. They also exclude
+capacity updates, which add two requests per PVC. Each node watches all PVCs.
 
 The estimate assumes that you raise `--node-deployment-max-delay` to 200 ms times the number of nodes. With immediate binding,
-the nodes take turns to try to claim a new PVC, and this flag limits how long a node waits. Above 300 nodes, the default limit
+each node waits for its turn before it tries to claim a new PVC. The flag limits that wait. Above 300 nodes, the default limit
 is too short, so several nodes may try to claim the same PVC at once.
 Each attempt costs two requests.
 """

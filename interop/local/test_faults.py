@@ -22,9 +22,9 @@ PAGE = """\
 ## Disks that fail
 
 This test makes a disk fail while its ext4 volume is being staged. It compares `csi-node` with `FormatAndMount` from {version}.
-`csi-node` also gets the disk's serial number and a record of whether it is blank. mount-utils leaves such checks to
-each driver. The data stays intact unless the table says otherwise. To simulate a disk that reads as zeros, the test
-swaps in an empty device. Formatting that device leaves the real disk intact.
+The driver tells `csi-node` which serial number to expect, and whether the disk should be blank. mount-utils takes neither input, so
+each driver must check them itself. The data stays intact unless the table says otherwise. To simulate a disk that reads as zeros, the test
+swaps in an empty device. So in that row, mount-utils formats only the empty device, and no data is lost.
 """
 INTACT = "the data is intact"
 

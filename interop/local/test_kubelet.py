@@ -91,9 +91,9 @@ def test_registers_after_refusal(node, ours, record):
     node.start(ours)
     node.refuse.touch()
     node.registration.unlink()
-    record("the kubelet reports a registration error", node.expect("refused", "refused"))
+    record("the kubelet starts to refuse the registration", node.expect("refused", "refused"))
     node.refuse.unlink()
-    record("that error ends", node.expect("registered", "registered"))
+    record("the kubelet stops refusing the registration", node.expect("registered", "registered"))
 
 
 def test_deregisters_when_agent_stops(node, ours, record):
