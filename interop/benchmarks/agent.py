@@ -5,6 +5,8 @@ registration socket is polled every millisecond. The time to report a killed dri
 restarts a container also depends on the period and threshold of its probe.
 
 Nothing else should keep the machine busy. Exit code: 0 measured, 2 a program is missing or cannot be built.
+
+The command needs Rust's musl target, `musl-gcc`, Go and Python.
 """
 
 import argparse
@@ -35,21 +37,21 @@ LOAD_SECONDS = 2
 PAGE = """\
 ## Registration and health
 
-`interop/bench` compares the static `csi-identity agent` with **stand-ins** for node-driver-registrar and livenessprobe, not
-with the upstream binaries. The stand-ins are two Go processes that make the same calls with the same library,
-csi-lib-utils.
+`interop/bench` compares the statically linked `csi-identity agent` with two **stand-ins**: Go programs that we wrote to imitate
+node-driver-registrar and livenessprobe. The stand-ins make the same calls as those sidecars, and also use csi-lib-utils.
+The real sidecars were not measured.
 
 | | stand-ins | csi-identity |
 | --- | --- | --- |
 {agent}
-Idle memory is measured after {rest} s with one `/healthz` request per second. The stand-ins
-connect to the driver for each request, retry once per second, and time out after 3 s. The agent keeps its connection open.
+Idle memory is measured after {rest} s with one `/healthz` request per second. For each request, the stand-ins
+open a new connection to the driver. If the driver is down, they retry every second for 3 s. The agent keeps one connection open.
 
 The `csi-identity` binary is {size:.1f} MB. GetPluginInfo takes {latencies[1]:.1f} µs on `csi-identity serve`, and {latencies[0]:.1f} µs on a
 plain tonic server with Cargo's default release settings.
 
-The figures are medians of {rounds} rounds ({starts} for the registration socket), in which the two sides take turns, on {machine}. Before the run, the load
-average was {load:.1f}. The command needs Rust's musl target, `musl-gcc`, Go and Python.
+The two sides take turns. The startup times are medians of {starts} rounds, and the other figures are medians of {rounds} rounds.
+The machine ({machine}) had a load average of {load:.1f} before the run.
 """
 
 # Starts the sidecars or the agent, given the plugin's socket, the folder of the registry and the address for /healthz
@@ -177,7 +179,7 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
         [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
         [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
         ["time from startup until the registration socket is ready", *medians(early)],
-        ["the same, if the driver starts last (timed from the driver's startup)", *medians(late)],
+        ["time from the driver's startup until that socket is ready, if the agent or stand-ins already run", *medians(late)],
         ["`/healthz` requests per second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
         ["`/healthz` requests per second, 16 connections", *(f"{it.rate_of_16:,.0f}" for it in lives)],
         ["time until `/healthz` reports a killed driver", *(f"{it.death_ms:,.0f} ms" for it in lives)],

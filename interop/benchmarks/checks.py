@@ -27,7 +27,8 @@ CROWDS = {"connected but send nothing": b"", "idle after one request": b"GET /no
 PAGE = """\
 ## Checks and the health port
 
-`interop/bench --checks` measures only the statically linked agent. The agent runs one check, which tests two addresses every 100 ms.
+`interop/bench --checks` measures the statically linked agent, with no comparison. The agent runs one readiness check, which
+connects to two addresses every 100 ms.
 
 | | measured | limit |
 | --- | --- | --- |

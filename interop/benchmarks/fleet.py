@@ -33,13 +33,13 @@ csi-driver-loop and an agent with controllers and `--publish-identity`.
 | | {sizes} | {large:,} nodes (estimate) |
 | --- | --- | --- | --- |
 {rows}
-The figures are means over {rounds} PVCs and over {minutes} idle minutes. They exclude periodic resyncs. They also exclude
-capacity updates, which add two requests per PVC. Each node watches all PVCs.
+The figures are means over {rounds} PVCs and over {minutes} idle minutes. They do not count periodic resyncs. Updates of
+CSIStorageCapacity objects are not counted either, and add two requests per PVC.
 
-The estimate assumes that you raise `--node-deployment-max-delay` to 200 ms times the number of nodes. With immediate binding,
-each node waits for its turn before it tries to claim a new PVC. The flag limits that wait. Above 300 nodes, the default limit
-is too short, so several nodes may try to claim the same PVC at once.
-Each attempt costs two requests.
+Every node watches all PVCs. With immediate binding, any node may provision a new PVC, so the nodes take turns.
+`--node-deployment-max-delay` limits how long a node waits for its turn. The default is enough for 300 nodes. In a larger cluster,
+several nodes may try at once, and each attempt costs two requests. The estimate assumes that you prevent this by raising the flag
+to 200 ms times the number of nodes.
 """
 
 

@@ -1,4 +1,7 @@
-"""10,000 volumes from their creation to their deletion, with our controllers and with the upstream sidecars."""
+"""10,000 volumes from their creation to their deletion, with our controllers and with the upstream sidecars.
+
+Under load, both sides drop some Kubernetes events. No other part of Kubernetes than the API server and etcd runs.
+"""
 
 import os
 
@@ -24,9 +27,11 @@ Each cell shows the upstream value, then our value. Each value is the mean of tw
 | step | seconds | API requests | CPU seconds | peak memory (`VmHWM`), MB |
 | --- | --- | --- | --- | --- |
 {rows}
-Time is measured from the first driver call until the API server has the last result. Requests and CPU seconds include startup. The delete row
-is the total for the provisioner and the attacher. Both sides have {workers} workers and unlimited API requests. Under load, both drop some
-Kubernetes events. The controllers share {cores} cores with only the API server, etcd and a driver that responds immediately.
+Each step is timed from the first call to the driver until the last Kubernetes object is updated. API requests and CPU seconds
+also include the controllers' startup. Deletion needs both the provisioner and the attacher, so that row shows their sum.
+
+Both sides have {workers} workers and no API rate limit. They run on {cores} cores, together with the API server, etcd and a driver
+that responds immediately.
 """
 
 

@@ -2,6 +2,8 @@
 
 With either, a pod can start up to 10 s after its volume is attached, because the kubelet must first report that it uses
 the volume. For the memory figures, both run at once with separate Leases, and see the same volumes.
+
+The times include the scheduler, the controller manager and the kubelet.
 """
 
 import itertools
@@ -35,7 +37,7 @@ PAGE = """\
 | | upstream sidecars | csi-identity |
 | --- | --- | --- |
 {rows}
-Times are medians from {rounds} alternating runs, and include the scheduler, controller manager and kubelet. Both sides use
+The two sides take turns, and each time is the median over {rounds} runs. The times include the work of Kubernetes itself. Both sides use
 their defaults, except that `--strict-topology` is on and API requests have no rate limit. Memory is measured {pause} s after startup, with
 volumes that are bound but not attached.
 """

@@ -1,4 +1,8 @@
-"""The invariants that hold at all times."""
+"""The invariants that hold at all times.
+
+Only the Lease holder may change the storage, but a replica that lost the Lease may retry CreateVolume for a
+deleted PVC.
+"""
 
 import math
 import time

@@ -1,4 +1,16 @@
-"""gRPC clients in other languages, each with every way in which its users dial a Unix socket."""
+"""gRPC clients in other languages, each with every way in which its users dial a Unix socket.
+
+The tests call a client as `client WAY SOCKET METHOD CALLS`. WAY selects how the client connects to the Unix socket.
+The client makes CALLS calls on one connection, and stops at the first error. Each call sends an empty request with a
+5-second deadline. Each request also has one metadata header, with a new name and value every time.
+
+The client prints one line with four tab-separated fields:
+
+1. the version of its gRPC library;
+2. the number of responses;
+3. the numeric gRPC code;
+4. the last response in hexadecimal, or the error message.
+"""
 
 import hashlib
 import os
@@ -11,7 +23,7 @@ from harness.processes import BUILT, PROGRAMS, Failure
 
 @dataclass
 class Client:
-    """A program that does what README.md says."""
+    """A program that does what this module's docstring says."""
 
     name: str
     folder: Path

@@ -11,8 +11,8 @@ DIALLING = """\
 ## gRPC clients
 
 Many clients send the socket's path in the HTTP/2 header `:authority`. The kubelet does so when it registers a driver. A plain
-server built with tonic, the Rust gRPC library, rejects such requests. **csi-identity accepts every value below.** Each value is tested with 1,000 calls to the CSI socket, and again with
-the registration socket.
+server built with tonic, the Rust gRPC library, rejects such requests. **csi-identity accepts every value below.** Each client makes 1,000 calls to the CSI socket and
+1,000 calls to the registration socket.
 """
 HEADER = ["client", "`:authority`", "plain tonic"]
 WAYS = [

@@ -22,9 +22,9 @@ PAGE = """\
 ## Disks that fail
 
 This test makes a disk fail while its ext4 volume is being staged. It compares `csi-node` with `FormatAndMount` from {version}.
-The driver tells `csi-node` which serial number to expect, and whether the disk should be blank. mount-utils takes neither input, so
-each driver must check them itself. The data stays intact unless the table says otherwise. To simulate a disk that reads as zeros, the test
-swaps in an empty device. So in that row, mount-utils formats only the empty device, and no data is lost.
+
+The two libraries get different information. The driver tells `csi-node` the disk's serial number, and whether the disk should be blank.
+mount-utils has no such parameters, and leaves these checks to the driver. The test lost data only where the table says so.
 """
 INTACT = "the data is intact"
 

@@ -22,8 +22,12 @@ TEXT = """\
 This test generates in-tree objects for AWS EBS, GCE PD and Azure Disk. It translates them to CSI with our controllers and with
 {version}. Both return the same result for {same:,} inputs, and both reject {both:,} inputs.
 
-Only our controllers reject the remaining {ours:,} inputs. These have an empty volume ID or disk name, a partition number
-beyond 32 bits, invalid characters in an `aws://` ID, or both `zone` and `zones`.
+Only our controllers reject the remaining {ours:,} inputs. Each has one of these problems:
+
+- The volume ID or disk name is empty.
+- The partition number does not fit in 32 bits.
+- An `aws://` volume ID has invalid characters.
+- A StorageClass sets both `zone` and `zones`.
 """
 SAME, BOTH_REFUSE, WE_REFUSE = OUTCOMES = ["same result", "both refuse", "only we refuse"]
 

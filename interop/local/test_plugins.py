@@ -12,8 +12,8 @@ from harness.processes import accepts, go, pinned, running, wait_for
 TEXT = """\
 ## Other drivers
 
-`csi-identity info` and `csi-identity explain` work with these drivers, which use other libraries. Rule CSI-ID-057 requires a driver to implement
-ValidateVolumeCapabilities.
+`csi-identity info` and `csi-identity explain` work with these drivers, which are not built with csi-identity. The table shows the result of
+our conformance test, `verify`. Its rule CSI-ID-057 requires a driver to implement ValidateVolumeCapabilities.
 """
 
 

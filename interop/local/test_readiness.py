@@ -12,7 +12,7 @@ from local import clients
 SIDECARS = """\
 ## Sidecars
 
-The upstream sidecars wait for the driver with `ProbeForever` from {}.
+An upstream sidecar calls Probe until the driver is ready. This test runs the sidecars' code for that wait, `ProbeForever` from {}.
 """
 
 

@@ -51,8 +51,8 @@ RULES = [
     Rule("A clone is complete", is_clone_finalizer),
     Rule("A write conflicts with another controller's write", is_warning_about_conflict),
     Rule("A PVC is rejected before CreateVolume", is_start_of_rejected_provisioning),
-    Rule("GetCapacity for a driver without topology", is_empty_topology),
-    Rule("CSIStorageCapacities for a driver without topology", is_capacity_without_topology),
+    Rule("GetCapacity is called on a driver without topology", is_empty_topology),
+    Rule("A driver without topology reports its capacity", is_capacity_without_topology),
     Rule("A PV is replaced while its disk is attached", is_saved_volume_handle),
 ]
 

@@ -24,7 +24,7 @@ import java.util.concurrent.TimeUnit;
 
 /**
  * Calls a method on a Unix socket, dialling in one of the ways that Java programs use.
- * Arguments and output are described in interop/README.md.
+ * Arguments and output are described in interop/local/clients.py.
  */
 public final class Client {
     /** Messages are bytes. */

@@ -1,6 +1,6 @@
 """Calls a method on a Unix socket, dialling in one of the ways that Python programs use.
 
-Arguments and output are described in interop/README.md.
+Arguments and output are described in interop/local/clients.py.
 """
 
 import sys

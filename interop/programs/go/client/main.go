@@ -1,5 +1,5 @@
 // Calls a method on a Unix socket, dialling in one of the ways that Go programs use.
-// Arguments and output are described in interop/README.md.
+// Arguments and output are described in interop/local/clients.py.
 package main
 
 import (
