@@ -26,9 +26,9 @@ scripts:
     pyright --project interop scripts/imports {{commands}}
     ruff check --config interop/pyproject.toml crates/csi-volumes/examples/cloud/backend.py
     pyright crates/csi-volumes/examples/cloud/backend.py
-    ruff check deploy
-    pyright deploy/release deploy/*.py
-    python3 deploy/test_release.py
+    ruff check scripts/release
+    pyright scripts/release/run scripts/release/*.py
+    python3 scripts/release/test_release.py
     cd interop && python3 -m pytest --quiet controllers/comparison
 
 # What was public in the newest release has to stay; `just api --all` compares with each release

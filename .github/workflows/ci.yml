@@ -18,7 +18,7 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: ./.github/actions/tools
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: deploy/runner as-root .ci/run
+      - run: scripts/runner as-root .ci/run
         # On the step, so that the logs are still uploaded
         timeout-minutes: 90
       - if: failure()
@@ -33,4 +33,4 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
-      - run: deploy/runner kernel 6.1
+      - run: scripts/runner kernel 6.1

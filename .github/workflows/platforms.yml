@@ -20,7 +20,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with: {init-shell: none}
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: deploy/runner as-root interop/platforms/kubernetes
+      - run: scripts/runner as-root interop/platforms/kubernetes
         timeout-minutes: 60
       - if: failure()
         uses: ./.github/actions/logs
@@ -34,9 +34,9 @@ jobs:
       - uses: ./.github/actions/tools
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with: {init-shell: none}
-      - run: deploy/runner install e2fsprogs xfsprogs iproute2
+      - run: scripts/runner install e2fsprogs xfsprogs iproute2
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: deploy/runner as-root interop/platforms/nomad
+      - run: scripts/runner as-root interop/platforms/nomad
         timeout-minutes: 60
       - if: failure()
         uses: ./.github/actions/logs
@@ -48,9 +48,9 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
       - uses: ./.github/actions/tools
-      - run: deploy/runner install musl-tools
+      - run: scripts/runner install musl-tools
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: deploy/runner as-root interop/platforms/arm64
+      - run: scripts/runner as-root interop/platforms/arm64
         timeout-minutes: 60
       - if: failure()
         uses: ./.github/actions/logs
@@ -63,10 +63,10 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
       - uses: ./.github/actions/tools
-      - run: deploy/runner install qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+      - run: scripts/runner install qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
       - run: rustup target add aarch64-unknown-linux-musl
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: deploy/runner as-root interop/platforms/arm64
+      - run: scripts/runner as-root interop/platforms/arm64
         timeout-minutes: 60
       - if: failure()
         uses: ./.github/actions/logs

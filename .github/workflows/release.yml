@@ -27,8 +27,8 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
-      - run: deploy/runner rust
-      - run: deploy/release check
+      - run: scripts/runner rust
+      - run: scripts/release/run check
         env:
           GH_TOKEN: ${{ github.token }}
 
@@ -47,9 +47,9 @@ jobs:
       - uses: ./.github/actions/tools
       # containerd and runc come with the runner's Docker.
       - run: >-
-          deploy/runner install busybox-static containernetworking-plugins docker-registry fio
+          scripts/runner install busybox-static containernetworking-plugins docker-registry fio
           musl-tools openssh-server procps prometheus skopeo time xfsprogs
-      - run: deploy/runner as-root interop/cluster/run ${{ matrix.part }}
+      - run: scripts/runner as-root interop/cluster/run ${{ matrix.part }}
         timeout-minutes: 150
       - if: failure()
         uses: ./.github/actions/logs
@@ -68,12 +68,12 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
-      - run: deploy/runner rust
-      - run: deploy/runner install musl-tools
+      - run: scripts/runner rust
+      - run: scripts/runner install musl-tools
       - run: deploy/dist
-      - run: deploy/release build-images
+      - run: scripts/release/run build-images
       - if: github.event_name == 'push'
-        run: deploy/release push-images
+        run: scripts/release/run push-images
         env:
           GH_TOKEN: ${{ github.token }}
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
@@ -100,7 +100,7 @@ jobs:
       - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with: {pattern: dist-*, path: dist, merge-multiple: true}
       - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
-      - run: deploy/release publish
+      - run: scripts/release/run publish
         env:
           GH_TOKEN: ${{ github.token }}
 
@@ -112,8 +112,8 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
-      - run: deploy/runner rust
-      - run: deploy/release publish-crates
+      - run: scripts/runner rust
+      - run: scripts/release/run publish-crates
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
 
@@ -131,4 +131,4 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
       - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
-      - run: deploy/release verify
+      - run: scripts/release/run verify

@@ -17,8 +17,8 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
-      - run: deploy/runner rust
-      - run: deploy/runner advisories
+      - run: scripts/runner rust
+      - run: scripts/runner advisories
 
   slow:
     runs-on: ubuntu-24.04
@@ -27,7 +27,7 @@ jobs:
         # The API is compared with older commits.
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: ./.github/actions/tools
-      - run: deploy/runner as-root .ci/scheduled
+      - run: scripts/runner as-root .ci/scheduled
         # On the step, so that the logs are still uploaded
         timeout-minutes: 180
       - if: failure()
@@ -41,4 +41,4 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
-      - run: deploy/runner kernel 6.12
+      - run: scripts/runner kernel 6.12

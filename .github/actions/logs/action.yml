@@ -7,7 +7,7 @@ inputs:
 runs:
   using: composite
   steps:
-    - run: deploy/runner pack-logs "$RUNNER_TEMP/logs.tar.gz"
+    - run: scripts/runner pack-logs "$RUNNER_TEMP/logs.tar.gz"
       shell: bash
     - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
       with:

@@ -3,7 +3,7 @@ description: Install the versions of Rust, Go and Python that the tests are made
 runs:
   using: composite
   steps:
-    - run: deploy/runner rust
+    - run: scripts/runner rust
       shell: bash
     - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
       with: {go-version: "1.26", check-latest: true, cache: false}

@@ -1,4 +1,4 @@
-//! The files that repeat a version of `Cargo.toml` agree with it. `deploy/release set-version`
+//! The files that repeat a version of `Cargo.toml` agree with it. `scripts/release/run set-version`
 //! changes them all.
 
 use std::fs;

@@ -1,4 +1,4 @@
-"""Interrupts and repeats the steps of deploy/release, in a small workspace, and checks the pins of the workflows.
+"""Interrupts and repeats the steps of scripts/release/run, in a small workspace, and checks the pins of the workflows.
 
 Cargo is real and talks to a registry on loopback.
 docker, helm, gh and cosign are one script that notes its arguments.
@@ -20,9 +20,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 # Not in the order of their names
 CRATES = {"top-crate": "mid-crate", "mid-crate": "zero-crate", "zero-crate": None}
-IMAGES = re.findall(r"^FROM .* AS (csi-.*|livenessprobe)$", (HERE / "Dockerfile").read_text(), re.MULTILINE)
+IMAGES = re.findall(r"^FROM .* AS (csi-.*|livenessprobe)$", DOCKERFILE, re.MULTILINE)
 DOWNLOADS = "/Acme/csi/releases/download/v1.2.3"
 PROGRAM = r"""#!/bin/sh
 call="${0##*/} $*"
@@ -113,7 +115,8 @@ class Release(unittest.TestCase):
         self.registry = self.enterContext(Registry())
         self.addCleanup(self.registry.shutdown)
         self.root = self.state / "checkout"
-        shutil.copytree(HERE, self.root / "deploy")
+        shutil.copytree(HERE, self.root / "scripts/release")
+        shutil.copytree(ROOT / "deploy", self.root / "deploy")
         package = 'version = "1.2.3"\nrepository = "https://github.com/acme/csi"'
         self.write("checkout/Cargo.toml", f"[workspace]\nmembers = {list(CRATES)}\n[workspace.package]\n{package}")
         for name, below in CRATES.items():
@@ -288,7 +291,7 @@ class Release(unittest.TestCase):
     def release(self, step: str, error: str = "", **variables: str) -> str:
         """Runs a step, which has to fail if there is an `error`. Returns its calls of the stand-ins."""
         calls = self.write("calls")
-        command, environment = [self.root / "deploy/release", step], self.environment | variables
+        command, environment = [self.root / "scripts/release/run", step], self.environment | variables
         result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
         self.assertEqual(result.returncode, 1 if error else 0, result.stdout + result.stderr)
         self.assertIn(error, result.stderr)
@@ -343,14 +346,14 @@ class Release(unittest.TestCase):
 
 class Pins(unittest.TestCase):
     def test_actions_are_pinned_by_commit(self) -> None:
-        text = "".join(file.read_text() for file in (HERE.parent / ".github").rglob("*.y*ml"))
+        text = "".join(file.read_text() for file in (ROOT / ".github").rglob("*.y*ml"))
         actions = [action for action in re.findall(r"\buses: *(.*)", text) if not action.startswith("./")]
         self.assertTrue(actions)
         for action in actions:
             self.assertRegex(action, r"^[\w./-]+@[0-9a-f]{40} # v\d+\.\d+\.\d+$", "see RELEASING.md")
 
     def test_base_images_are_pinned_by_digest(self) -> None:
-        stages = re.findall(r"^FROM (\S+)(?: AS (\S+))?", (HERE / "Dockerfile").read_text(), re.MULTILINE)
+        stages = re.findall(r"^FROM (\S+)(?: AS (\S+))?", DOCKERFILE, re.MULTILINE)
         images = {base for base, _ in stages} - {name for _, name in stages} - {"scratch"}
         self.assertTrue(images)
         for image in images:

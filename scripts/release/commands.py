@@ -1,4 +1,4 @@
-"""Runs the programs that the steps of deploy/release need."""
+"""Runs the programs that the steps of scripts/release/run need."""
 
 import subprocess
 from pathlib import Path
