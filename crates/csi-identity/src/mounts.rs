@@ -115,6 +115,8 @@ impl Mount {
         let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
         let device = text()?.split_once(':')?;
         let device = makedev(device.0.parse().ok()?, device.1.parse().ok()?);
+        #[cfg(not(target_os = "linux"))]
+        let device = u64::from(device.cast_unsigned());
         let (root, point, options) = (fields.next()?, fields.next()?, fields.next()?);
         // The number of these fields varies.
         let more = fields.by_ref().take_while(|field| *field != b"-");

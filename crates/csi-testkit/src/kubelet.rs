@@ -24,13 +24,14 @@ mod options;
 mod registration;
 mod sockets;
 mod trace;
+#[cfg_attr(not(target_os = "linux"), path = "kubelet/no_watcher.rs")]
 mod watcher;
 
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -45,7 +46,7 @@ pub use registration::highest_version;
 pub use trace::trace;
 
 use sockets::{Sockets, Task};
-use watcher::{Change, Watcher};
+use watcher::Watcher;
 
 /// A running kubelet. Dropping it stops it.
 #[derive(Debug)]
@@ -185,6 +186,15 @@ impl Shared {
         drop(state);
         self.report(Some(socket), Some(driver), None, EventKind::Deregistered);
     }
+}
+
+/// What the watcher of the registration directory has seen.
+#[derive(Debug)]
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "there is no watcher"))]
+enum Change {
+    Appeared(PathBuf),
+    Removed(PathBuf),
+    Ignored(PathBuf, String),
 }
 
 async fn run(kubelet: Arc<Shared>, mut watcher: Watcher) {

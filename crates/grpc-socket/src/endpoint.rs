@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Longest path of a Unix socket: `sun_path` has 108 bytes, and the last one is NUL.
-const MAX_PATH_LEN: usize = 107;
+/// Longest path of a Unix socket: `sun_path` has 108 bytes on Linux and 104 on macOS, and the last
+/// one is NUL.
+const MAX_PATH_LEN: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
 
 /// The address of a Unix socket, such as `unix:///run/csi/csi.sock`.
 ///

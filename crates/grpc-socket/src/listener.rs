@@ -4,9 +4,11 @@
 //! client that finds the socket can therefore always connect. That matters to a kubelet, which
 //! dials a new socket at once and backs off if it is refused.
 
+#[cfg_attr(not(target_os = "linux"), path = "listener/portable.rs")]
+mod socket;
+
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -15,9 +17,9 @@ use std::task::{Context, Poll, ready};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags};
+use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::net::SocketAddrUnix;
 use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::Stream;
 
@@ -266,7 +268,7 @@ fn is_stale(endpoint: &Endpoint) -> Result<bool, BindError> {
 
 /// The process that listens on a socket. It is 0 or `None` if it cannot be seen from here.
 fn peer_of(path: &Path) -> Result<Option<i32>, Errno> {
-    let socket = new_socket()?;
+    let socket = socket::new()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     let peer = UnixStream::from_std(socket.into()).and_then(|stream| stream.peer_cred());
     Ok(peer.ok().and_then(|peer| peer.pid()))
@@ -280,25 +282,18 @@ fn listen(path: &Path, options: &BindOptions) -> io::Result<(UnixListener, (u64,
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let socket = new_socket()?;
-    // The file gets the mode of the socket, so that no client can connect too early.
-    rustix::fs::fchmod(&socket, Mode::from_raw_mode(0o600))?;
-    rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-
-    // Another process could replace the file by a link at any time. This descriptor stays with it.
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let socket = socket::new()?;
+    let file = socket::bind(&socket, path)?;
     let metadata = file.metadata()?;
     if !metadata.file_type().is_socket() {
         return Err(io::Error::other("the socket was replaced while it was created"));
     }
-    let link = format!("/proc/self/fd/{}", file.as_raw_fd());
     if let Some(group) = options.group {
         let failed = |error| io::Error::other(format!("cannot set group {group}: {error}"));
-        chown(&link, None, Some(group)).map_err(failed)?;
+        chown(file.path(), None, Some(group)).map_err(failed)?;
     }
     if metadata.mode() & 0o7777 != options.mode {
-        fs::set_permissions(&link, fs::Permissions::from_mode(options.mode))?;
+        fs::set_permissions(file.path(), fs::Permissions::from_mode(options.mode))?;
     }
     rustix::net::listen(&socket, BACKLOG)?;
     Ok((UnixListener::from_std(socket.into())?, (metadata.dev(), metadata.ino())))
@@ -313,7 +308,9 @@ fn publish(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
         } else {
             match rustix::fs::renameat_with(CWD, hidden, CWD, path, RenameFlags::NOREPLACE) {
                 // Some file systems cannot do that.
-                Err(Errno::INVAL | Errno::NOSYS) => rustix::fs::rename(hidden, path),
+                Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
+                    rustix::fs::rename(hidden, path)
+                }
                 renamed => renamed,
             }
         };
@@ -340,10 +337,4 @@ fn publish_and_keep(hidden: &Path, endpoint: &Endpoint) -> Result<bool, BindErro
 /// Device and inode.
 fn file_id(path: &Path) -> Option<(u64, u64)> {
     fs::symlink_metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
-}
-
-fn new_socket() -> Result<OwnedFd, Errno> {
-    // Non-blocking, because connecting to a busy server blocks.
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
 }

@@ -1,22 +1,14 @@
 //! Waits for changes at a path.
 
-use std::ffi::OsStr;
-use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+#[cfg(target_os = "linux")]
+mod inotify;
+
+use std::path::PathBuf;
 use std::time::Duration;
 
-use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-/// How often to wake up without an event. Some changes have none, such as a new mount.
-const SAFETY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often to wake up if the system has no inotify instance left.
+/// How often to wake up if the system has no inotify, or no instance of it left.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Wakes up when a file or socket at a path may have been created, replaced or deleted.
@@ -34,10 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// ```
 #[derive(Debug)]
 pub struct PathWatch {
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "polling needs no path"))]
     path: PathBuf,
-    inotify: Option<AsyncFd<OwnedFd>>,
-    /// The directory that is watched, and its number in events.
-    directory: Option<(PathBuf, i32)>,
+    #[cfg(target_os = "linux")]
+    inotify: Option<inotify::Inotify>,
 }
 
 impl PathWatch {
@@ -48,81 +40,21 @@ impl PathWatch {
     /// Panics outside of a tokio runtime.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
-        let inotify = new_inotify()
-            .inspect_err(|error| tracing::info!(path = %path.display(), %error, "polling"))
-            .ok();
-        let mut watch = Self { path, inotify, directory: None };
-        watch.follow();
-        watch
+        Self {
+            #[cfg(target_os = "linux")]
+            inotify: inotify::Inotify::watch(&path)
+                .inspect_err(|error| tracing::info!(path = %path.display(), %error, "polling"))
+                .ok(),
+            path,
+        }
     }
 
     /// Waits for a change.
     pub async fn changed(&mut self) {
-        match (&self.inotify, &self.directory) {
-            (Some(inotify), Some((directory, watch))) => {
-                let name =
-                    self.path.strip_prefix(directory).ok().and_then(|rest| rest.iter().next());
-                let _ = timeout(SAFETY_INTERVAL, event(inotify, *watch, name)).await;
-            }
-            _ => sleep(POLL_INTERVAL).await,
+        #[cfg(target_os = "linux")]
+        if let Some(inotify) = &mut self.inotify {
+            return inotify.changed(&self.path).await;
         }
-        self.follow();
-    }
-
-    /// Watches the directory of the path, or the nearest one while that is missing.
-    fn follow(&mut self) {
-        let Some(inotify) = &self.inotify else { return };
-        let flags = WatchFlags::CREATE
-            | WatchFlags::DELETE
-            | WatchFlags::MOVE
-            | WatchFlags::ATTRIB
-            | WatchFlags::DELETE_SELF
-            | WatchFlags::MOVE_SELF
-            | WatchFlags::ONLYDIR;
-        loop {
-            let directory = nearest_directory(&self.path);
-            let watch = inotify::add_watch(inotify, directory, flags).ok();
-            if let Some((_, old)) = self.directory.take()
-                && watch != Some(old)
-            {
-                // Fails if the directory is gone, and the watch with it.
-                let _ = inotify::remove_watch(inotify, old);
-            }
-            self.directory = watch.map(|watch| (directory.to_owned(), watch));
-            // The next directory may have been created in the meantime.
-            if directory == nearest_directory(&self.path) {
-                return;
-            }
-        }
-    }
-}
-
-fn nearest_directory(path: &Path) -> &Path {
-    path.ancestors().skip(1).find(|directory| directory.is_dir()).unwrap_or(Path::new("/"))
-}
-
-#[expect(
-    deprecated,
-    reason = "sound, since an `OwnedFd` stays open; the replacement needs unsafe code"
-)]
-fn new_inotify() -> io::Result<AsyncFd<OwnedFd>> {
-    let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-    AsyncFd::with_interest(inotify, Interest::READABLE)
-}
-
-/// Waits until something happens to a watched directory itself or to `name` in it.
-async fn event(inotify: &AsyncFd<OwnedFd>, watch: i32, name: Option<&OsStr>) {
-    while let Ok(mut ready) = inotify.readable().await {
-        let mut buffer = [MaybeUninit::uninit(); 1024];
-        let mut events = Reader::new(inotify, &mut buffer);
-        let mut is_relevant = false;
-        while let Ok(event) = events.next() {
-            let event_name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
-            is_relevant |= event.wd() == watch && (event_name.is_none() || event_name == name);
-        }
-        ready.clear_ready();
-        if is_relevant {
-            return;
-        }
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -16,12 +16,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
-#[derive(Debug)]
-pub(super) enum Change {
-    Appeared(PathBuf),
-    Removed(PathBuf),
-    Ignored(PathBuf, String),
-}
+use super::Change;
 
 #[derive(Debug)]
 pub(super) struct Watcher {

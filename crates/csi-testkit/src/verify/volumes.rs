@@ -40,6 +40,8 @@ mod evidence;
 mod inventory;
 mod journal;
 mod leaks;
+#[cfg_attr(not(target_os = "linux"), path = "volumes/no_linux.rs")]
+mod linux;
 mod lists;
 mod machine;
 mod outcome;
@@ -203,8 +205,10 @@ impl Run {
     ///
     /// # Errors
     ///
-    /// Fails if the options contradict each other, or if the log or a thread cannot be created.
+    /// Fails on a system other than Linux, if the options contradict each other, or if the log or a
+    /// thread cannot be created.
     pub fn start(plugin: Endpoint, mut options: Options) -> io::Result<Self> {
+        linux::require()?;
         if options.command.is_some() && options.restart_command.is_some() {
             let message = "expected a command or a restart command, got both";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));

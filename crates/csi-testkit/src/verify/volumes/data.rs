@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, lgetxattr, setxattr};
 
+use super::linux;
+
 /// The folder with our files. A volume may have others, such as `lost+found`.
 const FOLDER: &str = "csi-verify";
 const ATTRIBUTE: &str = "user.csi-verify";
@@ -73,7 +75,7 @@ pub(super) fn write(target: &Path, name: &str, files: usize, each: usize) -> io:
 /// Writes one more file, which takes up space.
 pub(super) fn add_ballast(target: &Path, bytes: usize) -> io::Result<()> {
     put(&target.join("csi-verify-ballast"), bytes)?;
-    let _ = File::open(target).map(rustix::fs::syncfs);
+    let _ = linux::sync_file_system(target);
     Ok(())
 }
 
@@ -91,7 +93,7 @@ pub(super) fn add_attributes(target: &Path) -> io::Result<Data> {
     let _ = setxattr(path("shared"), ATTRIBUTE, b"yes", XattrFlags::empty());
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     let _ = File::open(path("old")).and_then(|file| file.set_modified(long_ago));
-    let _ = File::open(target).map(rustix::fs::syncfs);
+    let _ = linux::sync_file_system(target);
     read(target)
 }
 

@@ -14,7 +14,6 @@ use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::*;
 use parking_lot::Mutex;
 use prost::Message;
-use rustix::net::sockopt::socket_peercred;
 use tonic::Code;
 
 use super::capability::Capability;
@@ -277,8 +276,8 @@ impl Driver {
 
     /// A path as the driver sees it. Other namespaces get a mount, but no later change of its flags.
     pub(super) fn view(&self, path: &Path) -> Option<PathBuf> {
-        let peer = socket_peercred(UnixStream::connect(self.endpoint.path()).ok()?).ok()?;
-        let inside = PathBuf::from(format!("/proc/{}/root{}", peer.pid, path.display()));
+        let root = super::linux::root_of_server(self.endpoint.path())?;
+        let inside = PathBuf::from(format!("{root}{}", path.display()));
         inside.exists().then_some(inside)
     }
 

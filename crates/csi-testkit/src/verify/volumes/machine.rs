@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 use csi_identity::Mounts;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{major, minor};
-use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
-use rustix::thread::UnshareFlags;
+
+use super::linux;
 
 const TABLE: &str = "/proc/thread-self/mountinfo";
 const DETACH_WITHIN: Duration = Duration::from_secs(3);
@@ -57,19 +56,10 @@ impl Machine {
         let machine =
             Self { root: root.canonicalize()?, is_separate, foreign, ours: Mutex::default() };
         if is_separate {
-            machine.separate().map_err(|error| failed("make a mount namespace", error.into()))?;
+            linux::separate_mounts(&machine.root)
+                .map_err(|error| failed("make a mount namespace", error))?;
         }
         Ok(machine)
-    }
-
-    /// As in a pod with `mountPropagation: Bidirectional`, only mounts in the kubelet's folder leave a
-    /// container.
-    fn separate(&self) -> rustix::io::Result<()> {
-        #[expect(deprecated, reason = "only unsound with `FILES`; its successor is unsafe")]
-        rustix::thread::unshare(UnshareFlags::NEWNS)?;
-        mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-        mount_bind(&self.root, &self.root)?;
-        mount_change(&self.root, MountPropagationFlags::SHARED)
     }
 
     /// The mount points at and below a path, the oldest first.
@@ -92,12 +82,11 @@ impl Machine {
         let points = self.mounts(&self.root);
         // Otherwise the unmount of a copy would reach its original, outside of our folder.
         for point in &points {
-            let _ =
-                mount_change(point, MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC);
+            let _ = linux::stop_propagation(point);
         }
         for point in points.iter().rev() {
             // It may have gone with another one.
-            let _ = unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+            let _ = linux::unmount_lazily(point);
         }
     }
 
@@ -112,14 +101,13 @@ impl Machine {
                 .filter(|it| it.file_type().is_block_device())
                 .map(|it| it.rdev()),
         };
-        let sysfs = device.map(|it| format!("/sys/dev/block/{}:{}", major(it), minor(it)));
-        Loop::at(&fs::canonicalize(sysfs?).ok()?)
+        Loop::at(&fs::canonicalize(linux::sysfs_of(device?)?).ok()?)
     }
 
     /// The block device with the filesystem that is mounted at a target.
     pub(super) fn disk_at(&self, target: &Path) -> Option<Disk> {
         let device = table().ok()?.at(target)?.device;
-        Disk::at(format!("/sys/dev/block/{}:{}", major(device), minor(device)).into())
+        Disk::at(linux::sysfs_of(device)?)
     }
 
     /// Call this only for the device of one of our volumes.
@@ -157,7 +145,7 @@ impl Drop for Machine {
         // Otherwise the files of a volume could be deleted.
         if table().is_ok() && self.mounts(&self.root).is_empty() {
             if self.is_separate {
-                let _ = unmount(&self.root, UnmountFlags::DETACH);
+                let _ = linux::unmount_lazily(&self.root);
             }
             let _ = fs::remove_dir_all(&self.root);
         }

@@ -178,8 +178,7 @@ fn has_limit(testbed: &Testbed, volume: &Resource, case: Case) -> Step<bool> {
     if holds_more_than(testbed, volume, volume.size())? {
         return Ok(false);
     }
-    let magic =
-        testbed.as_pod(&volume.target(0), |path| Ok(rustix::fs::statfs(path)?.f_type as u32))?;
+    let magic = testbed.as_pod(&volume.target(0), super::linux::file_system_magic)?;
     if magic == EXT4_MAGIC && !case.is_block() && !can_grow_ext4() {
         return not_tested("a mounted ext4 cannot grow without CAP_SYS_RESOURCE");
     }

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use csi_identity::{ControllerCapability, NodeCapability};
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
-use rustix::fs::{StatVfsMountFlags, statvfs};
 use tonic::Code;
 
 use super::{BASE, BREAKS, Case, Check, NO_LIMIT, has_limit, holds_more_than, inline_volume};
 use crate::verify::Severity;
 use crate::verify::volumes::capability::Capability;
 use crate::verify::volumes::data::{CONTENT, takes_writes};
+use crate::verify::volumes::linux::is_noexec;
 use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
@@ -181,9 +181,7 @@ fn obeys_options(testbed: &Testbed, _: Case) -> Step {
         Err(error) if error.is_final() => return not_tested(format!("with noexec, {error}")),
         mounted => mounted?,
     }
-    let has_noexec = |path: &Path| {
-        testbed.as_pod(path, |path| Ok(statvfs(path)?.f_flag.contains(StatVfsMountFlags::NOEXEC)))
-    };
+    let has_noexec = |path: &Path| testbed.as_pod(path, is_noexec);
     let target = volume.target(0);
     if !has_noexec(&target)? {
         return Err(Stop::failed(match testbed.driver.view(&target) {

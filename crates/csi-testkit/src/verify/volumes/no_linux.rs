@@ -1,0 +1,44 @@
+//! Takes the place of `linux.rs` on other systems, where rules with volumes can only be listed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub(super) fn require() -> io::Result<()> {
+    unsupported()
+}
+
+pub(super) fn separate_mounts(_: &Path) -> io::Result<()> {
+    unsupported()
+}
+
+pub(super) fn stop_propagation(_: &Path) -> io::Result<()> {
+    unsupported()
+}
+
+pub(super) fn unmount_lazily(_: &Path) -> io::Result<()> {
+    unsupported()
+}
+
+pub(super) fn sysfs_of(_: u64) -> Option<PathBuf> {
+    None
+}
+
+pub(super) fn sync_file_system(_: &Path) -> io::Result<()> {
+    unsupported()
+}
+
+pub(super) fn is_noexec(_: &Path) -> io::Result<bool> {
+    unsupported()
+}
+
+pub(super) fn root_of_server(_: &Path) -> Option<String> {
+    None
+}
+
+pub(super) fn file_system_magic(_: &Path) -> io::Result<u32> {
+    unsupported()
+}
+
+fn unsupported<T>() -> io::Result<T> {
+    Err(io::Error::new(io::ErrorKind::Unsupported, "testing with volumes needs Linux"))
+}
