@@ -1,4 +1,4 @@
-//! Composes what `--version` prints, and orders the code of static builds.
+//! Composes what `--version` prints.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,13 +16,6 @@ fn main() {
         }
     }
     println!("cargo::rustc-env=VERSION={version}, CSI 1.14");
-
-    // Only for releases and images: not each linker that people choose reads scripts.
-    if std::env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|it| it == "musl") {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/layout.ld");
-        println!("cargo::rerun-if-changed={script}");
-        println!("cargo::rustc-link-arg-bins=-T{script}");
-    }
 }
 
 fn git(args: &[&str]) -> Option<String> {

@@ -11,21 +11,10 @@ use csi_identity::{AgentOptions, Endpoint};
 use self::config::AgentConfig;
 use crate::controllers::Controllers;
 
-#[cfg_attr(
-    feature = "kubernetes",
-    doc = "Register a driver with the kubelet, report its health, and run its controllers"
-)]
-#[cfg_attr(
-    not(feature = "kubernetes"),
-    doc = "Register a driver with the kubelet, and report its health"
-)]
+/// Register a driver with the kubelet, report its health, and run its controllers
 ///
 /// One process replaces the upstream sidecars. The driver can be written in any language, and it
 /// may start later or restart. The agent keeps the driver registered until the agent stops.
-#[cfg_attr(
-    not(feature = "kubernetes"),
-    doc = "--controllers and --publish-identity need a build with --features kubernetes."
-)]
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -70,7 +59,6 @@ impl Agent {
             config.follow(&agent)?;
         }
         let controllers = controllers.start(endpoint, options, agent.monitor()).await?;
-        crate::memory::unmap_code();
         let ended = agent.run().await;
         controllers.stop().await;
         crate::exit_code(ended)

@@ -1,6 +1,5 @@
 //! `csi-identity doctor`
 
-#[cfg(feature = "kubernetes")]
 mod cluster;
 mod diagnosis;
 mod facts;
@@ -28,10 +27,7 @@ const DEBUG_ROOT: &str = "/host";
 /// The command inspects the kubelet, the drivers' sockets and their responses, and tells you what
 /// to fix. It takes a few seconds and changes nothing. Run it as root on the node, or in a
 /// privileged pod that can see the node's processes and files.
-#[cfg_attr(
-    feature = "kubernetes",
-    doc = "With access to the API server, it checks the objects of the cluster too."
-)]
+/// With access to the API server, it checks the objects of the cluster too.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Doctor {
     /// Check only this driver, such as disk.acme.io; all drivers by default
@@ -56,27 +52,15 @@ impl Doctor {
     }
 }
 
-#[cfg(not(feature = "kubernetes"))]
-async fn gather(root: &Path) -> anyhow::Result<Facts> {
-    let mut facts = sockets::ask(&node::look(root)?).await;
-    facts.unchecked.push(without_cluster("this binary was built without the feature kubernetes"));
-    Ok(facts)
-}
-
-#[cfg(feature = "kubernetes")]
 async fn gather(root: &Path) -> anyhow::Result<Facts> {
     let node = node::look(root)?;
     let (mut facts, cluster) = tokio::join!(sockets::ask(&node), cluster::ask(node.name.clone()));
     match cluster {
         Ok(cluster) => facts.cluster = Some(cluster),
-        Err(reason) => facts.unchecked.push(without_cluster(&reason)),
+        Err(reason) => facts.unchecked.push(format!(
+            "the cluster: {reason}. `kubectl get csinode NODE -o yaml` lists the drivers that the \
+             kubelet accepted; StorageClasses and PersistentVolumes must use the same names"
+        )),
     }
     Ok(facts)
-}
-
-fn without_cluster(reason: &str) -> String {
-    format!(
-        "the cluster: {reason}. `kubectl get csinode NODE -o yaml` lists the drivers that the \
-         kubelet accepted; StorageClasses and PersistentVolumes must use the same names"
-    )
 }

@@ -4,26 +4,19 @@ mod agent;
 mod bench;
 mod capabilities;
 mod config;
-#[cfg(feature = "kubernetes")]
-mod controllers;
-#[cfg(not(feature = "kubernetes"))]
-#[path = "no_controllers.rs"]
 mod controllers;
 mod demo;
+#[cfg_attr(not(target_os = "linux"), path = "no_doctor.rs")]
 mod doctor;
 mod explain;
 mod info;
 mod kubelet;
-mod memory;
-#[cfg(any(test, not(feature = "kubernetes")))]
-mod no_status;
 mod output;
 mod probe;
 mod query;
 mod serve;
 mod shell;
 mod sidecars;
-#[cfg(feature = "kubernetes")]
 mod status;
 mod switches;
 mod verify;
@@ -34,9 +27,6 @@ use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
-
-#[cfg(not(feature = "kubernetes"))]
-use self::no_status as status;
 
 // With the allocator of musl, a busy controller spends a fifth of its time there.
 #[cfg(target_env = "musl")]

@@ -3,7 +3,6 @@
 //! Called as `csi-node-driver-registrar` or `livenessprobe`, by a link for example, the program
 //! takes that sidecar's flags. So a chart only has to change the image.
 
-#[cfg(feature = "kubernetes")]
 mod controllers;
 mod go;
 
@@ -118,15 +117,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
         "livenessprobe" => {
             parse_as::<LivenessProbe>(LivenessProbe::command(), args, &mut notes).into()
         }
-        #[cfg(feature = "kubernetes")]
         program => controllers::parse(program, args, &mut notes)?,
-        #[cfg(not(feature = "kubernetes"))]
-        name @ ("csi-provisioner" | "csi-attacher" | "csi-resizer" | "csi-snapshotter") => {
-            let reason = format!("{name} needs a build with --features kubernetes\n");
-            clap::Error::raw(ErrorKind::InvalidSubcommand, reason).exit()
-        }
-        #[cfg(not(feature = "kubernetes"))]
-        _ => return None,
     };
     Some(Cli {
         command: Command::Agent(Box::new(agent)),

@@ -76,12 +76,6 @@ fn help_names_every_command_and_flag() {
     }
 }
 
-#[cfg(not(feature = "kubernetes"))]
-#[test]
-fn status_names_the_missing_feature() {
-    run("status --context prod").expect(2, &["--features kubernetes"]);
-}
-
 #[test]
 fn completions_and_manual() {
     for shell in ["bash", "zsh", "fish"] {

@@ -1,7 +1,6 @@
 //! `doctor` on a node in a temporary folder, where this test is the kubelet.
 
 use std::fs;
-#[cfg(feature = "kubernetes")]
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
@@ -227,7 +226,6 @@ fn inotify_is_used_up() {
 }
 
 /// An API server with a CSINode that has this driver, and nothing else.
-#[cfg(feature = "kubernetes")]
 fn serve_api(machine: &Machine, driver: &'static str) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
@@ -264,7 +262,6 @@ fn serve_api(machine: &Machine, driver: &'static str) {
 }
 
 #[test]
-#[cfg(feature = "kubernetes")]
 fn the_cluster_is_asked() {
     let machine = Machine::new(ROOT);
     let _driver = machine.driver(ROOT);

@@ -11,7 +11,6 @@ mod config;
 mod docs;
 mod doctor;
 mod health;
-#[cfg(feature = "kubernetes")]
 mod kubeconfig;
 mod node;
 mod peers;
@@ -21,6 +20,5 @@ mod registration;
 mod sidecars;
 mod signals;
 mod sockets;
-#[cfg(feature = "kubernetes")]
 mod status;
 mod version;

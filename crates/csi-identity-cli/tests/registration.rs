@@ -278,7 +278,6 @@ fn a_host_name_in_the_topology_has_to_be_that_of_the_node() {
     run(&format!("info -e {}", node.socket())).expect(0, &[]);
 }
 
-#[cfg(feature = "kubernetes")]
 #[test]
 fn publishing_without_an_api_server_costs_one_warning() {
     let unreachable = format!("--master http://127.0.0.1:{}", crate::program::free_port());

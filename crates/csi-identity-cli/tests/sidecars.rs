@@ -133,7 +133,6 @@ fn flags_without_effect_are_accepted() {
     assert_eq!(livenessprobe.get("/healthz").0, 500);
 }
 
-#[cfg(feature = "kubernetes")]
 #[test]
 fn the_log_of_a_controller_names_what_is_not_obeyed() {
     let node = Node::new();
@@ -174,14 +173,12 @@ fn the_kubelet_decides_about_a_reserved_label() {
 }
 
 #[test]
-#[cfg(feature = "kubernetes")]
 fn the_agent_takes_switches_as_charts_write_them() {
     let flags = "--v=5 --leader-election=true --extra-create-metadata=true --register=false";
     run(&format!("agent -e /csi.sock {flags}")).expect(2, &["nothing to do"]);
 }
 
 #[test]
-#[cfg(feature = "kubernetes")]
 fn a_switch_that_is_false_counts_as_left_out() {
     let (accepted, missing) = ("nothing to do", "required arguments were not provided");
     for (flags, expected) in [

@@ -80,7 +80,6 @@ impl Reload {
             if content == previous && content != applied {
                 self.report(self.apply(content.clone()));
                 applied = content.clone();
-                crate::memory::unmap_code();
             }
             previous = content;
         }

@@ -38,7 +38,6 @@ const REGISTRY: &str = "plugins_registry";
 #[derive(Debug)]
 pub(super) struct Node {
     /// What the cluster probably calls it.
-    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "it is not asked"))]
     pub(super) name: String,
     pub(super) kubelet: Kubelet,
     pub(super) registrations: Vec<RegistrationSocket>,

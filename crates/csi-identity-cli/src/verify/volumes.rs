@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use csi_identity::{parse_duration, read_limited};
 use csi_testkit::verify::volumes::{Classes, Options};
 
@@ -80,6 +80,7 @@ impl Volumes {
         if !self.volumes {
             return Ok(None);
         }
+        ensure!(cfg!(target_os = "linux"), "--volumes needs Linux");
         let mut options = Options::default();
         let mut read = |files: &[PathBuf], add: fn(&mut Classes, &str) -> io::Result<()>| {
             files.iter().try_for_each(|file| {
