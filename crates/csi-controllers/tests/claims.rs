@@ -1,7 +1,5 @@
 //! From a claim to its volume, in spite of errors and restarts.
 
-use std::time::{Duration, Instant};
-
 use serde_json::json;
 use tonic::Status;
 
@@ -247,10 +245,9 @@ async fn the_scheduler_knows_the_free_space() {
         objects.iter().map(|object| object["capacity"].clone()).collect::<Vec<_>>()
     };
     eventually("an object", || sizes() == ["100Gi"]).await;
-    let start = Instant::now();
     cluster.create_claim("data", &[]);
+    // The next poll is in a minute, which is longer than this waits.
     eventually("less space", || sizes() == ["99Gi"]).await;
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
 
     let object = cluster.api.all("csistoragecapacities").remove(0);
     assert_eq!(object["metadata"]["ownerReferences"][0]["uid"], "new");

@@ -1,4 +1,4 @@
-//! Volumes and snapshots as files. Only mkfs.ext4 is needed, no root.
+//! Volumes and snapshots as files. These tests need no root.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -11,9 +11,19 @@ async fn follows_the_rules_of_csi_and_kubernetes() {
 }
 
 #[tokio::test]
-async fn volumes_are_created_once_and_take_their_space_at_once() {
+async fn raw_volumes_are_created_once_and_take_their_space_at_once() {
+    assert_created_once_and_preallocated(raw()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs mkfs.ext4"]
+async fn formatted_volumes_are_created_once_and_take_their_space_at_once() {
+    assert_created_once_and_preallocated(mounted("")).await;
+}
+
+async fn assert_created_once_and_preallocated(capability: VolumeCapability) {
     let mut node = Node::start().await;
-    let wanted = || request("pvc-1", 32 * MIB, mounted(""));
+    let wanted = || request("pvc-1", 32 * MIB, capability.clone());
     let volume = node.create(wanted()).await.unwrap();
     assert_eq!((&*volume.volume_id, volume.capacity_bytes), ("node-1/pvc-1", 32 * MIB));
     assert_eq!(volume.accessible_topology[0].segments["topology.loop.csi.internal/node"], "node-1");
@@ -93,6 +103,7 @@ async fn impossible_volumes_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs mkfs.ext4"]
 async fn parameters_are_taken_as_people_type_them() {
     let mut node = Node::start().await;
     for (number, (key, value)) in

@@ -131,11 +131,10 @@ async fn only_what_is_surely_unwanted_is_removed() {
 #[tokio::test]
 async fn a_second_driver_waits_and_is_alive() {
     let mut first = Node::start().await;
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let mut second = spawn(&endpoint, &first.data_dir, &["--http-endpoint", &port]);
-    let client = Client::new(endpoint, LIMIT);
+    let folder = tempfile::tempdir().unwrap();
+    let second = Node::spawn(folder, first.data_dir.clone(), &["--http-endpoint", &port]);
+    let client = Client::new(second.endpoint(), LIMIT);
     let is_ready = async |expected| {
         let start = Instant::now();
         while client.probe().await.ok() != Some(Some(expected)) {
@@ -149,13 +148,11 @@ async fn a_second_driver_waits_and_is_alive() {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    let log = fs::read_to_string(folder.path().join("csi.log")).unwrap();
+    let log = second.log();
     assert!(log.contains(path(&first.data_dir)), "{log}");
 
     first.kill();
     is_ready(true).await;
-    second.kill().unwrap();
-    second.wait().unwrap();
 }
 
 #[tokio::test]

@@ -72,13 +72,18 @@ impl Node {
     }
 
     async fn start_in(folder: TempDir, data_dir: PathBuf) -> Self {
-        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-        let driver = spawn(&endpoint, &data_dir, &[]);
-        let channel = Channel::new(endpoint, &ConnectOptions::default());
-        let (controller, node) = (ControllerClient::new(channel.clone()), NodeClient::new(channel));
-        let node = Self { folder, data_dir, driver, controller, node };
+        let node = Self::spawn(folder, data_dir, &[]);
         node.until_ready().await;
         node
+    }
+
+    /// Starts the driver, and does not wait for it.
+    fn spawn(folder: TempDir, data_dir: PathBuf, options: &[&str]) -> Self {
+        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+        let driver = spawn(&endpoint, &data_dir, options);
+        let channel = Channel::new(endpoint, &ConnectOptions::default());
+        let (controller, node) = (ControllerClient::new(channel.clone()), NodeClient::new(channel));
+        Self { folder, data_dir, driver, controller, node }
     }
 
     fn endpoint(&self) -> Endpoint {
@@ -138,12 +143,14 @@ impl Node {
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
     }
 
-    /// Loop devices that show our images.
+    /// Loop devices that show our images. It runs no tool, so that any user can clean up.
     fn devices(&self) -> Vec<String> {
-        let devices = run("losetup", &["--list", "--noheadings", "--raw", "-O", "NAME,BACK-FILE"]);
-        let ours = |line: &&str| line.contains(path(self.folder.path()));
-        let names = devices.lines().filter(ours).map(|line| line.split(' ').next().unwrap());
-        names.map(str::to_owned).collect()
+        let is_ours = |device: &fs::DirEntry| {
+            fs::read_to_string(device.path().join("loop/backing_file"))
+                .is_ok_and(|image| image.contains(path(self.folder.path())))
+        };
+        let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten().filter(is_ours);
+        devices.map(|device| format!("/dev/{}", device.file_name().display())).collect()
     }
 
     fn image(&self, volume: &Volume) -> PathBuf {

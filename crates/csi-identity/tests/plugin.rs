@@ -1,6 +1,6 @@
 //! What a `Plugin` answers: identity, capabilities and node information. Also runs the examples.
 
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus};
 
 use csi_identity::proto::csi::v1::controller_client::ControllerClient;
 use csi_identity::proto::csi::v1::controller_server::Controller;
@@ -225,22 +225,43 @@ async fn the_gate_lets_pods_leave() {
     }
 }
 
+/// The process of an example. It is killed if the test fails.
+struct Example(Child);
+
+impl Example {
+    fn start(name: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
+        let tests = std::env::current_exe().unwrap();
+        let program = tests.parent().unwrap().with_file_name("examples").join(name);
+        let child = configure(&mut Command::new(&program)).spawn();
+        Self(child.unwrap_or_else(|error| panic!("{error}; build {} first", program.display())))
+    }
+
+    async fn terminate(mut self) -> ExitStatus {
+        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
+        eventually(async || self.0.try_wait().unwrap()).await
+    }
+}
+
+impl Drop for Example {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// Runs `examples/driver.rs`, which is on the front page of the documentation.
 #[tokio::test]
 async fn the_example_runs_until_sigterm() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-    let tests = std::env::current_exe().unwrap();
-    let program = tests.parent().unwrap().with_file_name("examples").join("driver");
-    let mut driver = Command::new(&program)
-        .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string()])
-        .args(["--register", "--register-when", "serving", "--plugin-registration-path"])
-        .arg(folder.path())
-        .arg("--data-dir")
-        .arg(folder.path().join("data"))
-        .stderr(Stdio::inherit())
-        .spawn()
-        .unwrap_or_else(|error| panic!("{error}; build {} first", program.display()));
+    let driver = Example::start("driver", |command| {
+        command
+            .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string()])
+            .args(["--register", "--register-when", "serving", "--plugin-registration-path"])
+            .arg(folder.path())
+            .arg("--data-dir")
+            .arg(folder.path().join("data"))
+    });
 
     let client = Client::new(endpoint.clone(), LIMIT);
     let info = eventually(async || client.plugin_info().await.ok()).await;
@@ -251,8 +272,7 @@ async fn the_example_runs_until_sigterm() {
     let registration = folder.path().join("disk.acme.io-reg.sock");
     eventually(async || registration.exists().then_some(())).await;
 
-    kill_process(Pid::from_child(&driver), Signal::TERM).unwrap();
-    let status = eventually(async || driver.try_wait().unwrap()).await;
+    let status = driver.terminate().await;
     assert!(status.success(), "{status}");
     assert!(!endpoint.path().exists() && !registration.exists());
 }
@@ -261,18 +281,13 @@ async fn the_example_runs_until_sigterm() {
 async fn the_identity_example_answers_as_the_readme_says() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-    let tests = std::env::current_exe().unwrap();
-    let program = tests.parent().unwrap().with_file_name("examples").join("identity");
-    let mut plugin = Command::new(&program)
-        .env("CSI_ENDPOINT", endpoint.to_string())
-        .spawn()
-        .unwrap_or_else(|error| panic!("{error}; build {} first", program.display()));
+    let plugin =
+        Example::start("identity", |command| command.env("CSI_ENDPOINT", endpoint.to_string()));
 
     let client = Client::new(endpoint, LIMIT);
     eventually(async || client.probe().await.ok().filter(|ready| *ready == Some(true))).await;
     let (info, answer) = (client.plugin_info().await, client.capabilities().await);
-    kill_process(Pid::from_child(&plugin), Signal::TERM).unwrap();
-    assert!(eventually(async || plugin.try_wait().unwrap()).await.success());
+    assert!(plugin.terminate().await.success());
 
     let info = info.unwrap();
     assert_eq!((&*info.name, &*info.vendor_version), ("disk.acme.io", "1.2.3"));

@@ -190,6 +190,7 @@ mod tests {
     use crate::tool::run;
 
     #[test]
+    #[ignore = "needs mkfs.ext4 and mkfs.xfs"]
     fn what_mkfs_makes_is_recognised() {
         for (mkfs, option, fs, sector_size) in [
             ("mkfs.ext4", "-b1024", FileSystem::Ext4, 1024),
@@ -207,6 +208,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs mkfs.ext4 and resize2fs"]
     fn an_ext4_is_too_small_only_if_resize2fs_grows_it() {
         for option in ["-b1024", "-b4096"] {
             let image = tempfile::NamedTempFile::new().unwrap();
