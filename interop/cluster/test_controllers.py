@@ -1,32 +1,26 @@
-"""Controllers of other drivers, as their own manifests install them, with csi-identity in place of all sidecars."""
+"""Our controllers with the arguments and RBAC permissions that public drivers give to the upstream sidecars."""
 
-import json
-import re
 import shutil
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from harness import cluster
-from harness.build import AZURE, EBS, GCE
 from harness.cluster import kubectl, until
 from harness.objects import attachments, get, is_registered, volume_of
-from harness.processes import BUILT
+from harness.processes import BUILT, INTEROP
 from harness.scripted import SIDECARS
 from harness.workloads import create, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("loop_driver")
 
-# The drivers need their clouds, so another one takes their place. What it says of itself, and where its manifests are.
+# The file in manifests/ for each driver. The drivers need their clouds, so the scripted driver takes their place.
 DRIVERS = {
-    "ebs.csi.aws.com": (EBS, "charts/aws-ebs-csi-driver"),
-    "disk.csi.azure.com": (AZURE, "charts/latest/azuredisk-csi-driver"),
-    "pd.csi.storage.gke.io": (GCE, "deploy/kubernetes/overlays/stable-master"),
+    "ebs.csi.aws.com": "controller-ebs.yaml",
+    "disk.csi.azure.com": "controller-azure.yaml",
+    "pd.csi.storage.gke.io": "controller-gce.yaml",
 }
-# What the controllers do not need, or the cluster has already.
-LEFT_OUT = {"CustomResourceDefinition", "DaemonSet", "Pod", "PodDisruptionBudget"}
 OURS = {f"csi-{name}" for name in SIDECARS} | {"livenessprobe"}
 CLASSES = """\
 apiVersion: storage.k8s.io/v1
@@ -62,9 +56,8 @@ def images(clean_cluster):
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_in_place_of_the_sidecars_of_another_controller(driver):
     """Creates, attaches, expands, copies and deletes a volume with the manifests of a driver."""
-    module, path = DRIVERS[driver]
     folder = cluster.KUBELET / "plugins" / driver
-    # The chart for nodes may have been here.
+    # The manifest for nodes may have been here.
     folder.mkdir(parents=True, exist_ok=True)
     node = ["--network", f"--dir={folder}", f"--node-id={cluster.NODE}", f"--name={driver}"]
     register = ["--register", f"--plugin-registration-path={cluster.KUBELET}/plugins_registry"]
@@ -75,10 +68,7 @@ def test_in_place_of_the_sidecars_of_another_controller(driver):
     # Some controllers do not run as root.
     for shared in (folder, *filter(Path.is_dir, folder.iterdir())):
         shared.chmod(0o777)
-    items = objects(driver, cluster.module(module) / path)
-    names = {item["metadata"].get("namespace", "default") for item in items} - {"default", "kube-system"}
-    namespaces = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in sorted(names)]
-    installed = json.dumps({"apiVersion": "v1", "kind": "List", "items": namespaces + items})
+    installed = (INTEROP / "cluster/manifests" / DRIVERS[driver]).read_text()
     kubectl("apply -f -", input=installed)
 
     began = time.monotonic()
@@ -108,51 +98,3 @@ def test_in_place_of_the_sidecars_of_another_controller(driver):
     plugin.wait()
     shutil.rmtree(folder)
     print(f"a pod has its volume {took:.0f} s after the installation")
-
-
-def objects(driver: str, manifests: Path) -> list[dict[str, Any]]:
-    """The objects of a controller. In the containers of sidecars, only the image is another one."""
-    if (manifests / "Chart.yaml").exists():
-        text = cluster.helm(
-            "template", "chart", manifests, "--namespace=kube-system", "--api-versions=snapshot.storage.k8s.io/v1"
-        )
-    else:
-        text = kubectl(f"kustomize {manifests}")
-    found = []
-    for item in parse(text):
-        spec = item.get("spec", {}).get("template", {}).get("spec", {})
-        containers = spec.get("containers", [])
-        names = {image_name(container) for container in containers}
-        if item["kind"] in LEFT_OUT or (containers and not OURS & names):
-            continue
-        for container in containers:
-            if image_name(container) in OURS:
-                container["image"] = f"{image_name(container)}:ours"
-        drivers = [container for container in containers if not container["image"].endswith(":ours")]
-        for container in drivers[1:]:
-            containers.remove(container)
-        for container in drivers[:1]:
-            mounts = [{"name": "socket-dir", "mountPath": "/csi"}, {"name": "cloud", "mountPath": "/cloud"}]
-            # All replicas have the same volumes.
-            spec["volumes"].append({"name": "cloud", "hostPath": {"path": str(cluster.KUBELET / "plugins" / driver)}})
-            variables = [{"name": "DRIVER", "value": driver}]
-            container.clear()
-            container |= {"name": "driver", "image": "scripted-driver:test", "volumeMounts": mounts, "env": variables}
-        found.append(item)
-    return found
-
-
-def image_name(container: dict[str, Any]) -> str:
-    """Such as `csi-provisioner`."""
-    return re.sub(r"[:@].*", "", container["image"].split("/")[-1])
-
-
-def parse(text: str) -> list[dict[str, Any]]:
-    """Reads YAML with kubectl, because Python cannot."""
-    documents = kubectl("create --dry-run=client --validate=false --output=json -f -", input=text)
-    decoder, found, start = json.JSONDecoder(), [], 0
-    while start < len(documents):
-        item, end = decoder.raw_decode(documents, start)
-        found += item["items"] if item["kind"] == "List" else [item]
-        start = end + len(documents[end:]) - len(documents[end:].lstrip())
-    return found

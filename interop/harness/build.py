@@ -27,14 +27,8 @@ NEEDED = {
 }
 # What the images of csi-identity are built for
 MUSL = f"{os.uname().machine}-unknown-linux-musl"
-# Go modules of other drivers, whose manifests the tests use
-EBS = "github.com/kubernetes-sigs/aws-ebs-csi-driver@v1.63.0"
-AZURE = "sigs.k8s.io/azuredisk-csi-driver@v1.34.11"
-GCE = "sigs.k8s.io/gcp-compute-persistent-disk-csi-driver@v1.28.1"
-SECRETS_STORE = "sigs.k8s.io/secrets-store-csi-driver@v1.5.5"
-CERT_MANAGER = "github.com/cert-manager/csi-driver@v0.16.1"
 # Each release of csi-driver-loop, and the programs that only it needs in its image
-RELEASES = {"c74a3ae": [], "4d1b82d": ["blkid"], "eb26483": [], "d5bd879": []}
+RELEASES = {"c74a3ae": [], "4d1b82d": ["blkid"], "eb26483": [], "d5bd879": [], "e495c4f": []}
 # The page on writing a driver, and where that driver is built
 DRIVER_PAGE, NEWCOMER = ROOT / "docs/driver.md", BUILT / "newcomer"
 
@@ -49,13 +43,11 @@ def common() -> None:
     if MUSL not in cluster.output(["rustup", "target", "list", "--installed"], cwd=ROOT):
         subprocess.run(["rustup", "target", "add", MUSL], cwd=ROOT, check=True)
     # As users install them
-    install(cargo("csi-identity-cli", "csi-identity", "dist", "--features=kubernetes", target=MUSL))
+    install(cargo("csi-identity-cli", "csi-identity", "dist", target=MUSL))
     install(cargo("csi-driver-loop", "csi-driver-loop", "dist"))
     install(cargo("scripted-driver", "scripted-driver", "release"))
     install(cargo("stock-tonic", "registrar", "release"), "tonic-registrar")
     with_kubernetes("build", "-o", f"{BUILT}/", "./programs/kubernetes", "tool")
-    if missing := [it for it in (EBS, AZURE, GCE, SECRETS_STORE, CERT_MANAGER) if not cluster.module(it).exists()]:
-        subprocess.run(["go", "mod", "download", *missing], cwd=BUILT, check=True)
 
 
 def storage_suite() -> None:
@@ -93,8 +85,7 @@ def tutorial_driver(name: str, change_manifest: Callable[[str], str] = str) -> P
     """Builds the driver of the page outside the workspace, with the libraries of this checkout."""
     project = NEWCOMER / name
     (project / "src").mkdir(parents=True, exist_ok=True)
-    library = re.compile('^(.*) = { git = ".*" }$', re.MULTILINE)
-    dependencies = library.sub(rf'\1 = {{ path = "{ROOT}/crates/\1" }}', "".join(blocks(DRIVER_PAGE, "toml")))
+    dependencies = "".join(blocks(DRIVER_PAGE, "toml")).replace('"../csi-identity/', f'"{ROOT}/')
     package = f'[workspace]\n[package]\nname = "{name}"\nversion = "0.1.0"\nedition = "2024"\n'
     update(project / "Cargo.toml", package + change_manifest(dependencies))
     update(project / "src/main.rs", "".join(blocks(DRIVER_PAGE, "rust")))

@@ -403,9 +403,7 @@ def connect() -> Callable[..., Json]:
 
 
 def module(name: str) -> Path:
-    """The folder of a Go module that the cluster is built with, or of a downloaded one with `@VERSION`."""
-    if "@" in name:
-        return Path(output(["go", "env", "GOMODCACHE"]).strip(), name)
+    """The folder of a Go module that the cluster is built with."""
     return Path(output(["go", "list", "-m", "-f", "{{.Dir}}", name], cwd=INTEROP).strip())
 
 
