@@ -1,6 +1,5 @@
 """What a real kubelet does with plugins and agents, and whether the simulated one does the same."""
 
-import re
 import shutil
 import subprocess
 import time
@@ -8,7 +7,6 @@ import time
 import pytest
 
 from harness import cluster
-from harness.build import CERT_MANAGER, EBS, SECRETS_STORE
 from harness.cluster import kubectl, terminate, until
 from harness.kubelets import RealKubelet, SimulatedKubelet
 from harness.objects import is_registered
@@ -35,23 +33,11 @@ ANSWERS = [
     ("name with an underscore", "disk_a.example.org node-a example.org/zone a", False),
     ("host name of another node", f"{NAME} node-a kubernetes.io/hostname other", False),
 ]
-# Other drivers whose charts bring both sidecars: the chart in its Go module, its templates for nodes, and the socket.
-CHARTS = {
-    "secrets-store.csi.k8s.io": (
-        (SECRETS_STORE, "charts/secrets-store-csi-driver"),
-        ["secrets-store-csi-driver", "serviceaccount"],
-        "/csi/csi.sock",
-    ),
-    "csi.cert-manager.io": (
-        (CERT_MANAGER, "deploy/charts/csi-driver"),
-        ["daemonset", "serviceaccount"],
-        "/plugin/csi.sock",
-    ),
-    "ebs.csi.aws.com": (
-        (EBS, "charts/aws-ebs-csi-driver"),
-        ["node", "serviceaccount-csi-node"],
-        "/csi/csi.sock",
-    ),
+# Files in manifests/ that give both sidecars the arguments of a public driver
+MANIFESTS = {
+    "secrets-store.csi.k8s.io": "node-secrets-store.yaml",
+    "csi.cert-manager.io": "node-cert-manager.yaml",
+    "ebs.csi.aws.com": "node-ebs.yaml",
 }
 
 
@@ -195,20 +181,13 @@ def test_driver_and_agent_in_a_daemonset():
     until("the driver is gone", lambda: not kubelet.drivers(), 60)
 
 
-@pytest.mark.parametrize("name", CHARTS)
+@pytest.mark.parametrize("name", MANIFESTS)
 def test_in_place_of_the_sidecars_of_another_chart(name):
     """csi-identity also takes the place of the driver itself."""
-    (module, chart), templates, socket = CHARTS[name]
-    only = [f"--show-only=templates/{template}.yaml" for template in templates]
-    manifest = cluster.helm("template", "chart", cluster.module(module) / chart, *only)
-    plugin = f"exec csi-identity serve --name {name} --vendor-version 1 --node-id node-a --endpoint {socket}"
-    for image in re.findall(r'image: "?([^\s"]+)', manifest):
-        if re.search("registrar|livenessprobe", image):
-            cluster.import_image(image)
-        else:
-            cluster.import_image(image, ["busybox", "csi-identity"], ["sh", "-c", plugin])
+    manifest = (INTEROP / "cluster/manifests" / MANIFESTS[name]).read_text()
+    cluster.import_images(manifest)
     kubectl("apply -f -", input=manifest)
     until(f"{name} is registered", lambda: is_registered(name), 60)
-    # Some charts ask livenessprobe whether the pod is ready.
+    # The readiness probes ask the sidecars.
     kubectl("wait --for=condition=Ready pod --all --timeout=60s")
     kubectl("delete -f -", input=manifest)

@@ -14,7 +14,9 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/signal"
 	"path/filepath"
+	"syscall"
 	"time"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
@@ -38,7 +40,9 @@ func main() {
 		server := grpc.NewServer()
 		csi.RegisterNodeServer(server, node{info: info})
 		go serve(server, socket)
-		register(os.Args[4], socket)
+		// The kubelet keeps its backoff for a socket's path, so a refusal must not delay the next plugin.
+		register(os.Args[4], socket, fmt.Sprintf("plugin-%d", os.Getpid()))
+		return
 	}
 	ctx := context.Background()
 	// One for the process, as in livenessprobe: component-base keeps each registry of metrics until the process ends.
@@ -56,17 +60,24 @@ func main() {
 	driver, err := rpc.GetDriverName(ctx, plugin)
 	check(err)
 	if role == "registrar" {
-		register(driver, socket)
+		register(driver, socket, driver)
+		return
 	}
 	check(plugin.Close())
 	http.HandleFunc("/healthz", func(w http.ResponseWriter, request *http.Request) { healthz(w, request, socket, manager) })
 	check(http.ListenAndServe(os.Args[3], nil))
 }
 
-func register(driver, socket string) {
+// Serves until SIGTERM. A registration fails if the kubelet gets no reply to NotifyRegistrationStatus, so replies are
+// sent before this returns.
+func register(driver, socket, name string) {
 	server := grpc.NewServer()
 	registration.RegisterRegistrationServer(server, registrar{driver: driver, socket: socket})
-	serve(server, filepath.Join(os.Args[3], driver+"-reg.sock"))
+	stopped, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	go serve(server, filepath.Join(os.Args[3], name+"-reg.sock"))
+	<-stopped.Done()
+	server.GracefulStop()
 }
 
 func serve(server *grpc.Server, socket string) {
