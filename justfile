@@ -5,8 +5,6 @@ lint:
     cargo fmt --all --check
     scripts/imports
     cargo clippy --workspace --all-targets --all-features --locked -- --deny warnings
-    # As `cargo run` builds it: alone, and without the feature `kubernetes`
-    cargo clippy --locked -- --deny warnings
     RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps --locked
     cargo deny --locked check licenses bans sources
 
@@ -27,7 +25,7 @@ scripts:
     ruff check --config interop/pyproject.toml crates/csi-volumes/examples/cloud/backend.py
     pyright crates/csi-volumes/examples/cloud/backend.py
     ruff check scripts/release
-    pyright scripts/release/run scripts/release/*.py
+    pyright scripts/release/run scripts/release/rehearse scripts/release/*.py
     python3 scripts/release/test_release.py
     cd interop && python3 -m pytest --quiet controllers/comparison
 
@@ -35,11 +33,11 @@ scripts:
 api *OPTIONS:
     scripts/api {{OPTIONS}}
 
-# The tests of the README's command, and those of the feature `kubernetes`
+# The tests of the README's command, in the build that `more-tests`, `kernels` and `interop` use too
 test *OPTIONS:
-    cargo test --workspace --all-features --locked {{OPTIONS}}
+    cargo test --workspace --features virtual-machine --locked {{OPTIONS}}
 
-# What `cargo test --workspace` leaves out: the tests that need the feature `kubernetes`, root or another tool
+# What `cargo test --workspace` leaves out: the tests that need root or another tool
 more-tests:
     scripts/more-tests
 
@@ -68,6 +66,10 @@ cluster *OPTIONS:
 platform NAME *OPTIONS:
     name=$1; shift; "interop/platforms/$name" "$@"
 
+# Checks from Linux that the CLI compiles for macOS
+macos:
+    scripts/macos
+
 # Measures the agent; writes its section of docs/benchmarks.md with `just bench --write`
 bench *OPTIONS:
     interop/bench {{OPTIONS}}
@@ -79,3 +81,7 @@ fuzz CASES="1000000":
 # Writes the static binary and the image archives to dist/, for this machine or for `just dist aarch64`
 dist *ARCHITECTURE:
     deploy/dist {{ARCHITECTURE}}
+
+# Follows RELEASING.md in a scratch clone and builds all images, as root; `just rehearse --help` lists the steps
+rehearse *STEPS:
+    scripts/release/rehearse {{STEPS}}

@@ -8,20 +8,24 @@
 #   docker build -f deploy/Dockerfile --target livenessprobe -t livenessprobe .
 #
 # There are also targets for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. These images differ only in
-# their entry points, and csi-controllers is another name for csi-identity:
+# their entry points, and csi-controllers is another name for csi-identity that releases do not publish:
 #
 #   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:dev .
 #
 # The driver for local volumes, as deploy/charts/csi-driver-loop expects it, with the version of its Chart.yaml:
 #
 #   docker build -f deploy/Dockerfile --target csi-driver-loop -t ghcr.io/csi-identity/csi-driver-loop:VERSION .
+#
+# Each image has our license and the notices of the linked libraries in /licenses.
 
 FROM rust:1.95-slim-bookworm@sha256:d7482085ff5b415f84dba5647ae71606650bdef00db7aeb69f4b3d170c3e4082 AS source
 WORKDIR /source
 COPY . .
 
 FROM source AS driver
-RUN cargo build --profile dist --locked --package csi-driver-loop
+RUN cargo build --profile dist --locked --package csi-driver-loop \
+ && install -D target/dist/csi-driver-loop /image/usr/bin/csi-driver-loop \
+ && scripts/notices /image/licenses "$(uname -m)-unknown-linux-gnu" --package csi-driver-loop
 
 FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241 AS csi-driver-loop
 # The pinned image lacks the security updates that came after it.
@@ -29,7 +33,7 @@ RUN apt-get update \
  && apt-get upgrade --yes \
  && apt-get install --yes --no-install-recommends e2fsprogs mount util-linux xfsprogs \
  && rm -r /var/lib/apt/lists/*
-COPY --from=driver /source/target/dist/csi-driver-loop /usr/bin/
+COPY --from=driver /image/ /
 ENTRYPOINT ["csi-driver-loop"]
 
 # Below the driver's image: without BuildKit, docker builds all stages above its target.
@@ -39,8 +43,9 @@ RUN target="$(uname -m)-unknown-linux-musl" \
  && apt-get update \
  && apt-get install --yes --no-install-recommends musl-tools \
  && rustup target add "$target" \
- && cargo build --profile dist --locked --package csi-identity-cli --features kubernetes --target "$target" \
- && mkdir /image \
+ && cargo build --profile dist --locked --package csi-identity-cli --target "$target" \
+ && scripts/notices /image/licenses "$target" --package csi-identity-cli \
+ && mkdir --mode=1777 /image/tmp \
  && cp "target/$target/dist/csi-identity" /image/ \
  && ln -s csi-identity /image/livenessprobe \
  && for name in node-driver-registrar provisioner attacher resizer snapshotter; do ln -s csi-identity "/image/csi-$name"; done

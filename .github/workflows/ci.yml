@@ -16,7 +16,11 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         # The API is compared with older commits.
         with: {fetch-depth: 0, persist-credentials: false}
+      - name: Make room for the builds
+        run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
       - uses: ./.github/actions/tools
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with: {init-shell: none}
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       - run: scripts/runner as-root .ci/run
         # On the step, so that the logs are still uploaded
@@ -24,6 +28,19 @@ jobs:
       - if: failure()
         uses: ./.github/actions/logs
         with: {name: ci}
+
+  images:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with: {persist-credentials: false}
+      - run: scripts/runner rust
+      - run: scripts/release/run build-images
+      - run: docker build --file crates/csi-volumes/examples/cloud/Dockerfile --tag cloud .
+      - run: docker run --rm --user 65534 cloud --help
+      - run: docker build --file crates/csi-volumes/examples/shared/Dockerfile --tag shared .
+      - run: docker run --rm --user 65534 shared --help
 
   # .ci/run skips these tests on Ubuntu.
   kernel:

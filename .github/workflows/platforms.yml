@@ -11,6 +11,17 @@ permissions:
   contents: read
 
 jobs:
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with: {persist-credentials: false}
+      - run: scripts/runner rust
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      - run: cargo build --locked
+      - run: scripts/smoke-test
+
   old-kubernetes:
     runs-on: ubuntu-24.04
     steps:
@@ -34,7 +45,7 @@ jobs:
       - uses: ./.github/actions/tools
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with: {init-shell: none}
-      - run: scripts/runner install e2fsprogs xfsprogs iproute2
+      - run: scripts/runner install busybox-static e2fsprogs xfsprogs iproute2
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       - run: scripts/runner as-root interop/platforms/nomad
         timeout-minutes: 60

@@ -37,7 +37,7 @@ jobs:
       fail-fast: false
       matrix:
         # The first one runs the default parts.
-        part: ["", nodes, pools, backup, monitoring, switch, offline, upgrade, crashes, storage-suite, sidecar-suite]
+        part: ["", nodes, cloud, pools, backup, monitoring, switch, offline, upgrade, crashes, storage-suite, sidecar-suite]
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0

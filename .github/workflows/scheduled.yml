@@ -26,10 +26,14 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         # The API is compared with older commits.
         with: {fetch-depth: 0, persist-credentials: false}
+      - name: Make room for the builds
+        run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
       - uses: ./.github/actions/tools
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with: {init-shell: none}
       - run: scripts/runner as-root .ci/scheduled
         # On the step, so that the logs are still uploaded
-        timeout-minutes: 180
+        timeout-minutes: 240
       - if: failure()
         uses: ./.github/actions/logs
         with: {name: scheduled}

@@ -15,7 +15,7 @@ Component = dict[str, object]
 
 # The options of `cargo build` in deploy/Dockerfile and deploy/dist, and the C library, for each binary
 BUILDS = {
-    "csi-identity": (["--package=csi-identity-cli", "--features=kubernetes"], "musl"),
+    "csi-identity": (["--package=csi-identity-cli"], "musl"),
     "csi-driver-loop": (["--package=csi-driver-loop"], "gnu"),
 }
 

@@ -14,6 +14,7 @@ import subprocess
 import tempfile
 import threading
 import time
+import tomllib
 import unittest
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -24,7 +25,8 @@ ROOT = HERE.parents[1]
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 # Not in the order of their names
 CRATES = {"top-crate": "mid-crate", "mid-crate": "zero-crate", "zero-crate": None}
-IMAGES = re.findall(r"^FROM .* AS (csi-.*|livenessprobe)$", DOCKERFILE, re.MULTILINE)
+IMAGES = re.findall(r"^FROM .* AS (csi-(?!controllers).*|livenessprobe)$", DOCKERFILE, re.MULTILINE)
+PAGES_WITH_THE_VERSION = ("docs/install.md", "docs/switch.md", "docs/switch.zh-CN.md")
 DOWNLOADS = "/Acme/csi/releases/download/v1.2.3"
 PROGRAM = r"""#!/bin/sh
 call="${0##*/} $*"
@@ -35,7 +37,7 @@ case $call in
     test -d "$DOCKER_CONFIG" && test ! -e "$DOCKER_CONFIG/config.json" &&
         echo "image: ghcr.io/acme/csi-driver-loop:1.2.3" ;;
 "docker image inspect"*) git rev-parse HEAD ;;
-"docker run"*--version) echo "$5" | sed 's|.*/||; s/csi-controllers/csi-identity/; s/:/ /; s/-[^-]*64$//' ;;
+"docker run"*--version) echo "$6" | sed 's|.*/||; s/:/ /; s/-[^-]*64$//' ;;
 "docker run"*debian_version) echo 12.5 ;;
 "docker run"*dpkg-query*) echo "mount 2.38.1-5+b1 amd64 util-linux 2.38.1-5" ;;
 "docker push"*) printf 'tag: digest: sha256:%064d size: 1\n' 1 ;;
@@ -193,7 +195,7 @@ class Release(unittest.TestCase):
         ours = '{"tag_name": "v1.2.3", "draft": true, "id": 7, "body": "Built from commit 0."}'
         self.write("releases", ours + '\n{"tag_name": "v1.2.3", "draft": true, "id": 8, "body": "Notes"}')
         calls = self.release("publish")
-        self.assertEqual(calls.count("imagetools create --tag=ghcr.io/acme/"), 9)
+        self.assertEqual(calls.count("imagetools create --tag=ghcr.io/acme/"), 8)
         self.assertIn("--method=DELETE repos/Acme/csi/releases/7", calls)
         self.assertNotIn("releases/8", calls)
         values = (self.root / "dist/csi-driver-loop-1.2.3.tgz").read_text()
@@ -265,7 +267,7 @@ class Release(unittest.TestCase):
         self.write("config.json")
         self.release("verify", DOCKER_CONFIG=str(self.state))
         calls = self.release("verify", FAIL="--quiet ghcr.io/acme/liveness", error="livenessprobe:1.2.3` exited")
-        self.assertEqual(calls.count("--version\n"), 8)
+        self.assertEqual(calls.count("--version\n"), 7)
 
     def test_verify_accepts_only_this_workflow_tag_and_commit(self) -> None:
         self.publish_downloads()
@@ -275,7 +277,7 @@ class Release(unittest.TestCase):
             f"--certificate-github-workflow-sha={self.shell('git rev-parse HEAD')} "
         )
         calls = self.release("verify")
-        expected = {"verify": 10, "verify-attestation": 19, "verify-blob": 1, "verify-blob-attestation": 12}
+        expected = {"verify": 9, "verify-attestation": 17, "verify-blob": 1, "verify-blob-attestation": 12}
         self.assertEqual({command: calls.count(f"cosign {command} {identity}") for command in expected}, expected)
         calls = self.release("verify", FAIL="cyclonedx ghcr.io/acme/liveness", error="livenessprobe:1.2.3` exited")
         self.assertNotRegex(calls, "docker run.*livenessprobe")
@@ -287,6 +289,46 @@ class Release(unittest.TestCase):
 
     def test_a_wrong_tag_is_refused(self) -> None:
         self.release("check", GITHUB_REF_TYPE="tag", GITHUB_REF_NAME="v1.2.4", error="expected the tag v1.2.3")
+
+    def test_set_version_changes_only_our_current_version(self) -> None:
+        files = {
+            "docs/install.md": """
+                Measured with 1.2.3. Run `helm install --version NOW`, or get [it](csi-identity-NOW-x86_64.tar.gz).
+                ```console
+                $ skopeo copy oci-archive:a.tar:ghcr.io/csi-identity/$name:NOW docker://example.org/$name:NOW
+                $ cargo install --git https://github.com/csi-identity/csi-identity --tag vNOW
+                registrar: {image: {repository: example.org/csi-node-driver-registrar, tag: NOW}}
+                csi-node = "NOW"
+                other: {image: {repository: example.org/other, tag: 1.2.3}}
+                other = "1.2.3"
+                example.org/other:1.2.3 registry.k8s.io/csi-resizer:v1.2.3 11.2.3 1.2.30 1.2.3.4
+                ```""",
+            "deploy/example.yaml": "# Since 1.2.3\nimage: csi-identity:NOW\ntag: NOW\nappVersion: NOW\n",
+            "docs/upgrade.md": "`csi-identity:1.2.3`",
+            "CHANGELOG.md": "`csi-identity:1.2.3`",
+        }
+        for name, text in files.items():
+            self.write(f"checkout/{name}", text.replace("NOW", "1.2.3"))
+        self.shell("git add . && sed -i 's/, version = .1.//' */Cargo.toml")
+        for version in ("1.2.3-rc.1", "1.2.3-rc.2", "1.2.3-rc.20", "1.3.0"):
+            printed = self.shell(f"scripts/release/run set-version {version}")
+            for name, text in files.items():
+                self.assertEqual((self.root / name).read_text(), text.replace("NOW", version))
+            self.assertEqual((self.root / "Cargo.lock").read_text().count(f'"{version}"'), len(CRATES))
+            self.assertEqual("kept docs/install.md:2: Measured with" in printed, version == "1.2.3-rc.1")
+
+    def test_set_version_leaves_no_old_version_in_our_pages(self) -> None:
+        current = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        pages = {name: (ROOT / name).read_text() for name in PAGES_WITH_THE_VERSION}
+        for name, text in pages.items():
+            self.assertIn(current, text, name)
+            self.write(f"checkout/{name}", text)
+        self.shell(f"git add . && sed -i 's/, version = .1.//; s/1.2.3/{current}/' Cargo.toml */Cargo.toml")
+        for version in ("7.0.0-rc.1", "7.0.0-rc.2", "7.0.0"):
+            self.shell(f"scripts/release/run set-version {version}")
+            for name, text in pages.items():
+                expected = re.sub(rf"(?<![\d.]){re.escape(current)}(?!\d)", version, text)
+                self.assertEqual((self.root / name).read_text(), expected, name)
 
     def release(self, step: str, error: str = "", **variables: str) -> str:
         """Runs a step, which has to fail if there is an `error`. Returns its calls of the stand-ins."""
@@ -305,13 +347,11 @@ class Release(unittest.TestCase):
         return files
 
     def add_binaries(self) -> None:
-        """Adds the packages of the images. Only a feature of the first one links another crate."""
+        """Adds the packages of the images. Only the first one links another crate."""
         dependencies = {
             "csi-identity-cli": """
-                [features]
-                kubernetes = ["dep:mid-crate"]
                 [dependencies]
-                mid-crate = { path = "../mid-crate", optional = true }""",
+                mid-crate = { path = "../mid-crate" }""",
             "csi-driver-loop": """
                 [dev-dependencies]
                 top-crate = { path = "../top-crate" }

@@ -1,5 +1,5 @@
-//! The files that repeat a version of `Cargo.toml` agree with it. `scripts/release/run set-version`
-//! changes them all.
+//! The files that repeat a version of `Cargo.toml` agree with it.
+//! `scripts/release/run set-version` changes them all.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,13 +31,16 @@ fn manifests_and_docs_name_images_of_this_version() {
     for folder in ["crates", "deploy", "docs"] {
         find_docs_and_manifests(&root().join(folder), &mut files);
     }
+    // This page describes past releases.
+    files.retain(|file| !file.ends_with("docs/upgrade.md"));
     let mut wrong = Vec::new();
     for file in files {
-        let text = fs::read_to_string(&file).unwrap();
-        for word in text.split(|it: char| !it.is_ascii_alphanumeric() && !"-.:".contains(it)) {
+        // Some charts take an image as `{repository: NAME, tag: VERSION}`.
+        let text = fs::read_to_string(&file).unwrap().replace(", tag: ", ":");
+        for word in text.split(|it: char| !it.is_ascii_alphanumeric() && !"-.:$".contains(it)) {
             // The tags of Kubernetes' sidecars start with a "v".
             if let Some((name, tag)) = word.trim_end_matches(['.', ':']).split_once(':')
-                && (name.starts_with("csi-") || name == "livenessprobe")
+                && (name.starts_with("csi-") || name.starts_with('$') || name == "livenessprobe")
                 && tag.starts_with(|it: char| it.is_ascii_digit())
                 && tag.contains('.')
                 && tag != VERSION

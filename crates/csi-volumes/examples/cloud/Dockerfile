@@ -5,9 +5,12 @@
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked --package csi-volumes --example cloud
+RUN cargo build --release --locked --package csi-volumes --example cloud \
+ && install -D target/release/examples/cloud /image/usr/bin/cloud \
+ && scripts/notices /image/licenses "$(uname -m)-unknown-linux-gnu" --package csi-volumes --edges dev
 
 FROM debian:bookworm-slim
-RUN apt-get update && apt-get install --yes --no-install-recommends e2fsprogs mount util-linux xfsprogs
-COPY --from=build /source/target/release/examples/cloud /usr/bin/
+# A client for a real cloud needs the CA certificates.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates e2fsprogs mount util-linux xfsprogs
+COPY --from=build /image/ /
 ENTRYPOINT ["cloud"]

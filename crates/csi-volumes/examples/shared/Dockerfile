@@ -5,8 +5,10 @@
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked --package csi-volumes --example shared
+RUN cargo build --release --locked --package csi-volumes --example shared \
+ && install -D target/release/examples/shared /image/usr/bin/shared \
+ && scripts/notices /image/licenses "$(uname -m)-unknown-linux-gnu" --package csi-volumes --edges dev
 
 FROM debian:bookworm-slim
-COPY --from=build /source/target/release/examples/shared /usr/bin/
+COPY --from=build /image/ /
 ENTRYPOINT ["shared"]

@@ -1,0 +1,54 @@
+"""Replaces the version of the current release in a page or a manifest.
+
+Readers copy commands and values, so code has to name the current release. Sentences and comments such as "measured
+with 1.2.3" describe the past, and stay.
+"""
+
+import re
+
+# The name in NAME:1.2.3, NAME@1.2.3, NAME==1.2.3, NAME = "1.2.3" and {repository: NAME, tag: 1.2.3}
+OWNER = re.compile(r"""([\w$-]+)(?:[:@]|==| = "| = \{ *version = "|, tag: ["']?)v?$""")
+# Our images and crates, a shell variable, and the keys that only say that a version follows
+OUR_NAME = re.compile(r"csi-.*|livenessprobe|grpc-socket|\$.*|version|tag")
+# Inline code, and the target of a link
+CODE_IN_PROSE = re.compile(r"(`[^`]*`|\]\([^)]*\))")
+
+
+def pattern(version: str) -> re.Pattern[str]:
+    """Matches 1.2.3 in csi-identity-1.2.3-x86_64.tar, but not in 11.2.3, 1.2.3.4 or 1.2.3-rc.1."""
+    return re.compile(rf"(?<![\d.]){re.escape(version)}(?!\.?\d|-(?:alpha|beta|rc))")
+
+
+def replace_in_page(text: str, old: str, new: str) -> str:
+    """Replaces the version in the code blocks, the inline code and the links of a Markdown page."""
+    lines: list[str] = []
+    in_block = False
+    for line in text.splitlines(keepends=True):
+        if line.lstrip().startswith("```"):
+            in_block = not in_block
+        if in_block:
+            lines.append(replace_in_code(line, old, new))
+        else:
+            lines.append(CODE_IN_PROSE.sub(lambda code: replace_in_code(code[0], old, new), line))
+    return "".join(lines)
+
+
+def replace_in_manifest(text: str, old: str, new: str) -> str:
+    """Replaces the version in a YAML file, except in comment lines."""
+    lines = text.splitlines(keepends=True)
+    return "".join(line if line.lstrip().startswith("#") else replace_in_code(line, old, new) for line in lines)
+
+
+def replace_in_code(code: str, old: str, new: str) -> str:
+    """Replaces the version in one line, unless it belongs to another project."""
+
+    def replacement(match: re.Match[str]) -> str:
+        before = code[: match.start()]
+        if (owner := OWNER.search(before)) and not OUR_NAME.fullmatch(owner[1]):
+            return old
+        # Go modules and the upstream sidecars have a "v". We have it only in Git tags.
+        if before.endswith("v") and "csi-identity/csi-identity" not in code:
+            return old
+        return new
+
+    return pattern(old).sub(replacement, code)
