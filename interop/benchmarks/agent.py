@@ -1,7 +1,6 @@
 """Measure csi-identity next to stand-ins for two Go sidecars, and next to a plain tonic server, in four minutes.
 
-Memory outside `RssAnon` is mapped from the binaries, and the kernel can drop it. The agent unmaps its startup code. The
-registration socket is polled every millisecond. The time to report a killed driver is one request; when the kubelet
+The registration socket is polled every millisecond. The time to report a killed driver is one request; when the kubelet
 restarts a container also depends on the period and threshold of its probe.
 
 Nothing else should keep the machine busy. Exit code: 0 measured, 2 a program is missing or cannot be built.
@@ -64,6 +63,7 @@ class Life(NamedTuple):
     rest_mb: float
     rest_anonymous_mb: float
     loaded_mb: float
+    loaded_anonymous_mb: float
     rate_of_1: float
     rate_of_16: float
     death_ms: float
@@ -121,7 +121,7 @@ def main() -> None:
     options = parser.parse_args()
     try:
         musl = f"{platform.machine()}-unknown-linux-musl"
-        ours = options.ours or cargo("csi-identity-cli", "csi-identity", "dist", "--features=kubernetes", target=musl)
+        ours = options.ours or cargo("csi-identity-cli", "csi-identity", "dist", target=musl)
         section = (checks.measure if options.checks else measure)(ours.resolve())
     except (OSError, Failure, subprocess.SubprocessError) as error:
         print(f"error: {error}", file=sys.stderr)
@@ -167,17 +167,21 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
         requests, deadline = 0.0, time.monotonic() + 60
         while requests < 1_000_000 and time.monotonic() < deadline:
             requests += node.rate(load, 16, LOAD_SECONDS) * LOAD_SECONDS
-        flooded = node.megabytes()
+        flooded = node.megabytes(), node.megabytes("RssAnon")
 
     def medians(rounds: list[list[float]]) -> list[str]:
         return [f"{median(side):,.0f} ms" for side in zip(*rounds)]
 
     unmeasured = ["not measured"] * (len(sides) - 1)
+    after_load = f"memory after {2 * LOAD_SECONDS} s of full load"
+    after_flood = f"memory after {min(int(requests), 1_000_000):,} requests"
     return [
-        ["**idle memory**", *(f"**{it.rest_mb:.1f} MB**" for it in lives)],
-        ["idle heap and stacks (`RssAnon`)", *(f"{it.rest_anonymous_mb:.1f} MB" for it in lives)],
-        [f"memory after {2 * LOAD_SECONDS} s of full load", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
-        [f"memory after {min(int(requests), 1_000_000):,} requests", *unmeasured, f"{flooded:.1f} MB"],
+        ["idle memory, `VmRSS`", *(f"{it.rest_mb:.1f} MB" for it in lives)],
+        ["idle memory, `RssAnon`", *(f"{it.rest_anonymous_mb:.1f} MB" for it in lives)],
+        [f"{after_load}, `VmRSS`", *(f"{it.loaded_mb:.1f} MB" for it in lives)],
+        [f"{after_load}, `RssAnon`", *(f"{it.loaded_anonymous_mb:.1f} MB" for it in lives)],
+        [f"{after_flood}, `VmRSS`", *unmeasured, f"{flooded[0]:.1f} MB"],
+        [f"{after_flood}, `RssAnon`", *unmeasured, f"{flooded[1]:.1f} MB"],
         ["time from startup until the registration socket is ready", *medians(early)],
         ["time from the driver's startup until that socket is ready, if the agent or stand-ins already run", *medians(late)],
         ["`/healthz` requests per second, 1 connection", *(f"{it.rate_of_1:,.0f}" for it in lives)],
@@ -203,11 +207,11 @@ def live(ours: Path, start: Start, load: Path) -> Life:
             time.sleep(1)
         rest = node.megabytes(), node.megabytes("RssAnon")
         rates = node.rate(load, 1, LOAD_SECONDS), node.rate(load, 16, LOAD_SECONDS)
-        loaded = node.megabytes()
+        loaded = node.megabytes(), node.megabytes("RssAnon")
         node.plugin.kill()
         killed = time.monotonic()
         wait_for("the plugin is not healthy", lambda: not node.is_healthy())
-        return Life(*rest, loaded, *rates, milliseconds_since(killed))
+        return Life(*rest, *loaded, *rates, milliseconds_since(killed))
 
 
 def register_early_plugin(ours: Path, start: Start) -> float:

@@ -15,6 +15,7 @@ from collections.abc import Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import NamedTuple
 
 from harness.pages import ROOT
 from harness.processes import Failure, agent, resident_bytes_of, serve, wait_for
@@ -22,6 +23,9 @@ from harness.processes import Failure, agent, resident_bytes_of, serve, wait_for
 CERTIFICATES = ROOT / "crates/csi-identity/tests/certificates"
 REST_SECONDS = 20
 CONNECTIONS, PROBES = 5000, 100
+ANONYMOUS_LIMIT_MB = 2
+# A quarter of the kubelet's default timeout
+PROBE_LIMIT_MS = 250
 # What the other clients send once they are connected
 CROWDS = {"connected but send nothing": b"", "idle after one request": b"GET /none HTTP/1.1\r\nhost: node\r\n\r\n"}
 PAGE = """\
@@ -34,8 +38,20 @@ connects to two addresses every 100 ms.
 | --- | --- | --- |
 {rows}
 Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does.
-The command fails if a figure exceeds its limit.
+If the port is crowded, the agent gives an older connection 100 ms before it closes that connection for a new one.
+The kubelet's default timeout is 1 s. The command fails if a figure exceeds its limit.
 """
+
+
+class Row(NamedTuple):
+    what: str
+    value: float
+    limit: int | None
+    unit: str
+
+    def __str__(self) -> str:
+        limit = f"{self.limit} {self.unit}" if self.limit else "none"
+        return f"| {self.what} | {self.value:.1f} {self.unit} | {limit} |\n"
 
 
 class Array(BaseHTTPRequestHandler):
@@ -51,20 +67,20 @@ def measure(ours: Path) -> str:
     """Returns a section for docs/benchmarks.md."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    rows: list[tuple[str, float, int, str]] = []
+    rows: list[Row] = []
     with array(None) as plain, healthy_agent(ours, {"tcp": f"127.0.0.1:{plain}"}) as (pid, port):
-        rows.append(("memory with TCP checks", megabytes_at_rest(pid, port), 8, "MB"))
+        rows += memory_at_rest("memory with TCP checks", pid, port)
         for name, request in CROWDS.items():
             what = f"slowest of {PROBES} probes while {CONNECTIONS:,} other clients are {name}"
-            rows.append((what, slowest_probe(port, request), 100, "ms"))
+            rows.append(Row(what, slowest_probe(port, request), PROBE_LIMIT_MS, "ms"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(CERTIFICATES / "server.crt", CERTIFICATES / "server.key")
     with array(tls) as secure:
         trust = {"ca_file": str(CERTIFICATES / "ca.crt"), "server_name": "array.example.org"}
         with healthy_agent(ours, {"http": {"url": f"https://127.0.0.1:{secure}/", **trust}}) as (pid, port):
-            rows.insert(1, ("memory with HTTPS checks", megabytes_at_rest(pid, port), 10, "MB"))
-    table = "".join(f"| {what} | {value:.1f} {unit} | {limit} {unit} |\n" for what, value, limit, unit in rows)
-    if any(value > limit for _, value, limit, _ in rows):
+            rows[2:2] = memory_at_rest("memory with HTTPS checks", pid, port)
+    table = "".join(map(str, rows))
+    if any(row.limit and row.value > row.limit for row in rows):
         raise Failure(f"a figure is above its limit:\n{table}")
     return PAGE.format(rows=table, rest=REST_SECONDS)
 
@@ -95,12 +111,13 @@ def healthy_agent(ours: Path, target: object) -> Generator[tuple[int, int]]:
             yield process.pid, port
 
 
-def megabytes_at_rest(pid: int, port: int) -> float:
+def memory_at_rest(title: str, pid: int, port: int) -> list[Row]:
     for _ in range(REST_SECONDS):
         time.sleep(1)
         if not passes(port, "/readyz"):
             raise Failure("the agent is no longer ready")
-    return resident_bytes_of(pid) / 1e6
+    limits = {"VmRSS": None, "RssAnon": ANONYMOUS_LIMIT_MB}
+    return [Row(f"{title}, `{field}`", resident_bytes_of(pid, field) / 1e6, limits[field], "MB") for field in limits]
 
 
 def slowest_probe(port: int, request: bytes) -> float:

@@ -11,7 +11,7 @@ from statistics import median
 from harness import cluster, loop
 from harness.cluster import kubectl, shell
 from harness.local_path import MODULE, local_path_manifest
-from harness.measure import delete_pods, resident_bytes, seconds_until
+from harness.measure import delete_pods, memory_rows, seconds_until
 from harness.objects import PODS
 from harness.workloads import create, execute, wait_until_ready
 
@@ -63,7 +63,7 @@ def measure() -> str:
     disk = "".join(f"| {' | '.join(row)} |\n" for row in measure_disk())
     create_foreign_claims()
     for provisioner, column in zip(CLASSES, columns):
-        column[f"memory with {FOREIGN_CLAIMS:,} PVCs of other drivers"] = memory(provisioner)
+        column.update(memory_rows(f"memory with {FOREIGN_CLAIMS:,} PVCs of other drivers", PROCESSES[provisioner]))
     rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
     setup = {"version": cluster.release(MODULE), "cores": os.cpu_count()}
     return PAGE.format(rows=rows, disk=disk, rounds=ROUNDS, **setup)
@@ -82,13 +82,13 @@ def describe(provisioner: str, alone: float, at_once: float) -> dict[str, str]:
     create("greedy", storage_class, "50Mi")
     wait_until_ready("greedy")
     message = execute("greedy", "dd if=/dev/zero of=/data/file bs=1M count=200 2>&1; true")
-    used = memory(provisioner)
+    used = memory_rows("memory", PROCESSES[provisioner])
     delete_pods()
     return {
         f"time from a new PVC to its running pod, median of {COUNT}": f"{alone:.2f} s",
         f"time until {COUNT} concurrent pods run, median of {ROUNDS}": f"{at_once:.1f} s",
         "a pod writes 200 MB to a 50 MiB PVC": "no space left" if "No space left" in message else "succeeds",
-        "memory": used,
+        **used,
     }
 
 
@@ -111,10 +111,6 @@ def create_foreign_claims() -> None:
         ask(path, {"metadata": {"name": f"claim-{number}"}, "spec": claim})
     # Everybody has seen the last ones.
     time.sleep(5)
-
-
-def memory(provisioner: str) -> str:
-    return f"{sum(map(resident_bytes, PROCESSES[provisioner])) / 1e6:.0f} MB"
 
 
 def measure_disk():

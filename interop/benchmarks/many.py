@@ -15,7 +15,7 @@ from statistics import median
 
 from harness import cluster, loop
 from harness.cluster import api, kubectl
-from harness.measure import resident_bytes, seconds_until, sidecar_versions
+from harness.measure import memory_rows, seconds_until, sidecar_versions
 from harness.objects import ATTACHMENTS, CLAIMS, VOLUMES
 from harness.processes import Failure, wait_for
 from harness.scripted import SIDECARS, NetworkDriver
@@ -59,8 +59,8 @@ def measure() -> str:
     for count in COUNTS:
         add_volumes(first, count)
         first = count
-        for used, column in zip(memory(), columns):
-            column[f"idle memory with {count:,} volumes"] = f"{used:.0f} MB"
+        for used, column in zip(memory(f"idle memory with {count:,} volumes"), columns):
+            column.update(used)
     rows = "".join(f"| {name} | {' | '.join(column[name] for column in columns)} |\n" for name in columns[0])
     return PAGE.format(
         rows=rows, rounds=ROUNDS, pause=PAUSE, cores=os.cpu_count(), versions=sidecar_versions(*SIDECARS)
@@ -97,15 +97,15 @@ def seconds_until_attached(names: list[str]) -> float:
     return seconds_until(ATTACHMENTS, lambda it: it.get("status", {}).get("attached", False), "scripted", names)
 
 
-def memory() -> list[float]:
-    """The megabytes of the sidecars and of csi-identity."""
+def memory(title: str) -> list[dict[str, str]]:
+    """The rows for the sidecars, and the rows for csi-identity."""
     driver = start(ours=False)
     driver.ours, driver.election = True, (*driver.election, "--leader-election-namespace=kube-system")
     driver.start_controllers()
     time.sleep(PAUSE)
     if any(it.poll() is not None for it in driver.processes):
         raise Failure("a controller has ended")
-    used = [sum(map(resident_bytes, programs)) / 1e6 for programs in PROGRAMS.values()]
+    used = [memory_rows(title, programs) for programs in PROGRAMS.values()]
     driver.stop()
     return used
 

@@ -232,16 +232,16 @@ def test_pod_that_comes_before_its_driver():
 
 
 def test_memory_of_the_agent(go_driver):
-    full = resident_bytes_of(process_of(GO)) / 1e6
+    full = resident_bytes_of(process_of(GO), "RssAnon") / 1e6
     with (
         tempfile.TemporaryDirectory(dir=cluster.KUBELET) as registry,
         agent(BUILT / "csi-identity", GO.folder / "csi.sock", registry, "--http-endpoint=127.0.0.1:9808") as process,
     ):
         until("the registration socket", lambda: any(Path(registry).glob("*.sock")))
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open("http://127.0.0.1:9808/healthz").close()
-        plain = resident_bytes_of(process.pid) / 1e6
-    result = f"{full:.1f} MB with identity, taint, gate and provisioner; {plain:.1f} MB without"
-    assert full <= 12 and plain <= 8, f"{result}; expected at most 12 and 8"
+        plain = resident_bytes_of(process.pid, "RssAnon") / 1e6
+    result = f"RssAnon is {full:.1f} MB with identity, taint, gate and provisioner; {plain:.1f} MB without"
+    assert full <= 4 and plain <= 2, f"{result}; expected at most 4 and 2"
     print(result)
 
 

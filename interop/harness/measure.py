@@ -7,7 +7,7 @@ from collections.abc import Callable
 from harness import cluster
 from harness.cluster import kubectl
 from harness.leftovers import nothing_is_left
-from harness.processes import Failure, resident_bytes_of
+from harness.processes import MEMORY_FIELDS, Failure, resident_bytes_of
 from harness.workloads import create
 
 # Seconds before many pods at once, and before a single one
@@ -43,12 +43,18 @@ def delete_pods() -> None:
     nothing_is_left()
 
 
-def resident_bytes(program: str) -> int:
+def resident_bytes(program: str, field: str = "VmRSS") -> int:
     """The memory of all processes of a program."""
-    used = sum(map(resident_bytes_of, cluster.processes(program)))
+    used = sum(resident_bytes_of(pid, field) for pid in cluster.processes(program))
     if not used:
         raise Failure(f"cannot measure the memory of {program}: it is not running")
     return used
+
+
+def memory_rows(title: str, programs: list[str]) -> dict[str, str]:
+    """The memory of these programs together, as one row of a table for each field."""
+    used = {field: sum(resident_bytes(program, field) for program in programs) for field in MEMORY_FIELDS}
+    return {f"{title}, `{field}`": f"{size / 1e6:.1f} MB" for field, size in used.items()}
 
 
 def sidecar_versions(*names: str) -> str:

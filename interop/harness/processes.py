@@ -28,7 +28,9 @@ RUN = Path(os.environ.get("INTEROP_RUN") or BUILT / "runs" / f"{time.strftime('%
 # What servers log
 LOG = RUN / "servers.log"
 # With any other selection, cargo would build again what `just test` has built.
-AS_THE_TESTS = ["--workspace", "--all-features"]
+AS_THE_TESTS = ["--workspace", "--features=virtual-machine"]
+# All resident memory, and the heap and stacks among it
+MEMORY_FIELDS = ("VmRSS", "RssAnon")
 
 Argument = str | Path
 Process = subprocess.Popen[bytes]
@@ -140,13 +142,13 @@ def wait_for(what: str, condition: Callable[[], T], seconds: float = 15) -> T:
     return value
 
 
-def resident_bytes_of(pid: int) -> int:
-    """The memory of a process: 0 if it is gone or a zombie."""
+def resident_bytes_of(pid: int, field: str = "VmRSS") -> int:
+    """The memory of a process, as one of MEMORY_FIELDS: 0 if it is gone or a zombie."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return 0
-    found = re.search(r"^VmRSS:\s*(\d+)", status, re.MULTILINE)
+    found = re.search(rf"^{field}:\s*(\d+)", status, re.MULTILINE)
     return int(found[1]) * 1024 if found else 0
 
 
