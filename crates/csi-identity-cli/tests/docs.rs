@@ -68,6 +68,16 @@ fn run(commands: &str, folder: &Path) -> String {
 
 #[test]
 fn examples_work() {
+    run_examples(|commands| !commands.contains("curl"));
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn examples_with_curl_work() {
+    run_examples(|commands| commands.contains("curl"));
+}
+
+fn run_examples(is_selected: impl Fn(&str) -> bool) {
     let readmes = ["README.md", "README.zh-CN.md", "crates/csi-identity-cli/README.md"];
     // Pages in two languages share most examples.
     let mut examples = BTreeMap::new();
@@ -85,12 +95,27 @@ fn examples_work() {
             }
         }
     }
+    examples.retain(|commands, _| is_selected(commands));
     assert!(!examples.is_empty());
     let folder = tempfile::tempdir().unwrap();
     for (commands, expected) in examples {
         let output = run(&commands, folder.path());
         if let Some(expected) = expected {
             assert_eq!(output, expected, "{commands}");
+        }
+    }
+}
+
+#[test]
+fn readmes_show_lines_that_the_demo_prints() {
+    let output = program::run("demo").stdout;
+    for page in ["README.md", "README.zh-CN.md"] {
+        let blocks = blocks(&root().join(page));
+        let (_, excerpt) = blocks.iter().find(|(language, _)| language.is_empty()).unwrap();
+        for line in excerpt.lines() {
+            let without_time =
+                line.trim_start_matches(|character: char| !character.is_alphabetic());
+            assert!(output.contains(without_time), "{page}: {line}\n{output}");
         }
     }
 }
@@ -231,16 +256,15 @@ fn images_are_built_with_all_packages() {
 }
 
 #[test]
-#[ignore = "makes two optimised builds"]
+#[ignore = "makes an optimised build"]
 fn cargo_commands_of_the_readme_work() {
     for (language, text) in blocks(&root().join("README.md")) {
         let commands = text.lines().filter_map(|line| line.strip_prefix("$ "));
-        // This is the clone, and these are the tests.
-        let is_done = |it: &&str| {
-            ["git clone", "cd ", "cargo test"].iter().any(|begin| it.starts_with(begin))
-        };
         if language == "console" {
-            commands.filter(|it| !is_done(it)).for_each(|command| drop(run(command, &root())));
+            // These are the tests.
+            for command in commands.filter(|command| !command.starts_with("cargo test")) {
+                run(command, &root());
+            }
         }
     }
 }
@@ -249,6 +273,7 @@ fn cargo_commands_of_the_readme_work() {
 #[ignore = "compiles a driver outside the workspace"]
 fn the_tutorial_works() {
     let folder = tempfile::tempdir().unwrap();
+    symlink(root(), folder.path().join("csi-identity")).unwrap();
     run("cargo new images", folder.path());
     let project = folder.path().join("images");
     let (manifest, mut code) = (project.join("Cargo.toml"), String::new());
@@ -259,7 +284,7 @@ fn the_tutorial_works() {
         match &*language {
             "toml" => {
                 let package = fs::read_to_string(&manifest).unwrap().replace("[dependencies]", "");
-                fs::write(&manifest, package + &with_this_checkout(&text)).unwrap();
+                fs::write(&manifest, package + &text).unwrap();
             }
             "rust" => code += &text,
             "sh" => {
@@ -269,15 +294,4 @@ fn the_tutorial_works() {
             _ => {}
         }
     }
-}
-
-/// Takes the libraries from here, and not from the repository that the page names.
-fn with_this_checkout(dependencies: &str) -> String {
-    let line = |line: &str| match line.split_once(" = { git = ") {
-        Some((name, _)) => {
-            format!("{name} = {{ path = {:?} }}\n", root().join("crates").join(name))
-        }
-        None => format!("{line}\n"),
-    };
-    dependencies.lines().map(line).collect()
 }
