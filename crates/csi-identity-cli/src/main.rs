@@ -125,7 +125,7 @@ fn parse() -> Cli {
 /// Runs a command. Results go to `out`, everything else to stderr. Errors exit with 2.
 async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
     if matches!(command, Command::Demo(_) | Command::Verify(_)) {
-        // The container image has no /tmp. If it cannot be made, the command says so.
+        // A minimal image may lack /tmp. If it cannot be made, the command says so.
         let _ = std::fs::create_dir_all(std::env::temp_dir());
     }
     match command {
