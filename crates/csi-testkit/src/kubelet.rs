@@ -190,7 +190,7 @@ impl Shared {
 
 /// What the watcher of the registration directory has seen.
 #[derive(Debug)]
-#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "there is no watcher"))]
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only inotify reports changes"))]
 enum Change {
     Appeared(PathBuf),
     Removed(PathBuf),
