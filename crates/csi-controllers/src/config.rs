@@ -3,7 +3,6 @@
 mod features;
 mod warnings;
 
-use std::fs;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -268,8 +267,8 @@ impl Config {
 
     /// The name of the pod, or of the host.
     pub(crate) fn replica(&self) -> String {
-        let host = || fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        self.pod_name.clone().unwrap_or_else(|| host().trim().to_owned())
+        let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+        self.pod_name.clone().unwrap_or_else(host)
     }
 
     /// A leader has to stop before its Lease ends, and needs time to renew it before that.

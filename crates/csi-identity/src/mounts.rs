@@ -49,6 +49,9 @@ impl Mounts {
     ///
     /// Fails if `/proc/self/mountinfo` cannot be read.
     pub fn read() -> io::Result<Self> {
+        if !cfg!(target_os = "linux") {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "reading mounts needs Linux"));
+        }
         Ok(Self::parse(&fs::read("/proc/self/mountinfo")?))
     }
 
