@@ -74,7 +74,7 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
       - uses: ./.github/actions/tools
-      - run: scripts/runner install qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+      - run: scripts/runner install qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross musl
       - run: rustup target add aarch64-unknown-linux-musl
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       - run: scripts/runner as-root interop/platforms/arm64
