@@ -49,6 +49,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -157,6 +158,8 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
         // The kernel's limit for loop devices. With `preventPodSchedulingIfMissing`, the scheduler
         // retries a pod at the registration only if that raises a limit, and else after five minutes.
         .max_volumes(1 << 20)
+        // Pods need the registration to terminate, whatever the state of the pools.
+        .wait_for_readiness(Duration::ZERO)
         // Not whether the disk is full: pods have to end then too.
         .check("loop devices", Check::path("/dev/loop-control"));
     tokio::spawn(report::start(pools.clone(), &plugin));

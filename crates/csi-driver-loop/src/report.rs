@@ -72,10 +72,10 @@ impl Report {
             self.readiness.set_fault(&format!("pool {pool}"), health.fault());
         }
         *last = new;
-        // A full or read-only pool still counts: its pods have to end, which needs the registration.
+        // A full or read-only pool still counts: it can serve and delete its volumes.
         let readiness = match self.pools.stores().next() {
             Some(_) => Readiness::Ready,
-            None => Readiness::Starting("no pool can be read".into()),
+            None => Readiness::waiting("no pool can be read"),
         };
         self.readiness.set("pools", readiness);
     }

@@ -100,9 +100,7 @@ async fn answer_health_checks(
     options.agent.register = false;
     options.agent.kubelet_registration_path = None;
     let plugin = Plugin::new(name, env!("CARGO_PKG_VERSION"))?;
-    plugin
-        .readiness()
-        .set("volumes", Readiness::Starting("another driver uses the data directory".into()));
+    plugin.readiness().set("volumes", Readiness::waiting("another driver uses the data directory"));
     let mut waiting = pin!(waiting);
     match plugin.run_until(options.clone(), &mut waiting).await {
         // The other driver has the socket too, and answers there.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use grpc_socket::Endpoint;
 use tokio::net::TcpListener;
@@ -70,6 +71,15 @@ impl Agent {
     /// fail, so that the driver works until the restart. Without HTTP it ends.
     pub(crate) fn in_plugin(self) -> Self {
         Self { is_in_plugin: true, ..self }
+    }
+
+    /// Like [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness), for a driver in
+    /// another process.
+    pub fn wait_for_readiness(mut self, limit: Duration) -> Self {
+        if let Some(registrar) = &mut self.registrar {
+            registrar.wait_for_readiness(limit);
+        }
+        self
     }
 
     /// Returns the address of the HTTP server, or `None` if there is no server.

@@ -1,11 +1,19 @@
 //! Settings of registration and health.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use grpc_socket::Endpoint;
 
 use crate::InvalidValue;
+
+/// How long the registration waits for readiness by default.
+pub(crate) const READINESS_WAIT: Duration = Duration::from_secs(30);
+
+/// Whether the command line has `--register-when=ready`. [`AgentOptions`] and [`RegisterWhen`] are
+/// exhaustive, so a new field or variant for this would break the code of drivers.
+static IS_READY_EXPLICIT: AtomicBool = AtomicBool::new(false);
 
 /// Settings for registration and health checks. Both are off by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +29,8 @@ pub struct AgentOptions {
     /// Create the registration socket in this directory, which is the kubelet's plugins_registry
     #[cfg_attr(feature = "clap", arg(long, value_name = "DIR", default_value = "/registration"))]
     pub plugin_registration_path: PathBuf,
-    /// Choose when to register the driver
-    #[cfg_attr(feature = "clap", arg(long, value_name = "WHEN", value_enum, default_value_t))]
+    /// Choose when to register the driver [default: when it is ready, but after 30s at the latest]
+    #[cfg_attr(feature = "clap", arg(long, value_name = "WHEN", default_value = "default", hide_default_value = true, value_parser = register_when_parser()))]
     pub register_when: RegisterWhen,
     /// Report a problem if no kubelet calls within this time
     #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_limit))]
@@ -55,6 +63,10 @@ pub struct AgentOptions {
 }
 
 /// When to register a driver with the kubelet.
+///
+/// The kubelet cannot unmount the volumes of an unregistered driver. So [`Ready`](Self::Ready) waits
+/// for at most 30 s, unless the command line has `--register-when=ready`, or you call
+/// [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum RegisterWhen {
@@ -92,6 +104,15 @@ impl AgentOptions {
         !self.registers() && self.http_endpoint.is_none() && self.metrics_endpoint.is_none()
     }
 
+    /// How long the registration waits for readiness. The flag overrides the driver's `default`.
+    pub(crate) fn readiness_wait(&self, default: Duration) -> Duration {
+        match self.register_when {
+            RegisterWhen::Serving => Duration::ZERO,
+            RegisterWhen::Ready if IS_READY_EXPLICIT.load(Ordering::Relaxed) => Duration::MAX,
+            RegisterWhen::Ready => default,
+        }
+    }
+
     pub(crate) fn registers(&self) -> bool {
         self.register || self.kubelet_registration_path.is_some()
     }
@@ -117,6 +138,20 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
         },
     };
     Err(InvalidValue::new("duration", text, expected))
+}
+
+#[cfg(feature = "clap")]
+fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = RegisterWhen> {
+    use clap::ValueEnum;
+    use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+
+    let values = RegisterWhen::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    PossibleValuesParser::new(values.chain([PossibleValue::new("default").hide(true)])).map(
+        |name| {
+            IS_READY_EXPLICIT.fetch_or(name == "ready", Ordering::Relaxed);
+            RegisterWhen::from_str(&name, false).unwrap_or_default()
+        },
+    )
 }
 
 /// For limits within which something has to happen.

@@ -26,6 +26,8 @@ pub use self::set::Checks;
 use self::thread::OneAtATime;
 use crate::{InvalidValue, Readiness};
 
+const INTERVAL: Duration = Duration::from_secs(5);
+
 /// Whether a check passes, or why it fails.
 type Verdict = Result<(), String>;
 
@@ -87,7 +89,8 @@ impl Check {
         }
     }
 
-    /// Passes if a GET request for a URL returns a status from 200 to 299.
+    /// Passes if a GET request for a URL returns a status from 200 to 399. It does not follow
+    /// redirects.
     ///
     /// # Errors
     ///
@@ -173,8 +176,8 @@ impl Check {
         };
         Self {
             probes: vec![probe],
-            interval: Duration::from_secs(5),
-            timeout: Duration::from_secs(1),
+            interval: INTERVAL,
+            timeout: Duration::from_secs(5),
             failure_threshold: 3,
             success_threshold: 1,
             on_failure,
@@ -197,11 +200,26 @@ impl Check {
     }
 
     /// Makes an HTTPS check trust the certificates in this PEM file instead of the system's
-    /// certificates. The file can hold the server's own certificate. It is read for each run.
+    /// certificates. It is read for each run. If it holds the server's own certificate, the name in
+    /// that certificate does not matter.
     #[cfg(feature = "https")]
     pub fn ca_file(self, file: impl Into<PathBuf>) -> Self {
         let file = file.into();
         self.with_tls(|tls| tls.ca_file = Some(file.clone()))
+    }
+
+    /// Returns the CA files of all alternatives, so that relative paths can be resolved.
+    #[cfg(feature = "https")]
+    #[doc(hidden)]
+    pub fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        self.http_probes().filter_map(|http| http.tls.as_mut()?.ca_file.as_mut())
+    }
+
+    /// Fails if a CA file cannot be read, or has no certificate.
+    #[cfg(feature = "https")]
+    #[doc(hidden)]
+    pub fn validate_ca_file(file: &std::path::Path) -> std::io::Result<()> {
+        tls::read_certificates(file).map(drop)
     }
 
     /// Makes an HTTPS check expect this name in the certificate, instead of the URL's host.
@@ -237,13 +255,14 @@ impl Check {
         self
     }
 
-    /// Sets the time between two runs. The default is 5 seconds.
+    /// Sets the time between two runs. The default is 5 seconds. As in Kubernetes, zero means the
+    /// default.
     pub fn interval(mut self, interval: Duration) -> Self {
-        self.interval = interval;
+        self.interval = if interval.is_zero() { INTERVAL } else { interval };
         self
     }
 
-    /// Sets the time limit of one run. The default is 1 second.
+    /// Sets the time limit of one run. The default is 5 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -293,8 +312,7 @@ impl Check {
     async fn run(&self, mut publish: impl FnMut(Verdict)) -> Infallible {
         let turns = Vec::from_iter(self.probes.iter().map(|_| OneAtATime::default()));
         let mut streak = Streak::default();
-        // An interval of zero would panic.
-        let mut ticks = interval(self.interval.max(Duration::from_millis(1)));
+        let mut ticks = interval(self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
@@ -337,7 +355,7 @@ impl Check {
     /// What a failure means for the driver.
     fn unready(&self, reason: String, has_started: bool) -> Readiness {
         match self.on_failure {
-            OnFailure::Error if has_started => Readiness::NotReady(reason),
+            OnFailure::Error if has_started => Readiness::broken(reason),
             _ => Readiness::Starting(reason),
         }
     }
@@ -380,8 +398,8 @@ mod tests {
     fn a_failure_is_an_error_only_if_a_restart_helps_and_after_the_start() {
         let (path, function) = (|| Check::path("/x"), || Check::function(|| Ok(())));
         let error = |check: Check| check.on_failure(OnFailure::Error);
-        let starting = || Readiness::Starting("refused".into());
-        let not_ready = || Readiness::NotReady("refused".into());
+        let starting = || Readiness::waiting("refused");
+        let not_ready = || Readiness::broken("refused");
         for (check, has_started, expected) in [
             (error(path()), false, starting()),
             (error(path()), true, not_ready()),

@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use self::connections::Activity;
 pub(crate) use self::connections::bind;
 use crate::prober::{Prober, is_alive, is_ready};
-use crate::{AgentOptions, Metrics, Readiness, State, Status};
+use crate::{AgentOptions, Metrics, State, Status};
 
 /// How long a client may take to send a request, also after its last one.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -167,9 +167,9 @@ impl Health {
     }
 
     fn add_checks(&self, (code, text): (StatusCode, String)) -> (StatusCode, String) {
-        match self.prober.checks.get() {
-            Readiness::Ready => (code, text),
-            Readiness::Starting(reason) | Readiness::NotReady(reason) => {
+        match self.prober.checks.get().reason().map(str::to_owned) {
+            None => (code, text),
+            Some(reason) => {
                 let text = if code.is_success() { reason } else { format!("{text}; {reason}") };
                 (StatusCode::SERVICE_UNAVAILABLE, text)
             }

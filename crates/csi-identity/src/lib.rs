@@ -117,6 +117,7 @@
 
 mod agent;
 mod agent_options;
+mod backoff;
 mod capabilities;
 mod checks;
 mod client;
@@ -141,6 +142,7 @@ mod timeout;
 
 pub use agent::Agent;
 pub use agent_options::{AgentOptions, RegisterWhen, parse_duration};
+pub use backoff::Backoff;
 pub use capabilities::{Service, VolumeExpansion};
 pub use checks::{Check, Checks, OnFailure};
 #[cfg(feature = "clap")]
@@ -160,6 +162,7 @@ pub use node::{check_label, check_label_syntax, check_node, reserved_labels};
 pub use plugin::{Declared, Options, Plugin, StorageService};
 pub use readiness::{Fault, Readiness, ReadinessHandle};
 pub use registration::{State, Status};
+pub use signals::until_signal;
 pub use storage::{ControllerCapability, NO_CAPACITY, NodeCapability};
 pub use timeout::run_with_timeout;
 pub use tokio;

@@ -54,8 +54,8 @@ impl Monitor {
     /// checks](crate::Agent::checks). The value is `None` before the first result. The receiver is
     /// notified only of changes.
     ///
-    /// `ready: false` becomes [`Readiness::Starting`]. A missing response, or an error other than
-    /// UNIMPLEMENTED, becomes [`Readiness::NotReady`]. Without
+    /// `ready: false` becomes [`Readiness::waiting`]. A missing response, or an error other than
+    /// UNIMPLEMENTED, becomes [`Readiness::broken`]. Without
     /// [`keep_probing`](Self::keep_probing), only health requests and the registration call Probe.
     pub fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
         self.prober.readiness()
@@ -68,9 +68,16 @@ impl Monitor {
     }
 
     /// Calls Probe now, and again whenever `interval` passes without a Probe. With several callers,
-    /// the shortest interval applies.
+    /// the shortest interval applies. While Probe returns errors, the interval grows up to sixfold.
     pub async fn keep_probing(&self, interval: Duration) -> Infallible {
         self.prober.keep_probing(interval).await
+    }
+
+    /// Lets a Probe take this long before it counts against the [readiness](Self::readiness).
+    /// Health requests keep their own timeout.
+    #[doc(hidden)]
+    pub fn allow_slow_probes(&self, limit: Duration) {
+        self.prober.allow_slow_probes(limit);
     }
 
     /// Follows the registration state. The value is `None` while this process does not register the

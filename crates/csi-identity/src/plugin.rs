@@ -19,6 +19,7 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 
 pub use self::storage_service::{Declared, StorageService};
+use crate::agent_options::READINESS_WAIT;
 use crate::capabilities::Capabilities;
 use crate::locks::Locks;
 use crate::prober::Prober;
@@ -102,6 +103,7 @@ pub struct Plugin {
     monitor: Monitor,
     checks: Checks,
     gate_on_readiness: bool,
+    readiness_wait: Duration,
     grpc_health: bool,
     has_health_calls: bool,
 }
@@ -134,6 +136,7 @@ impl Plugin {
             monitor: Monitor::with_prober(Prober::new(metrics, Some(readiness.clone()))),
             readiness,
             gate_on_readiness: false,
+            readiness_wait: READINESS_WAIT,
             grpc_health: false,
             has_health_calls: true,
         })
@@ -372,6 +375,16 @@ impl Plugin {
     /// default.
     pub fn startup_timeout(self, timeout: Duration) -> Self {
         self.readiness.set_startup_timeout(timeout);
+        self
+    }
+
+    /// Sets how long the registration waits until the driver is ready. The default is 30 seconds,
+    /// and `--register-when` overrides it.
+    ///
+    /// With [`Duration::MAX`], a driver that restarts during an outage stays unregistered. Its pods
+    /// then cannot terminate.
+    pub fn wait_for_readiness(mut self, limit: Duration) -> Self {
+        self.readiness_wait = limit;
         self
     }
 

@@ -24,6 +24,13 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// are missing. Otherwise each start would be reported as a short outage.
 const TIME_FOR_CHECKS: Duration = Duration::from_secs(3);
 
+/// Some charts give their calls hours, and Probes that hang would pile up.
+const MAX_SLOW_LIMIT: Duration = Duration::from_secs(120);
+
+/// How many intervals may lie between two Probes that return errors. Some drivers log in to the
+/// array for each Probe, so a wrong password could lock the account.
+const MAX_BACKOFF: u32 = 6;
+
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
     pub(crate) metrics: Metrics,
@@ -32,8 +39,10 @@ pub(crate) struct Prober {
     /// The results of an agent's own checks, which count together with the driver's Probe.
     pub(crate) checks: ReadinessHandle,
     target: SetOnce<Target>,
-    /// The latest Probe. Its sender is gone once it is answered.
-    in_flight: Mutex<Option<watch::Receiver<Option<Answer>>>>,
+    /// When the latest Probe began, and its result. The sender is gone once it is answered.
+    in_flight: Mutex<Option<(Instant, watch::Receiver<Option<Answer>>)>>,
+    /// How long a Probe may run on after the health requests have given up.
+    slow_limit: Mutex<Duration>,
     history: Mutex<History>,
     readiness: watch::Sender<Option<Readiness>>,
     pub(crate) faults: watch::Sender<Option<String>>,
@@ -45,7 +54,6 @@ pub(crate) struct Prober {
 struct Target {
     plugin: Endpoint,
     timeout: Duration,
-    client: Mutex<Client>,
     runtime: Option<Handle>,
 }
 
@@ -73,17 +81,30 @@ impl Prober {
     /// Probes and their connection run on `runtime`, so that health checks do not depend on the
     /// runtime of another caller.
     pub(crate) fn set_target(&self, plugin: Endpoint, timeout: Duration, runtime: Option<Handle>) {
-        let client = Mutex::new(Client::new(plugin.clone(), timeout).count_in(&self.metrics));
-        let _ = self.target.set(Target { plugin, timeout, client, runtime });
+        let _ = self.target.set(Target { plugin, timeout, runtime });
+    }
+
+    pub(crate) fn allow_slow_probes(&self, limit: Duration) {
+        *lock(&self.slow_limit) = limit.min(MAX_SLOW_LIMIT);
     }
 
     pub(crate) fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
         self.readiness.subscribe()
     }
 
-    /// Returns the answer to the Probe in flight, or to a new one.
+    /// Returns the answer for a health request.
     pub(crate) async fn probe(self: &Arc<Self>) -> Answer {
-        let mut runtime = self.target.wait().await.runtime.clone();
+        let target = self.target.wait().await;
+        if self.limit(target) == target.timeout {
+            return self.answer(target).await;
+        }
+        let answer = timeout(target.timeout, self.answer(target)).await;
+        answer.unwrap_or_else(|_| Err(Arc::new(CallError::Timeout(target.timeout))))
+    }
+
+    /// Returns the answer to the Probe in flight, or to a new one.
+    async fn answer(self: &Arc<Self>, target: &Target) -> Answer {
+        let mut runtime = target.runtime.clone();
         loop {
             let mut answer = self.join_or_start(&runtime.take().unwrap_or_else(Handle::current));
             let _ = answer.changed().await;
@@ -96,14 +117,26 @@ impl Prober {
     }
 
     pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
-        let limit = self.target.wait().await.timeout;
+        let target = self.target.wait().await;
+        let mut backoff = 1;
         loop {
             let started = Instant::now();
+            let limit = self.limit(target);
             // A plugin that blocks its runtime also blocks the time limits of the two calls in `ask`.
-            if timeout(limit.saturating_mul(3), self.probe()).await.is_err() {
+            let answer = timeout(limit.saturating_mul(3), self.answer(target)).await;
+            if answer.is_err() {
                 self.publish(started, Err(&CallError::Timeout(limit)));
             }
-            while let Some(rest) = self.time_until_due(interval) {
+            backoff = match answer {
+                // A driver in this process answers from memory.
+                Ok(Err(error))
+                    if matches!(*error, CallError::Status(_)) && self.local.is_none() =>
+                {
+                    (backoff * 2).min(MAX_BACKOFF)
+                }
+                _ => 1,
+            };
+            while let Some(rest) = self.time_until_due(interval.saturating_mul(backoff)) {
                 sleep(rest).await;
             }
         }
@@ -150,6 +183,10 @@ impl Prober {
         self.readiness.send_if_modified(|old| std::mem::replace(old, readiness) != *old);
     }
 
+    fn limit(&self, target: &Target) -> Duration {
+        target.timeout.max(*lock(&self.slow_limit))
+    }
+
     fn time_until_due(&self, interval: Duration) -> Option<Duration> {
         let age = lock(&self.history).probed_at?.elapsed();
         interval.checked_sub(age).filter(|rest| !rest.is_zero())
@@ -157,7 +194,9 @@ impl Prober {
 
     fn join_or_start(self: &Arc<Self>, runtime: &Handle) -> watch::Receiver<Option<Answer>> {
         let mut in_flight = lock(&self.in_flight);
-        if let Some(answer) = &*in_flight
+        // One Probe that hangs must not fail the health requests after its own.
+        if let Some((started, answer)) = &*in_flight
+            && self.target.get().is_none_or(|target| started.elapsed() <= target.timeout)
             && matches!(answer.has_changed(), Ok(false))
         {
             return answer.clone();
@@ -166,12 +205,14 @@ impl Prober {
         let prober = Arc::clone(self);
         // A task, because callers may give up before a plugin that hangs is reported.
         runtime.spawn(async move { _ = sender.send(Some(prober.ask().await)) });
-        in_flight.insert(answer).clone()
+        in_flight.insert((Instant::now(), answer)).1.clone()
     }
 
     async fn ask(&self) -> Answer {
         let target = self.target.wait().await;
-        let client = lock(&target.client).clone();
+        // A new connection, as the kubelet opens for each call. An old connection would still work
+        // after the socket was deleted.
+        let client = Client::new(target.plugin.clone(), self.limit(target)).count_in(&self.metrics);
         let started = Instant::now();
         let (answer, faults) = match client.probe_with_faults().await {
             Ok((ready, faults)) => (Ok(ready != Some(false)), faults),
@@ -188,11 +229,6 @@ impl Prober {
         {
             self.metrics.set_plugin(&info);
         }
-        if matches!(answer, Err(CallError::Timeout(_))) {
-            // The socket may lead to another process by now.
-            *lock(&target.client) =
-                Client::new(target.plugin.clone(), target.timeout).count_in(&self.metrics);
-        }
         answer.map_err(Arc::new)
     }
 
@@ -201,14 +237,14 @@ impl Prober {
             _ if is_ready(answer) => Readiness::Ready,
             Ok(_) => match self.local.as_ref().map(ReadinessHandle::get) {
                 Some(starting @ Readiness::Starting(_)) => starting,
-                _ => Readiness::Starting("Probe returned ready=false".into()),
+                _ => Readiness::waiting("Probe returned ready=false"),
             },
             Err(error) => {
                 let message = match error {
                     CallError::Status(status) => status.message(),
                     _ => "",
                 };
-                Readiness::NotReady(match message.trim_start_matches("NOT_READY:").trim() {
+                Readiness::broken(match message.trim_start_matches("NOT_READY:").trim() {
                     "" => one_line(&error.to_string()),
                     reason => one_line(reason),
                 })

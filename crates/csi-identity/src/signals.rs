@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 use crate::Error;
 
 /// Runs something until SIGTERM or SIGINT, and aborts it at a second signal.
-pub(crate) async fn until_signal<F: Future<Output = Result<(), Error>>>(
+#[doc(hidden)]
+pub async fn until_signal<F: Future<Output = Result<(), Error>>>(
     run: impl FnOnce(Pin<Box<dyn Future<Output = ()> + Send>>) -> F,
 ) -> Result<(), Error> {
     let mut terminate = signal(SignalKind::terminate())?;

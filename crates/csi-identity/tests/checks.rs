@@ -149,7 +149,7 @@ async fn a_command_is_killed_with_what_it_started() {
     for pid in eventually(started).await.split_whitespace() {
         eventually(async || (!Path::new("/proc").join(pid).exists()).then_some(())).await;
     }
-    let failure = Readiness::Starting("it: no result within 200ms".into());
+    let failure = Readiness::waiting("it: no result within 200ms");
     eventually(async || (readiness.get() == failure).then_some(())).await;
     running.stop().await;
 }

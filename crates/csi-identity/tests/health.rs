@@ -64,9 +64,9 @@ async fn ready_starting_broken_and_dead_plugins() {
     let running = node.start(plugin);
     assert_eq!(codes().await, ([200, 200, 200], "ok".into()));
     assert!(get(address, "/healthz").await.1.contains("csi-driver: disk.acme.io"));
-    readiness.set("array", Readiness::Starting("reading volumes".into()));
+    readiness.set("array", Readiness::waiting("reading volumes"));
     assert_eq!(codes().await, ([500, 200, 503], "driver responded but is not ready".into()));
-    readiness.set("array", Readiness::NotReady("connection refused".into()));
+    readiness.set("array", Readiness::broken("connection refused"));
     let broken = "FAILED_PRECONDITION: NOT_READY: array: connection refused";
     assert_eq!(codes().await, ([500, 503, 503], broken.into()));
     running.abort();

@@ -10,6 +10,7 @@ mod https;
 mod monitor;
 mod plugin;
 mod registration;
+mod slow_drivers;
 mod storage;
 
 use std::time::Duration;

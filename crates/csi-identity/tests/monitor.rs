@@ -77,10 +77,10 @@ async fn follows_a_plugin_without_http_or_registration() {
     let options = Options { endpoint: node.plugin_socket(), ..Options::default() };
     tokio::spawn(plugin.run_until(options, pending()));
     expect(&monitor, Readiness::Ready).await;
-    readiness.set("array", Readiness::Starting("reading volumes".into()));
-    expect(&monitor, Readiness::Starting("array: reading volumes".into())).await;
-    readiness.set("array", Readiness::NotReady("connection refused".into()));
-    expect(&monitor, Readiness::NotReady("array: connection refused".into())).await;
+    readiness.set("array", Readiness::waiting("reading volumes"));
+    expect(&monitor, Readiness::waiting("array: reading volumes")).await;
+    readiness.set("array", Readiness::broken("connection refused"));
+    expect(&monitor, Readiness::broken("array: connection refused")).await;
     assert_eq!(*monitor.registration().borrow(), None);
 }
 
@@ -89,7 +89,7 @@ async fn a_missing_plugin_is_not_ready_until_it_starts() {
     let node = Node::new();
     let monitor = Monitor::new(node.plugin_socket(), LIMIT, Metrics::default());
     tokio::spawn(keep_probing(monitor.clone()));
-    wait_for(monitor.readiness(), |it| matches!(it, Some(Readiness::NotReady(_)))).await;
+    wait_for(monitor.readiness(), |it| it.as_ref().is_some_and(Readiness::is_broken)).await;
     node.start(plugin());
     expect(&monitor, Readiness::Ready).await;
 }

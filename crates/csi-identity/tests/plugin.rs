@@ -34,9 +34,9 @@ async fn identity_answers_what_was_declared() {
     assert_eq!(info.manifest["url"], "https://acme.io");
 
     assert_eq!(plugin.client.probe().await.unwrap(), Some(true));
-    readiness.set("driver", Readiness::Starting("reading volumes".into()));
+    readiness.set("driver", Readiness::waiting("reading volumes"));
     assert_eq!(plugin.client.probe().await.unwrap(), Some(false));
-    readiness.set("driver", Readiness::NotReady("no volumes".into()));
+    readiness.set("driver", Readiness::broken("no volumes"));
     let error = plugin.client.probe().await.unwrap_err();
     assert_eq!(error.to_string(), "FAILED_PRECONDITION: NOT_READY: driver: no volumes");
     plugin.stop().await;
@@ -187,8 +187,8 @@ async fn the_gate_lets_pods_leave() {
     let mut node = NodeClient::new(channel);
     for (readiness_now, gated) in [
         (Readiness::Ready, Code::Unimplemented),
-        (Readiness::Starting("reading volumes".into()), Code::Unavailable),
-        (Readiness::NotReady("no volumes".into()), Code::Unavailable),
+        (Readiness::waiting("reading volumes"), Code::Unavailable),
+        (Readiness::broken("no volumes"), Code::Unavailable),
     ] {
         readiness.set("driver", readiness_now);
         // The driver answers UNIMPLEMENTED to what gets through.

@@ -62,7 +62,9 @@ impl Http {
         let mut answer = std::pin::pin!(async {
             let answer = sender.send_request(request).await.map_err(failed)?;
             let found = answer.status();
-            if !status.map_or(found.is_success(), |expected| expected == found.as_u16()) {
+            // The kubelet's probes accept the same. Many arrays redirect to a login page.
+            let is_good = found.is_success() || found.is_redirection();
+            if !status.map_or(is_good, |expected| expected == found.as_u16()) {
                 return Err(format!("{address} returned {found}"));
             }
             let Some(expected) = body else { return Ok(()) };

@@ -1,5 +1,7 @@
 //! TLS for checks of `https://` URLs.
 
+mod key;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,13 +14,16 @@ use rustls::crypto::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
+use rustls::version::TLS12;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DEFAULT_VERSIONS, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme,
 };
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use self::key::PublicKey;
 use crate::read_limited;
 
 const MAX_CA_FILE_MIB: u32 = 16;
@@ -43,11 +48,18 @@ impl Tls {
         #[allow(deprecated, reason = "no post-quantum key exchange, but small, and easy to build")]
         let provider = ring::default_provider();
         let algorithms = provider.signature_verification_algorithms;
+        // One old authority in a bundle must not rule out TLS 1.3.
+        let is_short =
+            |certificate| PublicKey::of(certificate).is_some_and(|key| key.is_short_rsa());
+        let has_short_key = trusted.as_ref().is_some_and(|all| all.iter().all(is_short));
+        // ring verifies short keys only with a padding that TLS 1.3 forbids.
+        let versions = if has_short_key { &[&TLS12][..] } else { DEFAULT_VERSIONS };
+        let verifier = Verifier { trusted, algorithms, has_short_key };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(versions)
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier { trusted, algorithms }))
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config).into())
@@ -67,7 +79,7 @@ impl Tls {
     }
 }
 
-fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+pub(super) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let failed = |reason: String| io::Error::other(format!("CA file {}: {reason}", file.display()));
     let text = read_limited(file, MAX_CA_FILE_MIB).map_err(|error| failed(error.to_string()))?;
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text);
@@ -94,14 +106,13 @@ fn explain(error: &io::Error) -> String {
             "put the certificate or its authority into ca_file"
         }
         Some(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {
-            "set server_name, or insecure_skip_verify if the certificate names no server"
+            "set server_name, or put the server's own certificate into ca_file"
         }
         Some(Error::InvalidCertificate(cause)) if !is_about_dates(cause) => {
             // Some of these errors go on with a list of all algorithms.
             let cause = format!("{cause:?}");
             return format!(
-                "unsupported certificate ({}); put the server's own certificate into ca_file, or \
-                 set insecure_skip_verify if it has X.509 version 1",
+                "unsupported certificate ({}); put the server's own certificate into ca_file",
                 cause.split(' ').next().unwrap_or_default()
             );
         }
@@ -114,13 +125,37 @@ fn explain(error: &io::Error) -> String {
     format!("{error}; {advice}")
 }
 
-/// Also accepts a server whose own certificate is trusted, as curl and Go do. Storage arrays often
-/// have a self-signed one.
+/// Also accepts a server whose own certificate is trusted. Storage arrays often have a self-signed
+/// certificate from the factory, without a usable name, and with X.509 version 1 or a short key.
 #[derive(Debug)]
 struct Verifier {
     /// None if any server is accepted.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
+    has_short_key: bool,
+}
+
+impl Verifier {
+    /// Checks that the server owns the key of its certificate. `usual` is the check of rustls, which
+    /// rejects old certificates.
+    fn verify_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+        usual: Result<HandshakeSignatureValid, Error>,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let Some(trusted) = &self.trusted else { return Ok(HandshakeSignatureValid::assertion()) };
+        usual.or_else(|error| match PublicKey::of(certificate) {
+            Some(key)
+                if trusted.contains(certificate)
+                    && key.has_signed(message, signature, &self.algorithms) =>
+            {
+                Ok(HandshakeSignatureValid::assertion())
+            }
+            _ => Err(error),
+        })
+    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -133,23 +168,20 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(trusted) = &self.trusted else { return Ok(ServerCertVerified::assertion()) };
-        let parsed = ParsedCertificate::try_from(certificate)?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let algorithms = self.algorithms.all;
-        match verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &roots,
-            intermediates,
-            now,
-            algorithms,
-        ) {
-            // The dates are checked first. Who has signed a trusted certificate, and how, does not matter.
+        let result = ParsedCertificate::try_from(certificate).and_then(|parsed| {
+            let all = self.algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, all)?;
+            verify_server_name(&parsed, name)
+        });
+        match result {
+            // The dates are checked first. The issuer and the name of a trusted certificate do not matter.
             Err(Error::InvalidCertificate(error))
                 if !is_about_dates(&error) && trusted.contains(certificate) => {}
             result => result?,
         }
-        verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -158,11 +190,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.trusted {
-            // The certificate may be too old to be parsed.
-            None => Ok(HandshakeSignatureValid::assertion()),
-            Some(_) => verify_tls12_signature(message, certificate, signature, &self.algorithms),
-        }
+        let usual = verify_tls12_signature(message, certificate, signature, &self.algorithms);
+        self.verify_signature(message, certificate, signature, usual)
     }
 
     fn verify_tls13_signature(
@@ -171,13 +200,14 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.trusted {
-            None => Ok(HandshakeSignatureValid::assertion()),
-            Some(_) => verify_tls13_signature(message, certificate, signature, &self.algorithms),
-        }
+        let usual = verify_tls13_signature(message, certificate, signature, &self.algorithms);
+        self.verify_signature(message, certificate, signature, usual)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        if self.has_short_key {
+            return vec![SignatureScheme::RSA_PKCS1_SHA256];
+        }
         self.algorithms.supported_schemes()
     }
 }

@@ -56,7 +56,7 @@ impl Plugin {
             return self.serve_with(listener, options.serve, shutdown).await;
         }
         let agent = Agent::bind_with(options.endpoint, options.agent, self.monitor()).await?;
-        let agent = agent.in_plugin();
+        let agent = agent.in_plugin().wait_for_readiness(self.readiness_wait);
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async { _ = stopped.await };
         let mut serving = std::pin::pin!(self.serve_with(listener, options.serve, stopped));
@@ -197,7 +197,7 @@ impl Plugin {
         }
         let shutdown = async {
             shutdown.await;
-            readiness.set("plugin", Readiness::NotReady(SHUTTING_DOWN.into()));
+            readiness.set("plugin", Readiness::broken(SHUTTING_DOWN));
         };
         Ok(grpc_socket::serve(listener, services.prepare(), options, shutdown).await?)
     }

@@ -6,21 +6,22 @@
 //! registration.
 
 use std::convert::Infallible;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use csi_proto::csi::v1::NodeGetInfoResponse;
 use grpc_socket::{Channel, ConnectOptions, Endpoint, PathWatch};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 
 use super::{PluginDetails, PluginError};
+use crate::backoff::{FileId, file_id};
 use crate::node::topology_warnings;
 use crate::prober::Prober;
-use crate::{CallError, Client, PluginInfo, PluginName, RegisterWhen, check_node};
+use crate::{Backoff, CallError, Client, PluginInfo, PluginName, check_node};
 
 /// A kubelet gives NodeGetInfo this much time.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -28,10 +29,49 @@ const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 /// First pause before a driver is asked again. It may have created its socket just before it listens.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 
+/// A call that node-driver-registrar does not make delays the registration by at most this time.
+/// Charts restart a registrar that has no socket.
+const SLOW_CALL: Duration = Duration::from_secs(2);
+
+type Results = mpsc::Sender<Result<PluginDetails, PluginError>>;
+
+/// What lasts from one attempt to the next.
+struct Progress {
+    results: Results,
+    first_response: Option<Instant>,
+    /// Whether the last Probe returned `ready: false`.
+    is_starting: bool,
+    /// Whether this attempt has offered the driver without waiting for a slow call.
+    is_offered: bool,
+}
+
+impl Progress {
+    /// Waits for a call, and offers the driver to the kubelet if it takes longer than `patience`.
+    async fn offer_if_slow<T>(
+        &mut self,
+        name: &PluginName,
+        method: &str,
+        patience: Duration,
+        call: impl Future<Output = T>,
+    ) -> T {
+        let mut call = pin!(call);
+        if !self.is_offered {
+            if let Ok(result) = timeout(patience.max(SLOW_CALL), &mut call).await {
+                return result;
+            }
+            tracing::warn!("{method} is slow; registering the driver without its result");
+            self.is_offered = true;
+            let _ = self.results.send(Ok(PluginDetails { name: name.clone(), node: None })).await;
+        }
+        call.await
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct PluginCheck {
     pub(super) plugin: Endpoint,
-    pub(super) register_when: RegisterWhen,
+    /// How long after its first response a driver that is not ready is registered.
+    pub(super) readiness_wait: Duration,
     pub(super) timeout: Duration,
     /// The driver's socket on the host.
     pub(super) host_path: Endpoint,
@@ -56,21 +96,20 @@ impl Answers {
 impl PluginCheck {
     /// Asks whenever the socket is new, the connection was lost, or the driver could not be
     /// registered.
-    pub(super) async fn follow(
-        self,
-        results: mpsc::Sender<Result<PluginDetails, PluginError>>,
-    ) -> Infallible {
+    pub(super) async fn follow(self, results: Results) -> Infallible {
         let path = self.plugin.path();
         let mut watch = PathWatch::new(path);
         let mut pause = MIN_PAUSE;
         let mut logged = None;
+        let mut progress =
+            Progress { results, first_response: None, is_starting: false, is_offered: false };
         loop {
             let file = file_id(path);
             let ask = async {
                 // A new connection, because the last one may lead to a process that hangs.
                 let channel = Channel::new(self.plugin.clone(), &ConnectOptions::default());
                 let started = Instant::now();
-                let result = self.run(&channel).await.map(|answers| {
+                let result = self.run(&channel, &mut progress).await.map(|answers| {
                     let plugin = answers.plugin.clone();
                     if logged.as_ref() != Some(&answers) {
                         answers.log();
@@ -78,22 +117,22 @@ impl PluginCheck {
                     }
                     plugin
                 });
-                let max_pause = match result {
+                let _ = progress.results.send(result.clone()).await;
+                pause = match result {
+                    Ok(_) => {
+                        channel.closed().await;
+                        // Some plugins close each connection after a call.
+                        sleep_until(started + Duration::from_secs(1)).await;
+                        return pause = MIN_PAUSE;
+                    }
                     // Another socket wakes this up.
-                    Err(PluginError::Down(_)) => Duration::from_secs(10),
-                    _ => Duration::from_secs(1),
+                    Err(PluginError::Down(_)) => pause.min(Duration::from_secs(10)),
+                    Err(_) if progress.is_starting => pause.min(Backoff::WHILE_STARTING),
+                    Err(_) => pause.clamp(Duration::from_millis(200), Backoff::AFTER_ERROR),
                 };
-                let is_ok = result.is_ok();
-                let _ = results.send(result).await;
-                if is_ok {
-                    channel.closed().await;
-                    // Some plugins close each connection after a call.
-                    sleep_until(started + max_pause).await;
-                    pause = MIN_PAUSE;
-                } else {
-                    sleep(pause).await;
-                    pause = (pause * 2).min(max_pause);
-                }
+                let rest = self.rest_of_wait(&progress);
+                sleep(if rest.is_zero() { pause } else { pause.min(rest) }).await;
+                pause *= 2;
             };
             tokio::select! {
                 () = ask => {}
@@ -102,7 +141,19 @@ impl PluginCheck {
         }
     }
 
-    async fn run(&self, channel: &Channel) -> Result<Answers, PluginError> {
+    /// How much longer the registration waits for readiness.
+    fn rest_of_wait(&self, progress: &Progress) -> Duration {
+        let waited = progress.first_response.map(|time| time.elapsed());
+        self.readiness_wait.saturating_sub(waited.unwrap_or_default())
+    }
+
+    async fn run(
+        &self,
+        channel: &Channel,
+        progress: &mut Progress,
+    ) -> Result<Answers, PluginError> {
+        progress.is_starting = false;
+        progress.is_offered = false;
         let metrics = &self.prober.metrics;
         let client = Client::with_channel(channel.clone(), self.timeout).count_in(metrics);
         let info =
@@ -110,6 +161,7 @@ impl PluginCheck {
         let name = info.name.parse::<PluginName>();
         let name = name.map_err(|error| PluginError::Invalid(error.to_string()))?;
         metrics.set_plugin(&info);
+        progress.first_response.get_or_insert_with(Instant::now);
         let mut warnings = match PluginInfo::new(name.clone(), &info.vendor_version) {
             Ok(info) => info.warnings(),
             Err(error) => vec![error.to_string()],
@@ -118,7 +170,11 @@ impl PluginCheck {
         warnings.extend(self.path_warnings(&name));
 
         // The kubelet makes neither of the next two calls.
-        match client.capabilities().await {
+        let rest = self.rest_of_wait(progress);
+        match progress
+            .offer_if_slow(&name, "GetPluginCapabilities", rest, client.capabilities())
+            .await
+        {
             Ok(_) => {}
             Err(error @ CallError::Connect(_)) => {
                 return Err(call_failed("GetPluginCapabilities", &error));
@@ -127,30 +183,37 @@ impl PluginCheck {
         }
 
         let started = Instant::now();
-        let ready = client.probe().await.map(|ready| ready != Some(false));
+        let rest = self.rest_of_wait(progress);
+        let ready = progress.offer_if_slow(&name, "Probe", rest, client.probe()).await;
+        let ready = ready.map(|ready| ready != Some(false));
         self.prober.publish(started, ready.as_ref().copied());
         match ready {
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 warnings
                     .push("Probe is not implemented, so the upstream sidecars would exit".into());
             }
-            Ok(false) if self.register_when == RegisterWhen::Ready => {
+            Ok(true) => {}
+            _ if self.rest_of_wait(progress).is_zero() => warnings.push(
+                "the driver is not ready; registering it anyway, so that pods can terminate".into(),
+            ),
+            Ok(false) => {
+                progress.is_starting = true;
                 return Err(PluginError::NotReady("driver is not ready yet".into()));
             }
-            Err(_) if self.register_when == RegisterWhen::Serving => {}
             Err(error) => return Err(call_failed("Probe", &error)),
-            Ok(_) => {}
         }
 
         let patient = Client::with_channel(channel.clone(), self.timeout.max(NODE_INFO_TIMEOUT));
-        let node = patient.count_in(metrics).node_info().await.map_err(|error| match error {
-            CallError::Status(_) => PluginError::Invalid(format!(
-                "the kubelet needs NodeGetInfo, which failed: {error}"
-            )),
-            error => call_failed("NodeGetInfo", &error),
-        })?;
-        check_node(&node).map_err(|error| PluginError::Invalid(error.to_string()))?;
-        warnings.extend(topology_warnings(&node));
+        let node = node_info(patient.count_in(metrics));
+        let node = match progress.offer_if_slow(&name, "NodeGetInfo", SLOW_CALL, node).await {
+            // The kubelet is already making its own call, and decides.
+            Err(PluginError::Invalid(reason)) if progress.is_offered => {
+                warnings.push(reason);
+                None
+            }
+            result => Some(result?),
+        };
+        warnings.extend(node.iter().flat_map(topology_warnings));
         let plugin = PluginDetails { name, node };
         Ok(Answers { plugin, version: info.vendor_version, warnings })
     }
@@ -184,19 +247,22 @@ pub(super) fn socket_name(plugin: &PluginName) -> String {
     format!("{plugin}-reg.sock")
 }
 
+async fn node_info(client: Client) -> Result<NodeGetInfoResponse, PluginError> {
+    let node = client.node_info().await.map_err(|error| match error {
+        CallError::Status(_) => {
+            PluginError::Invalid(format!("the kubelet needs NodeGetInfo, which failed: {error}"))
+        }
+        error => call_failed("NodeGetInfo", &error),
+    })?;
+    check_node(&node).map_err(|error| PluginError::Invalid(error.to_string()))?;
+    Ok(node)
+}
+
 /// Waits until another file is at the path.
 async fn replaced(watch: &mut PathWatch, path: &Path, file: Option<FileId>) {
     while file_id(path) == file {
         watch.changed().await;
     }
-}
-
-/// Device, inode and time of its last change, because inodes are used again.
-type FileId = (u64, u64, i64, i64);
-
-fn file_id(path: &Path) -> Option<FileId> {
-    let file = fs::symlink_metadata(path).ok()?;
-    Some((file.dev(), file.ino(), file.ctime(), file.ctime_nsec()))
 }
 
 fn call_failed(method: &str, error: &CallError) -> PluginError {
@@ -221,7 +287,7 @@ mod tests {
         ] {
             let check = PluginCheck {
                 plugin: "/csi/csi.sock".parse().unwrap(),
-                register_when: RegisterWhen::Ready,
+                readiness_wait: Duration::ZERO,
                 timeout: Duration::from_secs(1),
                 host_path: host_path.parse().unwrap(),
                 prober: Arc::default(),

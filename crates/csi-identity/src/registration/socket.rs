@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status as GrpcStatus};
 use super::plugin_check::{PluginCheck, host_registry, socket_name};
 use super::state_file::StateFile;
 use super::{Event, KubeletCall, Registration, State, Status};
+use crate::agent_options::READINESS_WAIT;
 use crate::client::is_ours;
 use crate::prober::Prober;
 use crate::{AgentOptions, Error, PluginName};
@@ -64,7 +65,7 @@ impl Registrar {
         Self {
             check: PluginCheck {
                 plugin,
-                register_when: options.register_when,
+                readiness_wait: options.readiness_wait(READINESS_WAIT),
                 timeout: options.timeout,
                 host_path,
                 prober,
@@ -75,6 +76,10 @@ impl Registrar {
             registration,
             options,
         }
+    }
+
+    pub(crate) fn wait_for_readiness(&mut self, limit: Duration) {
+        self.check.readiness_wait = self.options.readiness_wait(limit);
     }
 
     pub(crate) fn status(&self) -> watch::Receiver<Status> {

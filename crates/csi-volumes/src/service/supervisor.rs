@@ -138,7 +138,7 @@ impl Stuck {
             return;
         };
         if self.needs_restart {
-            readiness.set(PART, oldest.map_or(Readiness::Ready, Readiness::NotReady));
+            readiness.set(PART, oldest.map_or(Readiness::Ready, Readiness::broken));
         } else {
             readiness.set_fault(PART, oldest.map(Fault::Degraded));
         }
@@ -167,7 +167,7 @@ mod tests {
         let reason = "controller calls: attach_volume(a) has not returned for more than 2m";
         let time_limit = Some(Duration::from_secs(60));
         for (time_limit, expected) in
-            [(None, Readiness::Ready), (time_limit, Readiness::NotReady(reason.into()))]
+            [(None, Readiness::Ready), (time_limit, Readiness::broken(reason))]
         {
             let supervisor = Supervisor { time_limit, ..Supervisor::default() };
             let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap();

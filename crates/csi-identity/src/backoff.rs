@@ -1,0 +1,75 @@
+//! Spaces out the calls to a driver that keeps failing.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use grpc_socket::Endpoint;
+use tokio::time::{Instant, sleep};
+
+const FIRST: Duration = Duration::from_millis(100);
+
+/// Device, inode and time of the last change, because inodes are reused.
+pub(crate) type FileId = (u64, u64, i64, i64);
+
+/// Growing pauses, which start over when the driver has a new socket.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Backoff {
+    endpoint: Endpoint,
+    socket: Option<FileId>,
+    pause: Duration,
+}
+
+impl Backoff {
+    /// The longest pause after an error. The call may log in to an array, from every node.
+    pub const AFTER_ERROR: Duration = Duration::from_secs(30);
+    /// The longest pause after `ready: false`, as in the upstream sidecars.
+    pub const WHILE_STARTING: Duration = Duration::from_secs(1);
+
+    /// Creates the backoff before the first call.
+    pub fn new(endpoint: Endpoint) -> Self {
+        Self { socket: file_id(endpoint.path()), endpoint, pause: FIRST }
+    }
+
+    /// Waits until the next call is due, but not longer than `longest`.
+    pub async fn wait(&mut self, longest: Duration) {
+        let pause = self.pause.min(longest);
+        let due = Instant::now() + pause;
+        self.pause = pause * 2;
+        while Instant::now() < due {
+            sleep(FIRST).await;
+            if file_id(self.endpoint.path()) != self.socket {
+                return *self = Self::new(self.endpoint.clone());
+            }
+        }
+    }
+}
+
+pub(crate) fn file_id(path: &Path) -> Option<FileId> {
+    let file = fs::metadata(path).ok()?;
+    Some((file.dev(), file.ino(), file.ctime(), file.ctime_nsec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pauses_grow_until_the_socket_is_new() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("csi.sock");
+        let mut backoff = Backoff::new(Endpoint::from_path(&path).unwrap());
+        let mut pauses = Vec::new();
+        for attempt in 0..9 {
+            if attempt == 6 {
+                fs::write(&path, "").unwrap();
+            }
+            let start = Instant::now();
+            backoff.wait(Backoff::WHILE_STARTING).await;
+            pauses.push(start.elapsed().as_millis());
+        }
+        assert_eq!(pauses, [100, 200, 400, 800, 1000, 1000, 100, 100, 200]);
+    }
+}

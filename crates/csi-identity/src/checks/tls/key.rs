@@ -1,0 +1,82 @@
+//! The public key of a certificate that is too old for rustls.
+
+use ring::signature::{RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, UnparsedPublicKey};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, alg_id};
+use rustls::{DigitallySignedStruct, RootCertStore};
+
+pub(super) struct PublicKey {
+    algorithm: Vec<u8>,
+    bytes: Vec<u8>,
+}
+
+impl PublicKey {
+    pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+        // rustls reads X.509 version 1 only as a trust anchor.
+        let mut store = RootCertStore::empty();
+        store.add(certificate.clone()).ok()?;
+        let (algorithm, rest) = split_der(&store.roots.first()?.subject_public_key_info)?;
+        // A bit string starts with its number of unused bits.
+        let bytes = split_der(rest)?.0.strip_prefix(&[0])?;
+        Some(Self { algorithm: algorithm.to_vec(), bytes: bytes.to_vec() })
+    }
+
+    pub(super) fn is_short_rsa(&self) -> bool {
+        self.algorithm == *alg_id::RSA_ENCRYPTION && self.bytes.len() < 2048 / 8
+    }
+
+    pub(super) fn has_signed(
+        &self,
+        message: &[u8],
+        signed: &DigitallySignedStruct,
+        supported: &WebPkiSupportedAlgorithms,
+    ) -> bool {
+        let signature = signed.signature();
+        if self.is_short_rsa() {
+            let algorithm = &RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY;
+            return UnparsedPublicKey::new(algorithm, &self.bytes)
+                .verify(message, signature)
+                .is_ok();
+        }
+        let of_scheme = supported.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        of_scheme.flat_map(|(_, algorithms)| *algorithms).any(|algorithm| {
+            self.algorithm == *algorithm.public_key_alg_id()
+                && algorithm.verify_signature(&self.bytes, message, signature).is_ok()
+        })
+    }
+}
+
+/// Returns the content of the first DER value, and the bytes after that value.
+fn split_der(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    match bytes {
+        [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
+            rest.split_at_checked(usize::from(*length))
+        }
+        [_, 0x82, high, low, rest @ ..] => {
+            rest.split_at_checked(u16::from_be_bytes([*high, *low]).into())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn only_a_whole_value_is_split_off(length in 0..600_u16, rest: Vec<u8>) {
+            let head = match length.to_be_bytes() {
+                [0, low @ ..0x80] => vec![3, low],
+                [0, low] => vec![3, 0x81, low],
+                [high, low] => vec![3, 0x82, high, low],
+            };
+            let content = vec![7; length.into()];
+            let bytes = [&head[..], &content, &rest].concat();
+            prop_assert_eq!(split_der(&bytes), Some((&content[..], &rest[..])));
+            prop_assert_eq!(split_der(&bytes[..head.len() + content.len() - 1]), None);
+        }
+    }
+}
