@@ -5,7 +5,7 @@
 #
 # docs/install.md shows how to build the image and load it on the nodes.
 #
-# This DaemonSet needs no access to the API server. docs/node-readiness.md lists the flags and RBAC permissions that
+# This DaemonSet needs no access to the API server. docs/readiness.md lists the flags and RBAC permissions that
 # publish the driver's version and readiness.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

@@ -145,6 +145,7 @@ def with_one_container():
 
 def config():
     [text] = [block for block in blocks(PAGE, "yaml") if "publish_identity" in block]
+    text = "gate_on_readiness: true\n" + text
     return text.replace("192.0.2.10:8088", f"{ADDRESS}:{PORTS[0]}").replace("192.0.2.11:8088", f"{ADDRESS}:{PORTS[1]}")
 
 

@@ -5,6 +5,21 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
+  - name: creations fail while deletions work
+    interval: 1m
+    input_series:
+      - {series: 'csi_controller_outage_objects{job="disk", instance="a", method="CreateVolume"}', values: 0 1 2x9}
+      - {series: 'csi_controller_outage_objects{job="disk", instance="a", method="DeleteVolume"}', values: 0 1 1 0x8}
+    alert_rule_test:
+      - {alertname: CSIStorageOutage, eval_time: 3m}
+      - alertname: CSIStorageOutage
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disk, instance: a, method: CreateVolume}
+            exp_annotations:
+              summary: Calls to a CSI driver keep failing or hanging.
+              description: No CreateVolume of disk on a succeeds. `csi-identity status` shows the error.
+
   - name: not ready
     interval: 1m
     input_series:

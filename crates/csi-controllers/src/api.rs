@@ -12,6 +12,7 @@ pub(crate) mod metadata;
 pub(crate) mod missing;
 pub(crate) mod names;
 pub(crate) mod objects;
+pub(crate) mod outage;
 pub(crate) mod pages;
 pub(crate) mod parse;
 pub(crate) mod quantity;

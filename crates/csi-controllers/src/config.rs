@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use csi_identity::AgentOptions;
+use tokio::sync::watch;
 
 pub(crate) use self::features::Features;
 use crate::settings::{SNAPSHOT_PREFIX, VOLUME_PREFIX};
@@ -24,7 +25,8 @@ pub(crate) struct Config {
     pub(crate) node_deployment: bool,
     pub(crate) controllers: Vec<Controller>,
     pub(crate) features: Features,
-    pub(crate) identity: IdentityOptions,
+    /// This and the gate can change while the controllers run.
+    pub(crate) identity: watch::Sender<IdentityOptions>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) node_name: Option<String>,
     pub(crate) pod_name: Option<String>,
@@ -40,7 +42,7 @@ pub(crate) struct Config {
     pub(crate) retry_interval_start: Duration,
     pub(crate) longest_backoff: Duration,
     pub(crate) resync_period: Duration,
-    pub(crate) gate_on_readiness: bool,
+    pub(crate) gate_on_readiness: watch::Sender<bool>,
     pub(crate) probe_interval: Duration,
     timeout: Option<Duration>,
     worker_threads: Option<NonZeroUsize>,
@@ -145,7 +147,7 @@ impl Config {
             node_deployment: settings.node_deployment,
             controllers,
             features,
-            identity: settings.identity,
+            identity: watch::Sender::new(settings.identity),
             state_dir: options.state_dir,
             node_name: given(options.node_name),
             pod_name: given(options.pod_name),
@@ -164,7 +166,7 @@ impl Config {
                 Deployment::Node => RESYNC_PERIOD_ON_NODE,
                 Deployment::Single | Deployment::Replicas => RESYNC_PERIOD,
             }),
-            gate_on_readiness: settings.gate_on_readiness,
+            gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
             probe_interval: settings.probe_interval,
             timeout: settings.timeout.or((!is_default).then_some(agent.timeout)),
             worker_threads: settings.worker_threads,
@@ -262,7 +264,7 @@ impl Config {
 
     /// Whether Probe has to be called also when no health check asks for it.
     pub(crate) fn needs_probes(&self) -> bool {
-        self.gate_on_readiness || !self.identity.is_idle()
+        *self.gate_on_readiness.borrow() || !self.identity.borrow().is_idle()
     }
 
     /// The name of the pod, or of the host.

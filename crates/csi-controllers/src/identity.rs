@@ -24,7 +24,7 @@ const HEADING: &str = "Identity in the cluster";
 
 /// Publishes the driver's state on this node, and removes a startup taint. Both are off by default,
 /// because they need RBAC permissions.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 #[command(about = None, long_about = None)]
 #[group(id = "identity-options")]
 #[non_exhaustive]

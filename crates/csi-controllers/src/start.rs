@@ -24,6 +24,7 @@ use crate::replica::Replica;
 use crate::runtime::health::Health;
 use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
+use crate::runtime::reporter::Reporter;
 use crate::runtime::stats::Stats;
 use crate::{Controller, Options, Settings, identity};
 
@@ -61,10 +62,23 @@ impl From<kube::Error> for StartError {
 #[derive(Debug)]
 pub struct Controllers {
     stop: watch::Sender<bool>,
+    config: Arc<Config>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Controllers {
+    /// Applies the gate and the identity of other settings, without interrupting any work. Returns
+    /// false if nothing runs, so that the caller has to start again.
+    #[doc(hidden)]
+    pub fn update(&self, settings: &Settings) -> bool {
+        fn set<T: PartialEq>(setting: &watch::Sender<T>, new: T) {
+            setting.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        }
+        set(&self.config.gate_on_readiness, settings.gate_on_readiness);
+        set(&self.config.identity, settings.identity.clone());
+        self.thread.is_some()
+    }
+
     /// Stops the controllers, so that another replica can take over at once. A leader first waits up to
     /// 10 seconds for its running calls.
     pub async fn stop(self) {
@@ -110,8 +124,8 @@ pub async fn start_with(
     let stop = watch::Sender::new(false);
     let config = configure(plugin, options, settings)?;
     let has_controllers = !config.controllers.is_empty();
-    if !has_controllers && config.identity.is_idle() {
-        return Ok(Controllers { stop, thread: None });
+    if !has_controllers && config.identity.borrow().is_idle() {
+        return Ok(Controllers { stop, config, thread: None });
     }
     let server = match api_server(&config) {
         Ok(server) => server,
@@ -123,7 +137,7 @@ pub async fn start_with(
                 cause,
                 "no API server: --publish-identity and --startup-taint need the service account of a pod"
             );
-            return Ok(Controllers { stop, thread: None });
+            return Ok(Controllers { stop, config, thread: None });
         }
     };
     match server.check().await {
@@ -132,6 +146,7 @@ pub async fn start_with(
         Err(error) => tracing::warn!("cannot log in, retrying: {}", with_causes(&error)),
     }
     let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
+    let shared = Arc::clone(&config);
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
         let run = || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -150,7 +165,7 @@ pub async fn start_with(
             thread::sleep(BACKOFF);
         }
     })?;
-    Ok(Controllers { stop, thread: Some(thread) })
+    Ok(Controllers { stop, config: shared, thread: Some(thread) })
 }
 
 /// Runs the controllers with the default [`Settings`], until the future is dropped.
@@ -183,7 +198,7 @@ pub async fn run_with(
     settings: Settings,
 ) -> Result<Infallible, StartError> {
     let config = configure(plugin, options, settings)?;
-    if config.controllers.is_empty() && config.identity.is_idle() {
+    if config.controllers.is_empty() && config.identity.borrow().is_idle() {
         return pending().await;
     }
     let server = api_server(&config)?;
@@ -226,15 +241,8 @@ async fn run_until(
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let identity = async {
-        if !config.identity.is_idle() {
-            // A separate client, so that news of an outage does not queue behind the controllers' requests.
-            let client = server.client(FEW_REQUESTS, None)?;
-            let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
-            identity::run(&config.identity, node, pod, client, monitor, plugin, stop.clone()).await;
-        }
-        Ok(())
-    };
+    monitor.allow_slow_probes(config.start_timeout());
+    let identity = run_identity(config, server, monitor, plugin, stop.clone());
     let controllers = async {
         if config.controllers.is_empty() {
             return Ok(());
@@ -242,9 +250,55 @@ async fn run_until(
         run_controllers(config, server, monitor, stats, plugin, stop.clone()).await
     };
     tokio::select! {
-        never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
+        never = keep_probing(config, monitor) => match never {},
         result = try_join(Box::pin(identity), Box::pin(controllers)) => result.map(drop),
     }
+}
+
+/// Calls Probe while a setting needs its result.
+async fn keep_probing(config: &Config, monitor: &Monitor) -> Infallible {
+    let mut gate = config.gate_on_readiness.subscribe();
+    let mut identity = config.identity.subscribe();
+    loop {
+        tokio::select! {
+            never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
+            _ = gate.changed() => {}
+            _ = identity.changed() => {}
+        }
+    }
+}
+
+/// Publishes the identity and removes the taint, and starts again when their options change.
+async fn run_identity(
+    config: &Config,
+    server: &Arc<Server>,
+    monitor: &Monitor,
+    plugin: &csi_identity::Options,
+    mut stop: watch::Receiver<bool>,
+) -> Result<(), StartError> {
+    let mut changes = config.identity.subscribe();
+    while !*stop.borrow() {
+        let options = changes.borrow_and_update().clone();
+        let (end, has_ended) = watch::channel(false);
+        let run = async {
+            if !options.is_idle() {
+                // A separate client, so that news of an outage does not queue behind the controllers' requests.
+                let client = server.client(FEW_REQUESTS, None)?;
+                let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
+                identity::run(&options, node, pod, client, monitor, plugin, has_ended).await;
+            }
+            Ok::<_, StartError>(())
+        };
+        let wait = async {
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => {}
+                _ = changes.changed() => {}
+            }
+            Ok(end.send_replace(true))
+        };
+        try_join(run, wait).await?;
+    }
+    Ok(())
 }
 
 async fn run_controllers(
@@ -281,9 +335,12 @@ async fn run_controllers(
         space: Arc::default(),
         stop,
     };
+    // The report must not queue behind the requests for the objects that it is about.
+    let client = server.client(FEW_REQUESTS, None)?;
+    let reporter = Reporter { client, config, plugin: &plugin, presence: &replica.presence, stats };
     tokio::select! {
         never = follow => match never {},
-        () = replica.run() => Ok(()),
+        () = reporter.run_during(Box::pin(replica.run())) => Ok(()),
     }
 }
 

@@ -98,6 +98,7 @@ mod leaders;
 mod lifecycle;
 mod nodes;
 mod objects;
+mod outages;
 mod pods;
 mod reader;
 mod running;
@@ -127,6 +128,7 @@ pub use self::reader::ReadError;
 use self::reader::{List, Reader, STORAGE};
 use self::topology::Topology;
 pub use self::waiting::{Operation, Waiting};
+pub use crate::api::outage::{Outage, Pause};
 pub use crate::identity::annotation::{Condition, Identity};
 
 /// The annotations of a CSIDriver that name a namespace of the driver: ours, and Helm's.
@@ -159,6 +161,11 @@ pub struct Driver {
     pub storage_classes: Vec<String>,
     /// One for each controller that has a Lease.
     pub leaders: Option<Vec<Leader>>,
+    /// The calls that keep failing or hanging. An empty list does not prove that the storage works:
+    /// idle controllers and the upstream sidecars report nothing.
+    pub outages: Option<Vec<Outage>>,
+    /// The controllers that wait because their driver is not ready.
+    pub pauses: Option<Vec<Pause>>,
     /// PVCs that wait, oldest first.
     pub claims: Option<Vec<Waiting>>,
     /// VolumeAttachments that wait, oldest first.
@@ -198,10 +205,11 @@ pub async fn read(
     };
     let (mut declared, classes, topology) =
         tokio::try_join!(declared_drivers(&reader), classes(&reader), Topology::read(&reader))?;
-    let (mut nodes, leases, mut waits) = tokio::try_join!(
+    let (mut nodes, leases, mut waits, mut reports) = tokio::try_join!(
         Nodes::read(&reader, &topology, &is_wanted),
         Leases::read(&reader),
         Lifecycle::read(&reader, &classes, &topology, &is_wanted),
+        outages::read(&reader),
     )?;
     let mut names: BTreeSet<_> = declared.keys().cloned().collect();
     names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
@@ -211,6 +219,7 @@ pub async fn read(
     // A claim does not say so either. Without CSINodes, it is all that a user has.
     let claimed = waits.claims.iter().flat_map(BTreeMap::keys);
     names.extend(claimed.filter(|it| nodes.is_none() || is_csi(it)).cloned());
+    names.extend(reports.iter().flat_map(BTreeMap::keys).cloned());
     names.extend(waits.drivers().cloned());
     names.extend(driver.map(PluginName::to_string));
 
@@ -238,7 +247,11 @@ pub async fn read(
             None => None,
         };
         let take = |all: &mut ByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
+        let reports = reports.as_mut().map(|all| all.remove(&name).unwrap_or_default());
+        let (outages, pauses) = reports.map(|reports| (reports.outages, reports.pauses)).unzip();
         drivers.push(Driver {
+            outages,
+            pauses,
             registered,
             updating_daemon_set,
             storage_classes,

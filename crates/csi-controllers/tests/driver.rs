@@ -94,6 +94,10 @@ impl Driver {
         self.lock().errors.extend(errors);
     }
 
+    pub(crate) fn stop_failing(&self) {
+        self.lock().errors.clear();
+    }
+
     pub(crate) fn delete_machine(&self, node_id: &'static str) {
         self.lock().deleted_machine = Some(node_id);
     }

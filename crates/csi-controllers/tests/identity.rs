@@ -134,7 +134,7 @@ async fn the_annotation_follows_the_driver_until_a_clean_stop() {
     node.shows("pod: default/disk-x7k2p").await;
     node.confirm_registration().await;
     node.shows("registration: registered").await;
-    driver.readiness.set("array", Readiness::NotReady("down".into()));
+    driver.readiness.set("array", Readiness::broken("down"));
     node.shows("down").await;
     node.api.fail(Fault { request: "PATCH csinodes", status: 409, times: 1, is_late: false });
     agent.stop().await;
@@ -197,7 +197,7 @@ async fn the_taint_waits_for_the_kubelet_and_for_probe() {
     let node = Node::new().await;
     let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
     node.shows("readiness: ready").await;
-    driver.readiness.set("array", Readiness::Starting("down".into()));
+    driver.readiness.set("array", Readiness::waiting("down"));
     node.shows("readiness: not_ready").await;
     node.confirm_registration().await;
     node.shows("registration: registered").await;
@@ -226,5 +226,19 @@ async fn a_new_node_needs_a_new_csi_node() {
     node.put_csi_node("second");
     node.shows("registration: registered").await;
     eventually("the taint is removed again", || node.is_untainted()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn publishing_can_be_turned_off_and_on_again() {
+    let node = Node::new().await;
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.shows("version: 1.2.3").await;
+    let mut settings = Settings::default();
+    agent.update(&settings);
+    eventually("the annotation is removed", || node.annotations()[KEY].is_null()).await;
+    settings.identity.publish_identity = true;
+    agent.update(&settings);
+    node.shows("version: 1.2.3").await;
     agent.stop().await;
 }

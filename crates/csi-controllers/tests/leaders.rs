@@ -113,7 +113,7 @@ async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
 async fn a_replica_with_a_ready_driver_takes_over() {
     let [first, second] = start(&format!("{FAST} {GATE}")).await;
     for replica in [&first, &second] {
-        replica.driver.readiness.set("array", Readiness::NotReady("down".into()));
+        replica.driver.readiness.set("array", Readiness::broken("down"));
     }
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
     first.create_claim("data", &[]);
@@ -132,7 +132,7 @@ async fn a_claim_that_goes_after_a_handover_leaves_no_volume() {
     second.driver.fail([Status::unauthenticated("wrong password")]);
     first.create_claim("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
-    first.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    first.driver.readiness.set("array", Readiness::broken("down"));
     first.wait_for_event("ProvisioningFailed", "wrong password").await;
     first.delete_claim("data");
     first.driver.readiness.set("array", Readiness::Ready);
@@ -148,7 +148,7 @@ async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
     first.create_claim("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
     first.delete_claim("data");
-    first.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    first.driver.readiness.set("array", Readiness::broken("down"));
     eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     provision(&first, "later").await;
     first.driver.readiness.set("array", Readiness::Ready);
@@ -169,7 +169,7 @@ async fn a_former_leader_that_saw_the_deletion_of_a_pvc_need_not_read_it() {
     provision(&first, "later").await;
     let request = "GET persistentvolumeclaims";
     first.api.fail(Fault { request, status: 502, times: usize::MAX, is_late: false });
-    first.driver.readiness.set("array", Readiness::NotReady("down".into()));
+    first.driver.readiness.set("array", Readiness::broken("down"));
     eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     first.driver.readiness.set("array", Readiness::Ready);
     eventually("the call is repeated", || first.driver.count("CreateVolume") == 3).await;

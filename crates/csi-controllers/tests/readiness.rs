@@ -1,14 +1,16 @@
-//! With `--gate-on-readiness`, a driver that is not ready gets no new work.
+//! Outages are reported. With `--gate-on-readiness`, a driver that is not ready gets no new work.
 
-use csi_identity::{ControllerCapability, Readiness};
+use csi_controllers::status;
+use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
+use tonic::Status;
 
 use crate::cluster::{attachment, start_with_attachment};
-use crate::{Cluster, eventually, expansion, snapshots};
+use crate::{Cluster, LIMIT, eventually, expansion, snapshots};
 
 /// Only the end of the outage can end a backoff in time.
 fn run_during_outage(cluster: &mut Cluster) {
     cluster.set("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
-    cluster.driver.readiness.set("array", Readiness::NotReady("no route to it".into()));
+    cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.run_controllers();
 }
 
@@ -52,4 +54,81 @@ async fn a_node_reports_no_free_space() {
     eventually("no space", || has("0")).await;
     cluster.driver.readiness.set("array", Readiness::Ready);
     eventually("all space", || has("100Gi")).await;
+}
+
+async fn status_of(cluster: &Cluster) -> status::Driver {
+    let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
+    status::read(client, None, LIMIT).await.unwrap().drivers.remove(0)
+}
+
+/// The errors are like those of ceph-csi. All clusters run at once, because an outage takes 20 s.
+#[tokio::test]
+async fn failing_calls_are_an_outage_until_the_first_success() {
+    let start = async |first: Status, later: Status| {
+        let mut cluster = Cluster::start().await;
+        cluster.set("--retry-interval-max=1s");
+        cluster.driver.fail([vec![first], vec![later; 1000]].concat());
+        cluster.create_claim("data", &[]);
+        let agent = cluster.run_with_agent().await;
+        eventually("a retry", || cluster.driver.count("CreateVolume") > 1).await;
+        (cluster, agent)
+    };
+    let invalid = Status::invalid_argument("block volume not supported");
+    let wrong_key = Status::invalid_argument("rados: ret=-13, Permission denied");
+    let (healthy, _) = start(invalid.clone(), invalid).await;
+    for ((cluster, agent), error) in [
+        (start(wrong_key.clone(), wrong_key).await, "Permission denied"),
+        (start(Status::deadline_exceeded("slow"), Status::aborted("locked")).await, "slow"),
+    ] {
+        cluster.wait_for_event("ControllerHealth", error).await;
+        assert_eq!(status_of(&cluster).await.outages.unwrap()[0].method, "CreateVolume");
+        assert!(
+            agent
+                .get("/metrics")
+                .await
+                .contains(r#"csi_controller_outage_objects{method="CreateVolume"} 1"#)
+        );
+        cluster.driver.stop_failing();
+        cluster.wait_for_event("ControllerHealth", "no longer").await;
+        assert_eq!(status_of(&cluster).await.outages, Some(Vec::new()));
+    }
+    assert_eq!(healthy.events("ControllerHealth"), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_failing_probe_backs_off_and_is_reported_without_a_lease() {
+    let cluster = Cluster::start().await;
+    cluster.driver.readiness.set("array", Readiness::broken("login failed"));
+    let agent = cluster.run_with_agent().await;
+    cluster.wait_for_event("ControllerHealth", "paused").await;
+    assert!(status_of(&cluster).await.pauses.unwrap()[0].reason.ends_with("login failed"));
+    let text = agent.get("/metrics").await;
+    let line =
+        text.lines().find(|line| line.contains("_count") && line.contains("/Probe")).unwrap();
+    assert!(line.rsplit(' ').next().unwrap().parse::<u32>().unwrap() < 12, "{line}");
+}
+
+#[tokio::test]
+async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
+    let mut cluster = Cluster::start().await;
+    cluster.set("--retry-interval-start=5m");
+    let monitor = Monitor::new(cluster.plugin.endpoint.clone(), LIMIT, Metrics::default());
+    let (options, settings) = (cluster.options.clone(), cluster.settings.clone());
+    let running = csi_controllers::start_with(monitor.clone(), &cluster.plugin, options, settings)
+        .await
+        .unwrap();
+    cluster.create_claim("first", &[]);
+    eventually("the first PVC is bound", || cluster.is_bound("first")).await;
+
+    cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
+    cluster.settings.gate_on_readiness = true;
+    assert!(running.update(&cluster.settings));
+    eventually("a Probe", || monitor.readiness().borrow().is_some()).await;
+    cluster.create_claim("second", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "no route to it").await;
+
+    cluster.settings.gate_on_readiness = false;
+    running.update(&cluster.settings);
+    eventually("the second PVC is bound", || cluster.is_bound("second")).await;
+    running.stop().await;
 }

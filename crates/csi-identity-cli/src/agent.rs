@@ -2,13 +2,15 @@
 
 mod config;
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::ensure;
 use csi_identity::{AgentOptions, Endpoint};
 
-use self::config::AgentConfig;
+use self::config::{AgentConfig, apply_checks};
 use crate::controllers::Controllers;
 
 /// Register a driver with the kubelet, report its health, and run its controllers
@@ -29,7 +31,7 @@ pub(crate) struct Agent {
     #[arg(short, long, alias = "csi-address", env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
     /// Run the checks in this file, which decide readiness together with the driver's Probe;
-    /// changed checks apply without a restart [default: $CSI_IDENTITY_CONFIG, or
+    /// changes apply without a restart [default: $CSI_IDENTITY_CONFIG, or
     /// /etc/csi-identity/config.yaml]
     #[arg(short, long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
@@ -44,23 +46,39 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let Self { endpoint, config, v: _, options, mut controllers } = self;
+        let Self { endpoint, config, v: _, options, controllers: flags } = self;
         let config = config.map(AgentConfig::given).transpose()?.or_else(AgentConfig::find);
-        if let Some(file) = config.as_ref().and_then(AgentConfig::file) {
-            let registers = options.register || options.kubelet_registration_path.is_some();
-            controllers.apply(&file.settings, registers);
-        }
+        let registers = options.register || options.kubelet_registration_path.is_some();
+        let controllers = match config.as_ref().and_then(AgentConfig::file) {
+            Some(file) => flags.clone().with_file(&file.settings, registers),
+            None => flags.clone(),
+        };
         ensure!(
             !options.is_idle() || !controllers.is_idle(),
             "nothing to do: add --register, --http-endpoint or both"
         );
         let agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
-        if let Some(config) = config {
-            config.follow(&agent)?;
-        }
-        let controllers = controllers.start(endpoint, options, agent.monitor()).await?;
-        let ended = agent.run().await;
-        controllers.stop().await;
+        let mut reload = config.map(|config| config.follow(&agent)).transpose()?;
+        let (checks, monitor) = (agent.checks(), agent.monitor());
+        let start =
+            |wanted: Controllers| wanted.start(endpoint.clone(), options.clone(), monitor.clone());
+        let mut running = start(controllers).await?;
+        let follow_file = async {
+            let Some(reload) = &mut reload else { return pending::<Infallible>().await };
+            loop {
+                let file = reload.changed().await;
+                apply_checks(&file, &checks);
+                let wanted = flags.clone().with_file(&file.settings, registers);
+                if !running.update(&wanted.settings) {
+                    reload.report(start(wanted).await.map(|started| running = started));
+                }
+            }
+        };
+        let ended = tokio::select! {
+            ended = agent.run() => ended,
+            never = follow_file => match never {},
+        };
+        running.stop().await;
         crate::exit_code(ended)
     }
 }

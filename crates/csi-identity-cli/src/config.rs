@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::ValueEnum;
-use csi_identity::{Endpoint, Plugin, PluginName, Readiness, Service};
+use csi_identity::{Check, Endpoint, Plugin, PluginName, Readiness, Service};
 use schemars::{JsonSchema, schema_for};
 use serde::Deserialize;
 
@@ -49,7 +49,17 @@ impl Config {
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         match self.command {
             Command::Check { file } => {
-                let settings = File::read(&file)?.settings;
+                let mut settings = File::read(&file)?.settings;
+                for ca_file in settings.ca_files() {
+                    match ca_file.exists() {
+                        true => Check::validate_ca_file(ca_file)?,
+                        false => writeln!(
+                            out,
+                            "note: {} does not exist here; the container needs it",
+                            ca_file.display()
+                        )?,
+                    }
+                }
                 // Flags may add the name and the version.
                 if settings.plugin_info.name.is_some() {
                     let _ = settings.plugin()?;
@@ -64,7 +74,7 @@ impl Config {
 }
 
 /// Settings of `csi-identity serve` and `csi-identity agent`
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Settings {
     /// Socket to serve the driver on, such as unix:///run/csi/csi.sock
@@ -101,7 +111,7 @@ pub(crate) struct Settings {
     pub(crate) socket: Socket,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Info {
     /// At most 63 letters, digits, '-' and '.'
@@ -114,14 +124,14 @@ pub(crate) struct Info {
     pub(crate) manifest: BTreeMap<String, String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Capabilities {
     pub(crate) capabilities: Vec<Capability>,
 }
 
 /// A capability in CSI's own form, or just the name of a service
-#[derive(Clone, Debug, Deserialize, JsonSchema, ValueEnum)]
+#[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", deny_unknown_fields)]
 #[value(rename_all = "SCREAMING_SNAKE_CASE")]
 pub(crate) enum Capability {
@@ -150,7 +160,7 @@ pub(crate) enum Capability {
     },
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, JsonSchema, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum VolumeExpansion {
     /// Volumes can be expanded while they are in use
@@ -161,7 +171,7 @@ pub(crate) enum VolumeExpansion {
     Offline,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Node {
     /// Name of the node, as the driver's Controller service knows it
@@ -173,21 +183,21 @@ pub(crate) struct Node {
     pub(crate) accessible_topology: Topology,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Topology {
     #[serde(deserialize_with = "segments")]
     pub(crate) segments: BTreeMap<String, String>,
 }
 
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Probe {
     #[serde(deserialize_with = "plain")]
     ready: bool,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, JsonSchema, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub(crate) enum WhileStarting {
@@ -197,7 +207,7 @@ pub(crate) enum WhileStarting {
     Error,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Socket {
     /// Permissions, such as "0660"
@@ -213,7 +223,7 @@ pub(crate) struct Socket {
 }
 
 /// Permissions of a file, written in octal.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Mode(pub(crate) u32);
 
 impl FromStr for Mode {
@@ -231,6 +241,14 @@ impl Settings {
     /// The names of the checks with `on_failure: error`.
     pub(crate) fn checks_that_ask_for_a_restart(&self) -> impl Iterator<Item = &str> {
         self.checks.iter().filter(|check| check.asks_for_restart).map(|check| check.name.as_str())
+    }
+
+    pub(crate) fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        self.checks.iter_mut().flat_map(|named| named.check.ca_files())
+    }
+
+    pub(crate) fn differs_only_in_checks(&self, other: &Self) -> bool {
+        Self { checks: other.checks.clone(), ..self.clone() } == *other
     }
 
     /// Builds the driver that these settings describe.

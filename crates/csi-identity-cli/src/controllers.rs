@@ -13,7 +13,7 @@ use tonic::codegen::http::Uri;
 use crate::config;
 
 /// Which controllers run, and for which volumes.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "Controllers")]
 pub(crate) struct Controllers {
     #[command(flatten)]
@@ -49,7 +49,7 @@ impl Controllers {
     }
 
     /// Takes from the file what applies to this container. One file serves all containers.
-    pub(crate) fn apply(&mut self, file: &config::Settings, registers: bool) {
+    pub(crate) fn with_file(mut self, file: &config::Settings, registers: bool) -> Self {
         if !self.options.controllers.is_empty() {
             self.settings.gate_on_readiness |= file.gate_on_readiness;
         } else if file.gate_on_readiness {
@@ -62,6 +62,7 @@ impl Controllers {
         } else if file.publish_identity || file.startup_taint.is_some() {
             tracing::info!("publish_identity and startup_taint apply only to the registrar");
         }
+        self
     }
 
     pub(crate) async fn start(

@@ -1,4 +1,5 @@
 # Settings of `csi-identity serve --config FILE`, as YAML or JSON. Flags override them.
+# Changes apply without a restart.
 # `csi-identity agent` reads checks, gate_on_readiness, publish_identity and startup_taint.
 # Quote text that looks like a number. Durations need a unit: 500ms, 5s, 2m, 1h.
 
@@ -33,12 +34,12 @@ node:
 
 # What the driver depends on. The driver is ready while all checks pass. Each check has one of
 # tcp, http, exec, path, mount, grpc and any_of. The first check shows the defaults of the other keys.
-# Changes of the checks apply without a restart.
+# Addresses, URLs and paths can contain environment variables, written as $(NAME).
 checks:
   - name: array
     tcp: "array.example.org:3260"
     interval: 5s
-    timeout: 1s
+    timeout: 5s
     failure_threshold: 3      # failures in a row until the check fails
     success_threshold: 1      # successes in a row until it passes again
     on_failure: not_ready     # Probe returns ready=false; a restart would not help
@@ -50,7 +51,7 @@ checks:
     any_of:                   # at least one entry must pass
       - http:
           url: https://192.0.2.10:8088/health
-          ca_file: /etc/array/ca.crt      # the system's authorities by default
+          ca_file: /etc/array/ca.crt      # or relative to this file; the system's CAs by default
           server_name: array.example.org  # the host of the URL by default
       - http: {url: "https://192.0.2.11:8088/health", insecure_skip_verify: true}
 

@@ -5,16 +5,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use csi_identity::{AgentOptions, Endpoint, Options, PluginName, parse_duration};
+use csi_identity::{
+    AgentOptions, Checks, Endpoint, Error, Options, Plugin, PluginName, parse_duration,
+    until_signal,
+};
 use grpc_socket::{BindOptions, Limits, ServeOptions};
 
 use crate::config::{Capability, File, Mode, Reload, VolumeExpansion, WhileStarting};
+
+const PLACEHOLDER_NAME: &str = "unnamed.example.org";
 
 /// Serve the Identity service of a driver
 ///
 /// Describe the driver with a configuration file, flags, or both. Flags override the file. To
 /// register the driver with a kubelet, set --node-id, and use --register or `csi-identity agent`.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   csi-identity serve -e unix:///run/csi/csi.sock --name disk.acme.io --vendor-version 1.2.3
@@ -23,7 +28,7 @@ Examples:
 
 `csi-identity config example` shows a configuration file.")]
 pub(crate) struct Serve {
-    /// Read settings from this YAML or JSON file; changed checks apply without a restart
+    /// Read settings from this YAML or JSON file; changes apply without a restart
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Listen on this socket, such as unix:///run/csi/csi.sock
@@ -84,7 +89,76 @@ pub(crate) struct Serve {
 impl Serve {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let file = self.config.as_deref().map(File::read).transpose()?;
-        let mut settings = file.as_ref().map(|file| file.settings.clone()).unwrap_or_default();
+        let driver = self.clone().driver(file.as_ref())?;
+        let Some((path, file)) = self.config.clone().zip(file) else {
+            return crate::exit_code(driver.0.run(driver.1).await);
+        };
+        let reload = Reload::start(path, Some(&file))?;
+        crate::exit_code(until_signal(|shutdown| self.follow(driver, file, reload, shutdown)).await)
+    }
+
+    /// Serves the driver, and starts it again if the file changes in more than its checks.
+    async fn follow(
+        &self,
+        mut driver: (Plugin, Options),
+        mut file: File,
+        mut reload: Reload,
+        mut shutdown: impl Future<Output = ()> + Send + Unpin,
+    ) -> Result<(), Error> {
+        let mut previous = None;
+        loop {
+            let (plugin, options) = driver;
+            reload.count_in(&plugin.metrics());
+            let checks = plugin.checks();
+            let mut next = None;
+            let end = async {
+                tokio::select! {
+                    () = &mut shutdown => {}
+                    new = self.next_driver(&mut reload, &mut file, &checks) => next = Some(new),
+                }
+            };
+            let result = plugin.run_until(options, end).await;
+            match (result, next, previous.take()) {
+                (Ok(()), Some((new_driver, new_file)), _) => {
+                    driver = new_driver;
+                    previous = Some(std::mem::replace(&mut file, new_file));
+                }
+                (Err(error @ Error::Bind(_)), _, Some(old_file)) => {
+                    let Ok(old_driver) = self.clone().driver(Some(&old_file)) else {
+                        return Err(error);
+                    };
+                    reload.report(Err(error.into()));
+                    (driver, file) = (old_driver, old_file);
+                }
+                (result, ..) => return result,
+            }
+        }
+    }
+
+    /// Applies changed checks, until another change needs a new driver.
+    async fn next_driver(
+        &self,
+        reload: &mut Reload,
+        current: &mut File,
+        checks: &Checks,
+    ) -> ((Plugin, Options), File) {
+        loop {
+            let file = reload.changed().await;
+            if file.settings.differs_only_in_checks(&current.settings) {
+                checks.replace(file.checks());
+                *current = file;
+                continue;
+            }
+            match self.clone().driver(Some(&file)) {
+                Ok(driver) => return (driver, file),
+                Err(error) => reload.report(Err(error)),
+            }
+        }
+    }
+
+    /// Builds the driver that the file and the flags describe.
+    fn driver(self, file: Option<&File>) -> anyhow::Result<(Plugin, Options)> {
+        let mut settings = file.map(|file| file.settings.clone()).unwrap_or_default();
         if settings.publish_identity || settings.startup_taint.is_some() {
             tracing::warn!(
                 "publish_identity and startup_taint have no effect: only `agent` reads them"
@@ -93,6 +167,16 @@ impl Serve {
         replace(&mut settings.endpoint, self.endpoint);
         replace(&mut settings.plugin_info.name, self.name);
         replace(&mut settings.plugin_info.vendor_version, self.vendor_version);
+        let info = &mut settings.plugin_info;
+        // Without a node ID, the placeholder can never be registered.
+        if file.is_some_and(|file| file.is_response)
+            && info.name.is_none()
+            && self.node_id.is_none()
+        {
+            tracing::warn!("the driver is called {PLACEHOLDER_NAME}; set --name to change that");
+            info.name = Some(PLACEHOLDER_NAME.parse()?);
+            info.vendor_version.get_or_insert_with(|| "0.0.0".to_owned());
+        }
         settings.plugin_info.manifest.extend(self.manifest);
         let capabilities = &mut settings.plugin_capabilities.capabilities;
         if !self.capabilities.is_empty() {
@@ -140,10 +224,7 @@ impl Serve {
         if self.grpc_health {
             plugin = plugin.grpc_health();
         }
-        if let Some(path) = self.config {
-            Reload::new(path, plugin.checks(), &plugin.metrics()).start(file.map(Ok))?;
-        }
-        crate::exit_code(plugin.run(options).await)
+        Ok((plugin, options))
     }
 }
 

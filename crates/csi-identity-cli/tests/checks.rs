@@ -1,9 +1,13 @@
 //! The agent's checks, for a plugin whose Probe always says ready.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use crate::node::{Node, wait_for_state};
 use crate::program::{Program, free_port, run, wait_for};
@@ -82,7 +86,10 @@ fn one_of_several_addresses_is_enough() {
     let [first, second] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     let any_of =
         format!(r#"[{{http: "http://{hangs}"}}, {{tcp: "{first}"}}, {{tcp: "{second}"}}]"#);
-    let agent = agent(&node, &format!("checks: [{{name: monitors, any_of: {any_of}, {FAST}}}]"));
+    let agent = agent(
+        &node,
+        &format!("checks: [{{name: monitors, any_of: {any_of}, timeout: 1s, {FAST}}}]"),
+    );
     for address in [&first, &second] {
         wait_until(&agent, "/readyz", 503, &format!("within 1s from {hangs}, and cannot connect"));
         let _monitor = TcpListener::bind(address).unwrap();
@@ -136,9 +143,6 @@ fn a_changed_file_applies_and_an_invalid_one_does_not() {
     wait_until(&agent, "/metrics", 200, "csi_identity_config_valid 1");
     wait_until(&agent, "/readyz", 200, "ok");
     assert!(!agent.get("/metrics").1.contains("pool"));
-    assert!(
-        agent.stderr().contains("the change of gate_on_readiness takes effect after a restart")
-    );
     assert_eq!(fs::read_to_string(runs).unwrap(), "\n", "the unchanged check was started again");
 }
 
@@ -151,6 +155,8 @@ fn serve_follows_its_file_too() {
     assert_eq!(run(&probe).code, 1);
     configure(&node, "checks: [{name: pool, path: /}]");
     wait_for(|| run(&probe).code == 0);
+    configure(&node, "probe: {ready: false}");
+    wait_for(|| run(&probe).code == 1);
 }
 
 #[test]
@@ -183,6 +189,16 @@ fn mistakes_in_checks_say_what_to_write() {
     for (check, expected) in [
         ("tcp: [a:1, b:1]", "any_of: [{tcp: FIRST}, {tcp: SECOND}]"),
         ("http: {url: 'https://a', server_name: 'a:8088'}", "without a port"),
+        ("tcp: '$(NOT_SET):2049'", "NOT_SET is not set"),
+        ("http: 'http://${NOT_SET}/'", "NOT_SET is not set"),
+        ("path: '/$(NOT_SET)'", "NOT_SET is not set"),
+        ("tcp: '$HOST_IP:2049'", "$(VARIABLE)"),
+        ("tcp: '192.0.2.300:2049'", "an IP address"),
+        ("tcp: 'a:0'", "a port from 1"),
+        ("path: ''", "expected a path"),
+        ("path: /, timeout: 0s", "above 0"),
+        ("http: {url: 'http://a', status: 2000}", "from 200 to 599"),
+        ("http: {url: 'https://a', ca_file: config.yaml}", "expected a certificate"),
         ("any_of: []", "at least one entry"),
         ("any_of: [{tcp: 'a:1', path: /}]", "in each entry of any_of"),
         ("any_of: [{tcp: 'a:1', interval: 1s}]", "interval"),
@@ -222,4 +238,38 @@ fn a_manifest_may_look_like_a_huge_number() {
     let node = Node::new();
     let file = configure(&node, "plugin_info: {manifest: {commit: 1234e567}}");
     run(&format!("config check {file}")).expect(0, &["is valid"]);
+}
+
+#[test]
+fn a_busy_array_that_redirects_passes_and_is_not_flooded() {
+    let node = Node::new();
+    let _plugin = node.plugin();
+    let array = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/redfish/v1/$metadata", array.local_addr().unwrap());
+    let (sender, requests) = mpsc::channel();
+    thread::spawn(move || {
+        for mut stream in array.incoming().flatten() {
+            _ = stream.read(&mut [0; 1024]);
+            _ = sender.send(std::time::Instant::now());
+            thread::sleep(Duration::from_secs(2));
+            _ = stream.write_all(b"HTTP/1.0 302 Found\r\nlocation: /login\r\n\r\n");
+        }
+    });
+    let agent = agent(&node, &format!("checks: [{{name: array, http: '{url}', interval: 0s}}]"));
+    wait_until(&agent, "/readyz", 200, "ok");
+    let [first, second] = [(); 2].map(|()| requests.recv_timeout(Duration::from_secs(30)).unwrap());
+    assert!(second - first > Duration::from_secs(3));
+}
+
+#[test]
+fn health_fails_after_the_socket_is_deleted() {
+    let node = Node::new();
+    let _plugin = node.plugin();
+    // `serve` would restore its own path.
+    let socket = node.path("second-name.sock");
+    fs::hard_link(node.socket(), &socket).unwrap();
+    let agent = Program::start(&format!("agent -e {socket} --http-endpoint 127.0.0.1:PORT"));
+    wait_until(&agent, "/healthz", 200, "ok");
+    fs::remove_file(socket).unwrap();
+    assert_eq!(["/healthz", "/livez", "/readyz"].map(|path| agent.get(path).0), [500, 503, 503]);
 }

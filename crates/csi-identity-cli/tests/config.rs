@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use crate::node::Node;
-use crate::program::{Output, run};
+use crate::program::{Output, Program, run, wait_for};
 
 const IDENTITY: &str = "plugin_info: {name: disk.acme.io, vendor_version: \"1.2.3\"}\n";
 
@@ -142,4 +142,30 @@ fn flags_replace_settings_of_the_file() {
     let capabilities = run(&format!("capabilities -o json -e {}", node.socket())).json();
     let controller = json!({ "service": { "type": "CONTROLLER_SERVICE" } });
     assert_eq!(capabilities["capabilities"], json!([controller]));
+}
+
+#[test]
+fn a_response_with_comment_lines_is_a_configuration() {
+    for (response, command, expected) in [
+        (
+            r#"{"name": "a.acme.io", "vendor_version": "2", "manifest": {"url": "https://a"}}"#,
+            "info",
+            "https://a",
+        ),
+        (
+            r#"{"capabilities": [{"service": {"type": "CONTROLLER_SERVICE"}}]}"#,
+            "capabilities",
+            "CONTROLLER",
+        ),
+        (r#"{"ready": true}"#, "probe", r#""ready": true"#),
+        (r#"{"ready": false}"#, "probe", r#""ready": false"#),
+    ] {
+        let text = format!("// 示例\r\n{response}\r\n// the end: NOT_READY\r\n");
+        check(&text).expect(0, &["is valid"]);
+        let node = Node::new();
+        let (file, socket) = (node.path("response.json"), node.socket());
+        fs::write(&file, text).unwrap();
+        let _plugin = Program::start(&format!("serve -e {socket} --config {file}"));
+        wait_for(|| run(&format!("{command} -e {socket} -o json")).stdout.contains(expected));
+    }
 }

@@ -294,3 +294,17 @@ fn publishing_without_an_api_server_costs_one_warning() {
         assert_eq!((output.code, output.stderr.matches("WARN").count()), (0, 1), "{output:#?}");
     }
 }
+
+#[test]
+fn only_an_explicit_flag_waits_for_readiness_beyond_30_seconds() {
+    let nodes = [Node::new(), Node::new()];
+    let _plugins = nodes.each_ref().map(Node::starting_plugin);
+    let patient = nodes[0].agent("--register-when=ready");
+    wait_for(|| patient.get("/registrationz").1.contains("not ready yet"));
+    let (start, agent) = (std::time::Instant::now(), nodes[1].agent(""));
+    let has_socket = |node: &Node| Path::new(&node.registration_socket()).exists();
+    wait_for(|| has_socket(&nodes[1]) || start.elapsed().as_secs() >= 25);
+    wait_for(|| has_socket(&nodes[1]));
+    assert!(start.elapsed().as_secs() >= 30 && !has_socket(&nodes[0]));
+    assert!(agent.stderr().contains("registering it anyway"));
+}

@@ -1,5 +1,6 @@
 //! `status` against an API server with fixed answers.
 
+mod outages;
 mod snapshots;
 mod trust;
 mod unusable;
@@ -282,6 +283,7 @@ Driver:        disk.acme.io
 Versions:      1.2.3 (2 nodes), 1.3.0 (1 node)
 Capabilities:  CONTROLLER_SERVICE
 Nodes:         2 ready of 3 registered
+Controllers:   unknown (no failing calls reported)
 Leaders:       ctl-0 (provisioner), none (attacher)
 Waiting:       -
 

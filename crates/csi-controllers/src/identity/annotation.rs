@@ -91,10 +91,10 @@ impl Condition {
 
     /// The answer to a Probe. It keeps the time of the `last` one if the state is the same.
     pub(crate) fn of_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
-        let (state, reason) = match readiness {
-            Readiness::Ready => (READY, ""),
-            Readiness::Starting(reason) => (STARTING, reason.as_str()),
-            Readiness::NotReady(reason) => ("broken", reason.as_str()),
+        let (state, reason) = match readiness.reason() {
+            None => (READY, ""),
+            Some(reason) if readiness.is_broken() => ("broken", reason),
+            Some(reason) => (STARTING, reason),
         };
         Self::new(state, last.filter(|it| it.state == state).map_or(now, |it| it.since), reason)
     }
@@ -207,9 +207,9 @@ pod: kube-system/disk-x7k2p
     #[test]
     fn only_a_new_state_has_a_new_time() {
         let (early, late) = (Timestamp::UNIX_EPOCH, Timestamp::from_second(9).unwrap());
-        let last = Condition::of_probe(&Readiness::Starting("a".into()), None, early);
+        let last = Condition::of_probe(&Readiness::waiting("a"), None, early);
         let since = |readiness| Condition::of_probe(&readiness, Some(&last), late).since;
-        assert_eq!(since(Readiness::Starting("b".into())), early);
+        assert_eq!(since(Readiness::waiting("b")), early);
         assert_eq!(since(Readiness::Ready), late);
     }
 

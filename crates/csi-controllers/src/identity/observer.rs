@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use csi_identity::proto::csi::v1::PluginCapability;
 use csi_identity::proto::csi::v1::plugin_capability::{Type, service, volume_expansion};
-use csi_identity::{CallError, Client, Monitor, Options, PluginName, State};
+use csi_identity::{Backoff, CallError, Client, Monitor, Options, PluginName, State};
 use futures_util::future::OptionFuture;
 use grpc_socket::{Channel, ConnectOptions};
 use k8s_openapi::jiff::Timestamp;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use super::annotation::{Condition, Identity, clean};
 
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// The kubelet gives NodeGetInfo this much time.
+const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 /// CSI defines fewer than ten.
 const MAX_CAPABILITIES: usize = 32;
 
@@ -74,8 +73,9 @@ pub(super) async fn observe(
 /// Asks until the driver has a node ID.
 pub(super) async fn node_id(plugin: &Options) -> String {
     let mut has_warned = false;
+    let mut backoff = Backoff::new(plugin.endpoint.clone());
     loop {
-        match Client::new(plugin.endpoint.clone(), plugin.agent.timeout).node_info().await {
+        match Client::new(plugin.endpoint.clone(), NODE_INFO_TIMEOUT).node_info().await {
             Ok(node) => return node.node_id,
             Err(error @ CallError::Status(_)) if !has_warned => {
                 tracing::warn!(%error, "NodeGetInfo failed, so the node is unknown; set --node-name");
@@ -83,7 +83,7 @@ pub(super) async fn node_id(plugin: &Options) -> String {
             }
             Err(_) => {}
         }
-        sleep(MAX_BACKOFF).await;
+        backoff.wait(Backoff::AFTER_ERROR).await;
     }
 }
 
@@ -93,7 +93,7 @@ async fn keep_asking(
     plugin: &Options,
     sender: watch::Sender<Option<Answers>>,
 ) -> Infallible {
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = Backoff::new(plugin.endpoint.clone());
     loop {
         let channel = Channel::new(plugin.endpoint.clone(), &ConnectOptions::default());
         let client = Client::with_channel(channel.clone(), plugin.agent.timeout);
@@ -103,8 +103,10 @@ async fn keep_asking(
             sender.send_replace(answers);
         }
         // Some drivers close each connection after a call.
-        tokio::join!(sleep(backoff), OptionFuture::from(is_complete.then(|| channel.closed())));
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::join!(
+            backoff.wait(Backoff::AFTER_ERROR),
+            OptionFuture::from(is_complete.then(|| channel.closed()))
+        );
     }
 }
 

@@ -253,7 +253,7 @@ impl Claims {
             }
             Step::Create => {
                 attempts.begin("create", &(class.uid(), claim.annotations().get(SELECTED_NODE)))?;
-                self.create(&self.collect(claim, class, attempts).await?, attempts).await
+                self.create(&self.collect(claim, class, attempts).await?).await
             }
         }
     }
@@ -302,7 +302,7 @@ impl Claims {
             order = Order { is_new, earlier, ..new };
         }
         loop {
-            let result = self.create(&order, attempts).await;
+            let result = self.create(&order).await;
             let is_refused = result.is_err() && !self.unfinished.has(&order.id());
             let Some(before) = order.earlier.pop().filter(|_| is_refused) else { return result };
             // The refusal says nothing about the call before, which may have left a volume.

@@ -121,6 +121,7 @@ impl Expansion {
             volume_capability: Some(access::capability(&spec, driver, "")?),
             secrets: secrets::read(client, csi.controller_expand_secret_ref.as_ref()).await?,
         };
+        let has_secret = !request.secrets.is_empty();
         let job = Job { claim: &self.begin(job).await?, ..job };
         let error = match plugin.call(plugin.controller().controller_expand_volume(request)).await {
             Ok(answer) => {
@@ -134,7 +135,10 @@ impl Expansion {
             Some(code) if UNCERTAIN.contains(&code) => {}
             Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => {
                 self.save(job, Progress::Infeasible(&error.to_string())).await?;
-                attempts.pause_for(config.longest_backoff);
+                // Some drivers return INVALID_ARGUMENT for a wrong key, which may be corrected soon.
+                if !has_secret || error.code() != Some(Code::InvalidArgument) {
+                    attempts.pause_for(config.longest_backoff);
+                }
             }
             _ => self.save(job, Progress::Failed(&error.to_string())).await?,
         }

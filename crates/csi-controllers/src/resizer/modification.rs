@@ -88,6 +88,7 @@ impl Modification {
         // Older PVs lack the annotations, and their drivers expect the secret for expansion.
         let secret = secrets::annotated(volume, MODIFY_SECRET).or(csi.controller_expand_secret_ref);
         let secrets = secrets::read(client, secret.as_ref()).await?;
+        let has_secret = !secrets.is_empty();
         let volume_id = csi.volume_handle;
         let request = ControllerModifyVolumeRequest { volume_id, secrets, mutable_parameters };
 
@@ -99,7 +100,8 @@ impl Modification {
             let status = Status::new(*code, message);
             save_result(client, claim, |claim| patch(claim, class, Progress::Failed(&status)))
                 .await?;
-            if *code == Code::InvalidArgument {
+            // Some drivers return this code for a wrong key, which may be corrected soon.
+            if *code == Code::InvalidArgument && !has_secret {
                 // Until the user names another class
                 attempts.pause_for(config.longest_backoff);
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use csi_identity::NO_CAPACITY;
-use csi_identity::{Counted, Metrics};
+use csi_identity::{Backoff, Counted, Metrics};
 use csi_proto::csi::v1::controller_client::ControllerClient;
 use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
 use csi_proto::csi::v1::group_controller_client::GroupControllerClient;
@@ -35,6 +35,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::Controller;
 use crate::api::error::Error;
 use crate::config::{Config, Deployment};
+use crate::runtime::calls;
 use crate::volumes::driver::{Driver, Node, Scope};
 use crate::volumes::parameters::for_driver;
 
@@ -62,6 +63,8 @@ pub(crate) struct Plugin {
     is_silent: Arc<Notify>,
     /// The socket that the driver had when it last described itself.
     socket: Arc<Mutex<Option<FileId>>>,
+    /// The name that the driver last returned.
+    name: Arc<Mutex<Option<String>>>,
     /// Ends the running calls.
     is_abandoned: Arc<Notify>,
     metrics: Metrics,
@@ -100,12 +103,20 @@ impl Plugin {
     /// Connects at the first call. Each call may take `time_limit`.
     pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
-        let (is_silent, socket, is_abandoned) = Default::default();
-        Self { channel, is_silent, socket, is_abandoned, metrics, time_limit }
+        let (is_silent, socket, name, is_abandoned) = Default::default();
+        Self { channel, is_silent, socket, name, is_abandoned, metrics, time_limit }
     }
 
     pub(crate) fn with_time_limit(&self, time_limit: Duration) -> Self {
         Self { time_limit, ..self.clone() }
+    }
+
+    pub(crate) fn name(&self) -> Option<String> {
+        self.name.lock().clone()
+    }
+
+    pub(crate) fn backoff(&self) -> Backoff {
+        Backoff::new(self.channel().endpoint().clone())
     }
 
     pub(crate) fn controller(&self) -> ControllerClient<Connection> {
@@ -175,6 +186,14 @@ impl Plugin {
         &self,
         answer: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Error> {
+        let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
+        let method = response.trim_end_matches("Response");
+        calls::begin(method);
+        let failed = |code, message| {
+            let error = Error::Driver(code, message);
+            calls::end(method, Some(&error));
+            Err(error)
+        };
         let (start, limit) = (Instant::now(), self.time_limit);
         // tonic panics if the details of an error are not what they should be.
         let mut answer =
@@ -186,15 +205,15 @@ impl Plugin {
                 answer = &mut answer => break answer,
                 () = &mut is_abandoned => {
                     let message = "no response, and another process now owns the socket";
-                    return Err(Error::Driver(Code::Unavailable, message.to_owned()));
+                    return failed(Code::Unavailable, message.to_owned());
                 }
                 () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
             }
         };
-        let method = type_name::<T>().rsplit(':').next().map(|it| it.trim_end_matches("Response"));
         let (code, message) = match answer {
             Ok(Ok(Ok(answer))) => {
                 tracing::debug!(method, took = ?start.elapsed(), "driver responded");
+                calls::end(method, None);
                 return Ok(answer.into_inner());
             }
             // Many drivers answer INTERNAL when their deadline passes, while their storage goes on.
@@ -206,7 +225,7 @@ impl Plugin {
             Ok(Err(_)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
             Err(_) => (Code::DeadlineExceeded, format!("no response within {limit:?}")),
         };
-        Err(Error::Driver(code, message))
+        failed(code, message)
     }
 
     /// Asks how much free space there is for one volume of a class.
@@ -246,15 +265,14 @@ impl Plugin {
     /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
     pub(crate) async fn describe(&self, config: &Config) -> Result<Driver, Error> {
         let mut identity = IdentityClient::new(self.connection());
-        if !config.gate_on_readiness
-            && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false)
-        {
-            return Err("the driver is still starting".into());
-        }
         let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
         *self.socket.lock() = self.current_socket();
         self.metrics.set_plugin(&info);
-        let name = info.name;
+        let name = self.name.lock().insert(info.name).clone();
+        let has_gate = *config.gate_on_readiness.borrow();
+        if !has_gate && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false) {
+            return Err(Error::Pending("Probe returned ready=false"));
+        }
 
         let request = GetPluginCapabilitiesRequest {};
         let answer = self.call(identity.get_plugin_capabilities(request)).await?;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csi_identity::{Monitor, Readiness};
+use csi_identity::{Backoff, Monitor, Readiness};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -26,8 +26,11 @@ pub(crate) struct Presence {
     driver: watch::Receiver<Option<Arc<Driver>>>,
     /// Changes each time that the driver is back, or ready again.
     recoveries: watch::Receiver<()>,
-    /// None if readiness does not count.
-    readiness: Option<watch::Receiver<Option<Readiness>>>,
+    /// Why the driver has not described itself.
+    problem: watch::Receiver<Option<String>>,
+    /// Whether readiness counts.
+    gate: watch::Receiver<bool>,
+    readiness: watch::Receiver<Option<Readiness>>,
     faults: watch::Receiver<Option<String>>,
 }
 
@@ -40,15 +43,19 @@ impl Presence {
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
         let (current, driver) = watch::channel(None);
         let (recovered, recoveries) = watch::channel(());
-        let readiness = config.gate_on_readiness.then(|| monitor.readiness());
-        let presence = Self { driver, recoveries, readiness, faults: monitor.faults() };
+        let (problems, problem) = watch::channel(None);
+        let gate = config.gate_on_readiness.subscribe();
+        let readiness = monitor.readiness();
+        let presence =
+            Self { driver, recoveries, problem, gate, readiness, faults: monitor.faults() };
         let mut own = presence.clone();
         let follow = async move {
-            if let Some(readiness) = &mut own.readiness {
-                _ = readiness.wait_for(Option::is_some).await;
+            tokio::select! {
+                _ = own.readiness.wait_for(Option::is_some) => {}
+                _ = own.gate.wait_for(|is_on| !is_on) => {}
             }
             loop {
-                let mut answer = pin!(wait_for_driver(plugin, config));
+                let mut answer = pin!(wait_for_driver(plugin, config, &problems));
                 let driver = match timeout(GRACE, &mut answer).await {
                     Ok(driver) => driver,
                     Err(_) => {
@@ -61,7 +68,7 @@ impl Presence {
                 current.send_replace(Some(Arc::new(driver)));
                 tokio::select! {
                     () = plugin.closed() => sleep(POLL_INTERVAL).await,
-                    () = own.becomes_ready() => {}
+                    () = own.becomes_ready(&recovered) => {}
                 }
             }
         };
@@ -86,55 +93,89 @@ impl Presence {
 
     /// Waits until the driver is back, or ready again.
     pub(crate) async fn recovered(&mut self) {
-        changed(Some(&mut self.recoveries)).await;
+        changed(&mut self.recoveries).await;
     }
 
     /// Waits until the readiness changes, or the faults of the storage do.
     pub(crate) async fn health_changed(&mut self) {
         tokio::select! {
-            () = changed(self.readiness.as_mut()) => {}
-            () = changed(Some(&mut self.faults)) => {}
+            () = gate_changed(&mut self.gate, &mut self.readiness) => {}
+            () = changed(&mut self.faults) => {}
         }
     }
 
     /// Fails while the driver must get no new work.
     pub(crate) fn check_ready(&self) -> Result<(), Error> {
-        match self.readiness.as_ref().and_then(|it| it.borrow().clone()) {
-            Some(Readiness::Starting(reason) | Readiness::NotReady(reason)) => {
+        match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
+            Some(reason) if *self.gate.borrow() => {
                 Err(format!("the driver is not ready: {reason}").into())
             }
-            Some(Readiness::Ready) | None => Ok(()),
+            _ => Ok(()),
         }
     }
 
-    async fn becomes_ready(&mut self) {
+    /// Why the controllers wait, at the gate or for the driver's start.
+    pub(crate) fn pause_reason(&self) -> Option<String> {
+        let at_gate = self.check_ready().err().map(|error| error.to_string());
+        let problem = self.problem.borrow();
+        at_gate.or_else(|| Some(format!("waiting for the driver: {}", problem.as_ref()?)))
+    }
+
+    /// The node of a driver with local volumes.
+    pub(crate) fn node(&self) -> Option<String> {
+        Some(self.driver.borrow().as_ref()?.node()?.name.clone())
+    }
+
+    /// Waits until the driver is ready again. Turning the gate off only ends the backoffs.
+    async fn becomes_ready(&mut self, recovered: &watch::Sender<()>) {
         loop {
-            changed(self.readiness.as_mut()).await;
-            if self.check_ready().is_ok() {
+            gate_changed(&mut self.gate, &mut self.readiness).await;
+            if !*self.gate.borrow() {
+                recovered.send_replace(());
+            } else if self.check_ready().is_ok() {
                 return;
             }
         }
     }
 }
 
-async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) {
-    let Some(receiver) = receiver else { return pending().await };
+/// Waits until the gate is turned on or off, or the readiness changes while the gate is on.
+async fn gate_changed(
+    gate: &mut watch::Receiver<bool>,
+    readiness: &mut watch::Receiver<Option<Readiness>>,
+) {
+    let is_on = *gate.borrow();
+    tokio::select! {
+        () = changed(gate) => {}
+        () = changed(readiness), if is_on => {}
+    }
+}
+
+async fn changed<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         pending::<()>().await;
     }
 }
 
-async fn wait_for_driver(plugin: &Plugin, config: &Config) -> Driver {
-    let mut last_problem = String::new();
+async fn wait_for_driver(
+    plugin: &Plugin,
+    config: &Config,
+    problems: &watch::Sender<Option<String>>,
+) -> Driver {
+    let mut backoff = plugin.backoff();
     loop {
-        match plugin.describe(config).await.map_err(|error| error.to_string()) {
+        let result = plugin.describe(config).await;
+        let last_problem = problems.send_replace(result.as_ref().err().map(Error::to_string));
+        let error = match result {
             Ok(driver) => return driver,
-            Err(problem) if problem == last_problem => {}
-            Err(problem) => {
-                tracing::info!("controllers wait for the driver: {problem}");
-                last_problem = problem;
-            }
+            Err(error) => error,
+        };
+        if last_problem != Some(error.to_string()) {
+            tracing::info!("controllers wait for the driver: {error}");
         }
-        sleep(POLL_INTERVAL).await;
+        let is_starting = matches!(error, Error::Pending(_));
+        backoff
+            .wait(if is_starting { Backoff::WHILE_STARTING } else { Backoff::AFTER_ERROR })
+            .await;
     }
 }

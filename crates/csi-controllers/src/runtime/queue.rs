@@ -166,8 +166,13 @@ impl Queue {
         mut attempts: Attempts,
         backoff: Backoff,
     ) {
+        let subject = attempts.subject.take();
+        let subject = subject.unwrap_or_else(|| self.0.stats.calls.subject(&id.key.namespace));
         // One unexpected object must not stop the work on all others.
-        let result = AssertUnwindSafe(worker.work(&id, &mut attempts)).catch_unwind().await;
+        let result = AssertUnwindSafe(Arc::clone(&subject).scope(worker.work(&id, &mut attempts)))
+            .catch_unwind()
+            .await;
+        attempts.subject = Some(subject);
         let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
         let error = result.err().filter(|error| !matches!(error, Error::Gone));
         if !matches!(error, Some(Error::Conflict | Error::Paused)) {

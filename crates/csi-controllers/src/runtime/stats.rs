@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::Metrics;
+use k8s_openapi::jiff::Timestamp;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -14,7 +15,9 @@ use prometheus_client::registry::Registry;
 
 use crate::Controller;
 use crate::api::key::Key;
+use crate::api::outage::Outage;
 use crate::api::watch::Problem;
+use crate::runtime::calls::Calls;
 
 /// Upper bounds in seconds. These are the ones of external-provisioner.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -30,6 +33,11 @@ pub(crate) struct Stats {
     pub(crate) deleted: Outcomes<1>,
     /// CSIStorageCapacities that there should be.
     pub(crate) capacities: Gauge,
+    pub(crate) calls: Calls,
+    pub(crate) paused: Gauge,
+    outage_seconds: Family<Labels<1>, Gauge>,
+    outage_objects: Family<Labels<1>, Gauge>,
+    last_success: Family<Labels<1>, Gauge>,
     waiting: Family<Labels<3>, Gauge>,
     stuck: Family<Labels<1>, Gauge>,
     queues: Family<Labels<1>, Gauge>,
@@ -68,7 +76,23 @@ impl Stats {
         registry.register("csi_controller_queue_length", text, queues.clone());
         let text = "Time since a watch stopped working; 0 while it works";
         registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
+        let paused = Gauge::default();
+        let text = "1 while the controllers wait for a driver that is not ready";
+        registry.register("csi_controller_paused", text, paused.clone());
+        let mut by_method = |name, text| {
+            let family = Family::<Labels<1>, Gauge>::default();
+            registry.register(format!("csi_controller_{name}"), text, family.clone());
+            family
+        };
         let stats = Self {
+            calls: Calls::default(),
+            paused,
+            outage_seconds: by_method(
+                "outage_seconds",
+                "How long calls have been failing or hanging; 0 without an outage",
+            ),
+            outage_objects: by_method("outage_objects", "Objects that the outage affects"),
+            last_success: by_method("last_success_timestamp_seconds", "When a call last succeeded"),
             created: Outcomes::new(&mut registry, "persistentvolumeclaim_provision", "provisioned"),
             deleted: Outcomes::new(&mut registry, "persistentvolume_delete", "deleted"),
             capacities,
@@ -86,6 +110,23 @@ impl Stats {
 
     pub(crate) fn set_stuck(&self, controller: &str, is_stuck: bool) {
         self.stuck.get_or_create(&[("controller", controller.to_owned())]).set(is_stuck.into());
+    }
+
+    pub(crate) fn set_calls(
+        &self,
+        method: &str,
+        outage: Option<&Outage>,
+        last_success: Option<Timestamp>,
+        now: Timestamp,
+    ) {
+        let labels = [("method", method.to_owned())];
+        let seconds = outage.map_or(0, |outage| now.duration_since(outage.since).as_secs());
+        self.outage_seconds.get_or_create(&labels).set(seconds);
+        let objects = outage.map_or(0, |outage| outage.objects.try_into().unwrap_or(i64::MAX));
+        self.outage_objects.get_or_create(&labels).set(objects);
+        if let Some(time) = last_success {
+            self.last_success.get_or_create(&labels).set(time.as_second());
+        }
     }
 
     /// Queues with the same name share it.

@@ -23,7 +23,7 @@ pub(super) struct Event {
     pub(super) reason: String,
     /// The volume that the message has named. That part is cut out, so that equal causes look equal.
     pub(super) volume: Option<String>,
-    /// The latest one.
+    /// The latest one among the most informative.
     pub(super) message: String,
     /// Only our controllers' warnings have it. The warnings of older releases do not.
     pub(super) cause: Option<Cause>,
@@ -31,6 +31,33 @@ pub(super) struct Event {
     pub(super) count: u32,
     pub(super) first: Option<Timestamp>,
     pub(super) last: Option<Timestamp>,
+    /// When the message was last sent.
+    pub(super) sent: Option<Timestamp>,
+}
+
+/// How much an event says about the cause of a wait, the least first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// Kubernetes repeats that it waits for the driver.
+    Generic,
+    /// A controller has begun a call, or the driver is still busy with an earlier call (ABORTED).
+    Busy,
+    /// An error or a timeout.
+    Failure,
+}
+
+impl Event {
+    /// A call that began after the last ABORTED still runs. In the same second, it is the aborted call.
+    pub(super) fn relevance(&self) -> (Rank, Option<Timestamp>, bool) {
+        let is_aborted =
+            ["code = Aborted", "ABORTED"].iter().any(|code| self.message.contains(code));
+        let rank = match self.is_warning {
+            _ if self.reason.starts_with("External") => Rank::Generic,
+            true if !is_aborted => Rank::Failure,
+            _ => Rank::Busy,
+        };
+        (rank, self.sent, self.is_warning)
+    }
 }
 
 /// By the UID of their object.
@@ -86,6 +113,7 @@ impl Events {
             count: object.count.map_or(1, i32::unsigned_abs),
             first: object.first_timestamp.0.or(created),
             last: object.last_timestamp.0.or(created),
+            sent: object.last_timestamp.0.or(created),
         };
         let all = self.0.entry(object.involved_object.uid).or_default();
         let Some(old) =
@@ -96,8 +124,9 @@ impl Events {
         };
         old.count = old.count.saturating_add(new.count);
         old.first = old.first.into_iter().chain(new.first).min();
-        if old.last <= new.last {
-            *old = Event { count: old.count, first: old.first, ..new };
+        old.last = old.last.max(new.last);
+        if old.relevance() <= new.relevance() {
+            *old = Event { count: old.count, first: old.first, last: old.last, ..new };
         }
     }
 }

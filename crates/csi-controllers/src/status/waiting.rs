@@ -38,7 +38,7 @@ pub struct Waiting {
     pub node: Option<String>,
     /// When the wait began, if the object or its events say so.
     pub since: Option<Timestamp>,
-    /// The latest error, or else the latest event. Empty if there is neither.
+    /// The most informative error, or else the latest event. Empty if there is neither.
     pub reason: String,
     /// Whether it has an error, or has waited for the driver for more than a minute.
     pub stuck: bool,
@@ -200,8 +200,7 @@ impl Wait {
             events.iter().filter(|it| reasons(operation).contains(&&*it.reason)).filter(is_current)
         };
         self.waiting.since = since.or_else(|| own().filter_map(|it| it.first).min());
-        // Kubernetes repeats that it waits for the driver, so a warning says more than a newer event.
-        match own().max_by_key(|it| (it.is_warning, it.last)) {
+        match own().max_by_key(|event| event.relevance()) {
             _ if self.limit == Limit::Now => self,
             Some(event) if event.is_warning => {
                 let cause = event.cause.unwrap_or_else(|| guess_cause(&event.message));
@@ -277,7 +276,7 @@ mod tests {
     fn event(reason: &str, message: &str, second: i64) -> Event {
         let (first, last, is_warning) = (at(second), at(second), reason.contains("Failed"));
         let (reason, message) = (reason.to_owned(), message.to_owned());
-        Event { reason, message, is_warning, first, last, ..Event::default() }
+        Event { reason, message, is_warning, first, last, sent: last, ..Event::default() }
     }
 
     /// The first second at which it is stuck, and the reason.

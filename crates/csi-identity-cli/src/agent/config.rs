@@ -6,6 +6,8 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
+use csi_identity::Checks;
+
 use crate::config::{File, Reload};
 
 const VARIABLE: &str = "CSI_IDENTITY_CONFIG";
@@ -49,22 +51,33 @@ impl AgentConfig {
         self.file.as_ref()?.as_ref().ok()
     }
 
-    /// Gives the agent the checks, now and whenever the file changes.
-    pub(super) fn follow(self, agent: &csi_identity::Agent) -> anyhow::Result<()> {
-        if let Some(file) = self.file() {
-            let name = self.path.display();
-            tracing::info!(file = %name, checks = file.checks().count(), "configuration loaded");
-            for key in file.keys.iter().filter(|key| !KEYS.contains(&key.as_str())) {
-                tracing::warn!(file = %name, "{key} has no effect: only `serve` reads it");
+    /// Gives the agent the checks, and starts to follow the file.
+    pub(super) fn follow(self, agent: &csi_identity::Agent) -> anyhow::Result<Reload> {
+        let reload = Reload::start(self.path.clone(), self.file())?.report_to(agent.readiness());
+        reload.count_in(&agent.metrics());
+        match self.file {
+            Some(Ok(file)) => {
+                let name = self.path.display();
+                tracing::info!(file = %name, checks = file.checks().count(), "configuration loaded");
+                apply_checks(&file, &agent.checks());
             }
-            for check in file.settings.checks_that_ask_for_a_restart() {
-                tracing::warn!(
-                    check,
-                    "on_failure: error restarts nothing in an agent; it acts like not_ready"
-                );
-            }
+            Some(Err(error)) => reload.report(Err(error)),
+            None => {}
         }
-        let reload = Reload::new(self.path, agent.checks(), &agent.metrics());
-        Ok(reload.report_to(agent.readiness()).start(self.file)?)
+        Ok(reload)
     }
+}
+
+/// Replaces the checks, and names what an agent cannot obey.
+pub(super) fn apply_checks(file: &File, checks: &Checks) {
+    for key in file.keys.iter().filter(|key| !KEYS.contains(&key.as_str())) {
+        tracing::warn!("{key} has no effect: only `serve` reads it");
+    }
+    for check in file.settings.checks_that_ask_for_a_restart() {
+        tracing::warn!(
+            check,
+            "on_failure: error restarts nothing in an agent; it acts like not_ready"
+        );
+    }
+    checks.replace(file.checks());
 }

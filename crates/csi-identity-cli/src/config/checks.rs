@@ -12,11 +12,12 @@ use schemars::JsonSchema;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use tonic::codegen::http::Uri;
 
-use super::values::{duration, plain};
+use super::values::{duration, expand, plain};
 
 /// A check with the name under which Probe reports it.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]
 #[serde(try_from = "CheckSettings")]
 pub(super) struct NamedCheck {
     pub(super) name: String,
@@ -48,7 +49,9 @@ macro_rules! with_kinds {
             #[schemars(with = "Short<Vec<String>>")]
             exec: Option<Check>,
             /// File that has to exist
-            path: Option<PathBuf>,
+            #[serde(default, deserialize_with = "path")]
+            #[schemars(with = "String")]
+            path: Option<Check>,
             /// Path that must be a mount point
             #[serde(default, deserialize_with = "short::<_, Mount>")]
             #[schemars(with = "Short<Mount>")]
@@ -62,8 +65,7 @@ macro_rules! with_kinds {
         impl $name {
             /// A check for each of these keys that is set.
             fn kinds(&self) -> Vec<Check> {
-                let path = self.path.as_ref().map(Check::path);
-                let kinds = [&self.tcp, &self.http, &self.exec, &path, &self.mount, &self.grpc];
+                let kinds = [&self.tcp, &self.http, &self.exec, &self.path, &self.mount, &self.grpc];
                 kinds.into_iter().flatten().cloned().collect()
             }
         }
@@ -105,9 +107,9 @@ struct Http {
     #[serde(default, deserialize_with = "plain")]
     status: Option<u16>,
     body: Option<String>,
-    /// PEM file with the CA certificate or the server's own certificate; by default, the system's
-    /// CAs are trusted
-    ca_file: Option<PathBuf>,
+    /// PEM file with the CA certificate or the server's own certificate, relative to this file; by
+    /// default, the system's CAs are trusted
+    ca_file: Option<String>,
     /// Name to expect in the certificate; the host of the URL by default
     server_name: Option<String>,
     /// Accept any certificate
@@ -118,7 +120,7 @@ struct Http {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Mount {
-    path: PathBuf,
+    path: String,
     fs_type: Option<String>,
 }
 
@@ -163,6 +165,7 @@ impl TryFrom<CheckSettings> for NamedCheck {
             check = check.interval(interval);
         }
         if let Some(timeout) = settings.timeout {
+            ensure!(!timeout.is_zero(), "expected a timeout above 0");
             check = check.timeout(timeout);
         }
         if let Some(failures) = settings.failure_threshold {
@@ -204,7 +207,10 @@ impl Kind for String {
     }
 
     fn check(self) -> anyhow::Result<Check> {
-        Ok(Check::tcp(&self)?)
+        let address = expand(&self)?;
+        let check = Check::tcp(&address)?;
+        ensure_reachable(&address)?;
+        Ok(check)
     }
 }
 
@@ -214,15 +220,21 @@ impl Kind for Http {
     }
 
     fn check(self) -> anyhow::Result<Check> {
-        let mut check = Check::http(&self.url)?;
+        let url = expand(&self.url)?;
+        let mut check = Check::http(&url)?;
+        ensure_reachable(&url)?;
         if let Some(status) = self.status {
+            ensure!(
+                (200..600).contains(&status),
+                "expected a status from 200 to 599, got {status}"
+            );
             check = check.status(status);
         }
         if let Some(body) = &self.body {
             check = check.body(body);
         }
         let verifies = self.ca_file.is_some() || self.server_name.is_some();
-        let is_https = self.url.to_ascii_lowercase().starts_with("https:");
+        let is_https = url.to_ascii_lowercase().starts_with("https:");
         ensure!(
             is_https || !(verifies || self.insecure_skip_verify),
             "ca_file, server_name and insecure_skip_verify need an https:// URL"
@@ -232,7 +244,7 @@ impl Kind for Http {
             "expected either ca_file or insecure_skip_verify, got both"
         );
         if let Some(file) = self.ca_file {
-            check = check.ca_file(file);
+            check = check.ca_file(file_path(&file)?);
         }
         if let Some(name) = &self.server_name {
             let is_host = !name.is_empty() && !name.contains([':', '/', ' ']);
@@ -249,11 +261,11 @@ impl Kind for Http {
 
 impl Kind for Mount {
     fn from_text(path: String) -> Self {
-        Self { path: path.into(), fs_type: None }
+        Self { path, fs_type: None }
     }
 
     fn check(self) -> anyhow::Result<Check> {
-        let check = Check::mount(self.path);
+        let check = Check::mount(file_path(&self.path)?);
         Ok(match &self.fs_type {
             Some(fs_type) => check.fs_type(fs_type),
             None => check,
@@ -267,12 +279,41 @@ impl Kind for Grpc {
     }
 
     fn check(self) -> anyhow::Result<Check> {
-        let check = Check::grpc(self.endpoint.parse()?);
+        let check = Check::grpc(expand(&self.endpoint)?.parse()?);
         Ok(match (self.service, self.health_service) {
             (Some(GrpcService::Csi) | None, None) => check,
             (_, name) => check.health_service(&name.unwrap_or_default()),
         })
     }
+}
+
+/// Rejects the hosts and ports to which no connection can ever be made.
+fn ensure_reachable(address: &str) -> anyhow::Result<()> {
+    let uri: Uri = address.parse()?;
+    let host = uri.host().unwrap_or_default();
+    let is_valid = match host.strip_prefix('[') {
+        Some(rest) => rest.split([']', '%']).next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok()),
+        None if host.split('.').all(|part| part.parse::<u32>().is_ok()) => {
+            host.split('.').count() <= 4 && host.split('.').all(|part| part.parse::<u8>().is_ok())
+        }
+        None => {
+            !host.contains("..")
+                && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        }
+    };
+    ensure!(is_valid, "expected a host name, an IP address or $(VARIABLE), got {host:?}");
+    ensure!(uri.port_u16() != Some(0), "expected a port from 1 to 65535, got 0");
+    Ok(())
+}
+
+fn file_path(text: &str) -> anyhow::Result<PathBuf> {
+    ensure!(!text.is_empty(), "expected a path, got an empty text");
+    Ok(expand(text)?.into())
+}
+
+fn path<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
+    let text = Option::<String>::deserialize(from)?;
+    text.map(|text| file_path(&text).map(Check::path).map_err(D::Error::custom)).transpose()
 }
 
 /// For the schema: text, or the form with more keys
@@ -302,8 +343,8 @@ fn short<'de, D: Deserializer<'de>, T: Kind + Deserialize<'de>>(
 
         fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<T, A::Error> {
             Err(A::Error::custom(
-                "expected text or a mapping, got a list; if one of several is enough, write \
-                 any_of: [{tcp: FIRST}, {tcp: SECOND}]",
+                "expected text or a mapping, got a list; put an IPv6 address in quotes, or if one of \
+                 several is enough, write any_of: [{tcp: FIRST}, {tcp: SECOND}]",
             ))
         }
 

@@ -6,7 +6,6 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use csi_identity::{Check, read_limited};
 use serde::de::IgnoredAny;
-use serde_json::Value;
 use serde_saphyr::{UserMessageFormatter, render_options};
 
 use super::{Settings, text};
@@ -15,13 +14,13 @@ use super::{Settings, text};
 const MAX_MIB: u32 = 1;
 
 /// A valid configuration file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct File {
     pub(crate) settings: Settings,
     /// The top-level keys as they were written. `settings` does not tell them from defaults.
     pub(crate) keys: BTreeSet<String>,
-    /// Only to notice changes. Empty if JSON cannot hold one of them.
-    values: BTreeMap<String, Value>,
+    /// Whether the file is only the response to one Identity call.
+    pub(crate) is_response: bool,
     pub(super) bytes: Vec<u8>,
 }
 
@@ -33,6 +32,7 @@ impl File {
     pub(super) fn parse(path: &Path, bytes: Vec<u8>) -> anyhow::Result<Self> {
         let name = path.display().to_string();
         let text = text::decode(bytes.clone()).with_context(|| name.clone())?;
+        let text = text::without_json_comments(text);
         let explain = |error: serde_saphyr::Error| {
             if let Some(place) = text::odd_space(&text) {
                 return anyhow!("{name}: {place}");
@@ -43,25 +43,35 @@ impl File {
             };
             anyhow!("{}", error.render_with_options(options).trim_start_matches("error: "))
         };
-        let settings = serde_saphyr::from_str(&text).map_err(explain)?;
         let keys: BTreeMap<String, IgnoredAny> = serde_saphyr::from_str(&text).unwrap_or_default();
-        let values = serde_saphyr::from_str(&text).unwrap_or_default();
-        Ok(Self { settings, keys: keys.into_keys().collect(), values, bytes })
+        let keys: BTreeSet<_> = keys.into_keys().collect();
+        let has_only = |fields: &[&str]| {
+            !keys.is_empty() && keys.iter().all(|key| fields.contains(&key.as_str()))
+        };
+        let mut settings = Settings::default();
+        let mut is_response = true;
+        if has_only(&["name", "vendor_version", "manifest"]) {
+            settings.plugin_info = serde_saphyr::from_str(&text).map_err(explain)?;
+        } else if has_only(&["capabilities"]) {
+            settings.plugin_capabilities = serde_saphyr::from_str(&text).map_err(explain)?;
+        } else if has_only(&["ready"]) {
+            settings.probe = serde_saphyr::from_str(&text).map_err(explain)?;
+        } else {
+            settings = serde_saphyr::from_str(&text).map_err(explain)?;
+            is_response = false;
+        }
+        for ca_file in settings.ca_files() {
+            // Earlier releases looked only in the working directory.
+            let beside = path.parent().unwrap_or(path).join(&ca_file);
+            if beside.exists() || !ca_file.exists() {
+                *ca_file = beside;
+            }
+        }
+        Ok(Self { settings, keys, is_response, bytes })
     }
 
     pub(crate) fn checks(&self) -> impl Iterator<Item = (String, Check)> {
         self.settings.checks.iter().map(|named| (named.name.clone(), named.check.clone()))
-    }
-
-    /// The keys other than `checks` that have another value there.
-    pub(super) fn keys_that_differ_from<'a>(
-        &'a self,
-        other: Option<&'a Self>,
-    ) -> BTreeSet<&'a str> {
-        let keys = self.keys.iter().chain(other.into_iter().flat_map(|other| &other.keys));
-        let differs =
-            |key: &&str| self.values.get(*key) != other.and_then(|other| other.values.get(*key));
-        keys.map(String::as_str).filter(|key| *key != "checks").filter(differs).collect()
     }
 }
 

@@ -1,14 +1,16 @@
-//! Applies the checks of a configuration file whenever the file changes.
+//! Reads a configuration file again whenever it changes.
 
 use std::fmt::Write;
-use std::path::PathBuf;
+use std::future::pending;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
 use anyhow::{anyhow, ensure};
-use csi_identity::{Checks, Fault, Metrics, ReadinessHandle};
+use csi_identity::{Fault, Metrics, ReadinessHandle};
+use tokio::sync::mpsc;
 
 use super::file::{File, read_bytes};
 
@@ -24,25 +26,36 @@ type Content = Result<Vec<u8>, String>;
 /// Follows one file.
 pub(crate) struct Reload {
     path: PathBuf,
-    /// What the process has started with, unless that was invalid.
-    first: Option<File>,
-    checks: Checks,
+    changes: mpsc::Receiver<anyhow::Result<File>>,
     /// Where to report an invalid file as a fault.
     faults: Option<ReadinessHandle>,
     is_valid: Arc<AtomicBool>,
 }
 
 impl Reload {
-    pub(crate) fn new(path: PathBuf, checks: Checks, metrics: &Metrics) -> Self {
-        let is_valid = Arc::new(AtomicBool::new(true));
-        let shown = Arc::clone(&is_valid);
+    /// `first` is what the process has started with, unless that was invalid.
+    pub(crate) fn start(path: PathBuf, first: Option<&File>) -> io::Result<Self> {
+        let (sender, changes) = mpsc::channel(1);
+        // A pipe, as from `--config <(...)`, can be read only once.
+        if path.metadata().ok().is_none_or(|file| file.is_file()) {
+            let followed = path.clone();
+            let known = first.map_or_else(|| read(&path), |file| Ok(file.bytes.clone()));
+            // A thread, because reading may hang.
+            thread::Builder::new()
+                .name("config".into())
+                .spawn(move || follow(&followed, known, &sender))?;
+        }
+        Ok(Self { path, changes, faults: None, is_valid: Arc::new(AtomicBool::new(true)) })
+    }
+
+    pub(crate) fn count_in(&self, metrics: &Metrics) {
+        let shown = Arc::clone(&self.is_valid);
         metrics.add_text(move |text| {
             let name = "csi_identity_config_valid";
             let help = "Whether the configuration file could be used when it last changed";
             let value = u8::from(shown.load(Ordering::Relaxed));
             _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
         });
-        Self { path, first: None, checks, faults: None, is_valid }
     }
 
     /// Also shows an invalid file in `csi-identity status`.
@@ -50,57 +63,26 @@ impl Reload {
         Self { faults: Some(faults), ..self }
     }
 
-    /// Applies what was read at the start, and follows the file until the process ends.
-    pub(crate) fn start(mut self, first: Option<anyhow::Result<File>>) -> io::Result<()> {
-        match first {
-            Some(Ok(file)) => {
-                self.checks.replace(file.checks());
-                self.first = Some(file);
+    /// Waits for the next valid version of the file, and reports invalid versions.
+    pub(crate) async fn changed(&mut self) -> File {
+        while let Some(result) = self.changes.recv().await {
+            match result {
+                Ok(file) => {
+                    let name = self.path.display();
+                    tracing::info!(file = %name, checks = file.checks().count(), "configuration reloaded");
+                    self.report(Ok(()));
+                    return file;
+                }
+                Err(error) => self.report(Err(error)),
             }
-            Some(Err(error)) => self.report(Err(error)),
-            None => {}
         }
-        // A pipe, as from `--config <(...)`, can be read only once.
-        if self.path.metadata().is_ok_and(|file| !file.is_file()) {
-            return Ok(());
-        }
-        // A thread, because reading may hang.
-        thread::Builder::new().name("config".into()).spawn(move || self.follow()).map(drop)
+        pending().await
     }
 
-    fn follow(self) {
-        let read = || read_bytes(&self.path).map_err(|error| format!("{error:#}"));
-        let mut applied: Content =
-            self.first.as_ref().map_or_else(read, |file| Ok(file.bytes.clone()));
-        let mut previous = applied.clone();
-        loop {
-            thread::sleep(INTERVAL);
-            let content = read();
-            // A file that is being written may look valid and lack some checks.
-            if content == previous && content != applied {
-                self.report(self.apply(content.clone()));
-                applied = content.clone();
-            }
-            previous = content;
-        }
-    }
-
-    fn apply(&self, content: Content) -> anyhow::Result<()> {
-        let file = File::parse(&self.path, content.map_err(|error| anyhow!(error))?)?;
-        let name = self.path.display();
-        ensure!(!file.keys.is_empty(), "{name} is empty; to remove all checks, write `checks: []`");
-        self.checks.replace(file.checks());
-        tracing::info!(file = %name, checks = file.checks().count(), "configuration reloaded");
-        for key in file.keys_that_differ_from(self.first.as_ref()) {
-            tracing::warn!(file = %name, "the change of {key} takes effect after a restart");
-        }
-        Ok(())
-    }
-
-    fn report(&self, result: anyhow::Result<()>) {
+    pub(crate) fn report(&self, result: anyhow::Result<()>) {
         self.is_valid.store(result.is_ok(), Ordering::Relaxed);
         let fault = result.err().map(|error| {
-            tracing::error!("invalid configuration, keeping the previous checks: {error:#}");
+            tracing::error!("invalid configuration, keeping the previous settings: {error:#}");
             // The error quotes the file, which not every reader of the CSINode may see.
             Fault::Degraded(format!("{} is invalid; see the log for details", self.path.display()))
         });
@@ -108,4 +90,29 @@ impl Reload {
             faults.set_fault(PART, fault);
         }
     }
+}
+
+fn follow(path: &Path, mut known: Content, changes: &mpsc::Sender<anyhow::Result<File>>) {
+    let mut previous = known.clone();
+    while !changes.is_closed() {
+        thread::sleep(INTERVAL);
+        let content = read(path);
+        // A file that is being written may look valid and lack some checks.
+        if content == previous && content != known {
+            _ = changes.blocking_send(parse(path, content.clone()));
+            known = content.clone();
+        }
+        previous = content;
+    }
+}
+
+fn read(path: &Path) -> Content {
+    read_bytes(path).map_err(|error| format!("{error:#}"))
+}
+
+fn parse(path: &Path, content: Content) -> anyhow::Result<File> {
+    let file = File::parse(path, content.map_err(|error| anyhow!(error))?)?;
+    let name = path.display();
+    ensure!(!file.keys.is_empty(), "{name} is empty; to remove all checks, write `checks: []`");
+    Ok(file)
 }

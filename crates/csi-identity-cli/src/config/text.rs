@@ -25,6 +25,15 @@ pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
     }
 }
 
+/// Blanks the lines that start with `//` in a JSON object, as guides print them. Other text stays,
+/// because such a line can be part of a YAML value.
+pub(super) fn without_json_comments(text: String) -> String {
+    let lines =
+        text.lines().map(|line| if line.trim_start().starts_with("//") { "" } else { line });
+    let rest = lines.collect::<Vec<_>>().join("\n");
+    if rest.trim_start().starts_with('{') { rest } else { text }
+}
+
 /// Finds a space that looks like one and is none for YAML, so that the error is reported elsewhere.
 pub(super) fn odd_space(text: &str) -> Option<String> {
     text.lines().enumerate().find_map(|(number, line)| {
@@ -38,6 +47,15 @@ pub(super) fn odd_space(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn comments_do_not_change_json(value: String, comment in "[^\n]*") {
+            let json = serde_json::json!({"url": format!("//{value}")});
+            let text = without_json_comments(format!("//{comment}\n{json:#}\n  //{comment}"));
+            assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap(), json);
+        }
+    }
 
     #[test]
     fn every_way_to_save_a_file_is_read() {

@@ -46,6 +46,20 @@ pub(super) fn variable<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Stri
         .transpose()
 }
 
+/// Replaces the variables in an address, URL or path. `$NAME` stays, because Redfish URLs have it.
+pub(super) fn expand(text: &str) -> anyhow::Result<String> {
+    let mut parts = text.split('$');
+    let mut expanded = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let whole = format!("${part}");
+        expanded += &match part.starts_with(['(', '{']) {
+            true => replace(&whole, |name| env::var(name).ok()).map_err(anyhow::Error::msg)?,
+            false => whole,
+        };
+    }
+    Ok(expanded)
+}
+
 /// A node without a name would have no Node service.
 pub(super) fn node_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     match variable(from)? {

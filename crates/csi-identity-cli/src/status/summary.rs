@@ -1,9 +1,9 @@
 //! Sums up a driver: nodes and objects with the same cause become one sentence.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use csi_controllers::status::{Driver, Identity, Node, NodeState, Operation, Waiting};
+use csi_controllers::status::{Driver, Identity, Node, NodeState, Operation, Pause, Waiting};
 use serde::Serialize;
 
 /// Names that a sentence gives as examples.
@@ -47,6 +47,8 @@ impl<'a> Summary<'a> {
                 None => problems.push("not registered on any node".to_owned()),
             }
         }
+        problems.extend(outages(driver));
+        problems.extend(pauses(driver, true));
         problems.extend(node_states(driver, false));
         problems.extend(storage_faults(driver));
         problems.extend(missing_leaders(driver));
@@ -54,6 +56,7 @@ impl<'a> Summary<'a> {
         problems.extend(waits(driver, true));
         let updates = node_states(driver, true).into_iter().chain(unready_leaders(driver, true));
         notes.extend(updates.map(|text| format!("while its pod starts or stops, {text}")));
+        notes.extend(pauses(driver, false));
         notes.extend(waits(driver, false));
         Self {
             ready: driver.registered.and(Some(ready)).filter(|_| ready > 0 || unknown.is_empty()),
@@ -174,6 +177,43 @@ fn storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
     groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", names(&nodes)))
 }
 
+/// One sentence for each method. With local volumes, many nodes may report it.
+fn outages(driver: &Driver) -> impl Iterator<Item = String> {
+    let methods = group(driver.outages.iter().flatten(), |outage| &outage.method);
+    methods.into_iter().map(|(_, outages)| {
+        let mut total = outages[0].clone();
+        total.instance = some_of(outages.iter().map(|outage| &outage.instance));
+        for outage in &outages[1..] {
+            total.objects = total.objects.saturating_add(outage.objects);
+            total.since = total.since.min(outage.since);
+            total.last_success = total.last_success.max(outage.last_success);
+        }
+        format!("outage: {total}")
+    })
+}
+
+fn pauses(driver: &Driver, are_problems: bool) -> impl Iterator<Item = String> {
+    let all =
+        driver.pauses.iter().flatten().filter(|pause| stops_work(driver, pause) == are_problems);
+    by_reason(all, |pause| &pause.reason).into_iter().map(|(reason, pauses)| {
+        let instances = BTreeSet::from_iter(pauses.iter().map(|pause| &pause.instance));
+        let controllers = pauses.iter().flat_map(|pause| &pause.controllers).map(String::as_str);
+        let controllers = Vec::from_iter(BTreeSet::from_iter(controllers)).join(", ");
+        let since = pauses.iter().map(|pause| pause.since).min().unwrap_or_default();
+        format!("paused in {} ({controllers}) since {since}: {reason}", some_of(instances.iter()))
+    })
+}
+
+/// A pause does no harm while another replica works, or during a rolling update.
+pub(super) fn stops_work(driver: &Driver, pause: &Pause) -> bool {
+    let leaders = driver.leaders.iter().flatten().filter(|leader| {
+        let is_other = leader.holder.as_deref().is_some_and(|name| replica(name) != pause.instance);
+        leader.updating || (is_other && !leader.not_ready)
+    });
+    let working: Vec<_> = leaders.map(|leader| &leader.controller).collect();
+    pause.controllers.iter().any(|controller| !working.contains(&controller))
+}
+
 /// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
 fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
     let free = driver.leaders.iter().flatten().filter(|it| it.abandoned);
@@ -184,7 +224,11 @@ fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
 fn unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = String> {
     let unready =
         driver.leaders.iter().flatten().filter(|it| it.not_ready && it.updating == updating);
-    let holders = group(unready, |it| it.holder.as_deref().map_or("", replica));
+    let mut holders = group(unready, |it| it.holder.as_deref().map_or("", replica));
+    // The report of a pause also has the reason.
+    holders.retain(|(holder, _)| {
+        driver.pauses.iter().flatten().all(|pause| pause.instance != *holder)
+    });
     holders.into_iter().map(|(holder, leases)| {
         let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
         format!("not ready in the leader {holder} ({}); see its log", controllers.join(", "))

@@ -5,7 +5,9 @@ use std::io::{self, Write};
 
 use csi_controllers::status::{Driver, NodeState, Waiting};
 
-use super::summary::{Summary, capabilities, count, group, replica, some_of, versions, waiting};
+use super::summary::{
+    Summary, capabilities, count, group, replica, some_of, stops_work, versions, waiting,
+};
 use crate::output::printable;
 
 const UNKNOWN: &str = "?";
@@ -67,6 +69,7 @@ pub(super) fn write_details(
         ("Versions:", version_list(driver)),
         ("Capabilities:", capabilities.unwrap_or_else(|| UNKNOWN.to_owned())),
         ("Nodes:", format!("{ready} ready of {registered} registered")),
+        ("Controllers:", controller_state(driver).to_owned()),
         ("Leaders:", leader_list(driver)),
         ("Waiting:", waiting_list(driver)),
     ];
@@ -90,6 +93,16 @@ fn node_to_examine(driver: &Driver) -> Option<&str> {
     let failing: BTreeSet<_> = stuck.filter_map(|it| it.node.as_ref()).collect();
     let worst = running.min_by_key(|it| (it.state, !failing.contains(&it.name)));
     worst.map(|it| &it.name).or(driver.absent_from.first()).map(String::as_str)
+}
+
+/// Never "ready", because only trouble is reported.
+fn controller_state(driver: &Driver) -> &'static str {
+    match driver.outages.as_deref() {
+        _ if driver.pauses.iter().flatten().any(|pause| stops_work(driver, pause)) => "paused",
+        Some([_, ..]) => "calls are failing",
+        Some([]) => "unknown (no failing calls reported)",
+        None => "unknown",
+    }
 }
 
 fn version_list(driver: &Driver) -> String {

@@ -3,6 +3,17 @@
 groups:
   - name: csi-driver
     rules:
+      - alert: CSIStorageOutage
+        expr: csi_controller_outage_objects{job=~".+"} > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Calls to a CSI driver keep failing or hanging.
+          description: >-
+            No {{ $labels.method }} of {{ $labels.job }} on {{ or $labels.node $labels.instance }} succeeds.
+            `csi-identity status` shows the error.
+
       - alert: CSIDriverNotReady
         expr: csi_plugin_ready{job=~".+"} == 0
         for: 5m

@@ -18,9 +18,9 @@ use std::{env, fs, io};
 use anyhow::Context;
 use clap::Parser;
 use csi_controllers::{Local, Shared, VolumeScope};
-use csi_identity::Plugin;
 use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
+use csi_identity::{Check, Plugin};
 use csi_node::NodeService;
 use csi_volumes::{ControllerService, Kind};
 use tonic::{Request, Response, Status};
@@ -49,6 +49,9 @@ struct Args<R: VolumeScope> {
     /// Make those volumes blank disks, which are formatted and mounted, and not expanded or copied
     #[arg(long, requires = "network")]
     disks: bool,
+    /// Be ready only while this address accepts connections, and reject storage calls otherwise
+    #[arg(long, value_name = "HOST:PORT")]
+    array: Option<String>,
     /// Answer Controller calls at once, without the library's locks, threads and log
     #[arg(long)]
     bare: bool,
@@ -89,6 +92,10 @@ async fn serve(args: Args<impl VolumeScope>) -> anyhow::Result<()> {
     let plugin = match disks {
         Some(disks) => plugin.with(NodeService::new(disks)),
         None => plugin.node_with([], driver),
+    };
+    let plugin = match &args.array {
+        Some(address) => plugin.check("array", Check::tcp(address)?).gate_on_readiness(),
+        None => plugin,
     };
     Ok(args.csi.serve(plugin).await?)
 }

@@ -14,18 +14,13 @@ use crate::provisioner::nodes;
 use crate::provisioner::order::{Order, requested_bytes};
 use crate::runtime::context::Context;
 use crate::runtime::plugin::UNCERTAIN;
-use crate::runtime::queue::Attempts;
 use crate::volumes::ownership::Owner;
 use crate::volumes::space::Change;
 use crate::volumes::{access, secrets};
 
 impl Claims {
     /// Returns whether the claim has a new volume. Otherwise another node takes care of it.
-    pub(super) async fn create(
-        &self,
-        order: &Order,
-        attempts: &mut Attempts,
-    ) -> Result<bool, Error> {
+    pub(super) async fn create(&self, order: &Order) -> Result<bool, Error> {
         let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
         presence.check_ready()?;
         let mut request = order.request(driver, config)?;
@@ -36,17 +31,12 @@ impl Claims {
         events.normal(order.claim.clone(), "Provisioning", &note);
         match plugin.call(plugin.controller().create_volume(request)).await {
             Ok(answer) => Box::pin(self.save(order, answer.volume.unwrap_or_default())).await,
-            Err(error) => Box::pin(self.recover(order, error, attempts)).await.map(|()| false),
+            Err(error) => Box::pin(self.recover(order, error)).await.map(|()| false),
         }
     }
 
-    /// Decides where and when to try again. Fails unless the claim has moved to the node of its source.
-    async fn recover(
-        &self,
-        order: &Order,
-        error: Error,
-        attempts: &mut Attempts,
-    ) -> Result<(), Error> {
+    /// Decides where to try again. Fails unless the claim has moved to the node of its source.
+    async fn recover(&self, order: &Order, error: Error) -> Result<(), Error> {
         let Context { client, driver, config, events, space, .. } = &self.context;
         let (id, node) = (order.id(), order.node.as_deref().filter(|_| driver.has_topology()));
         let outcome = Outcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
@@ -64,10 +54,6 @@ impl Claims {
             Some(source) => home::find(&self.context, source, &order.class, node).await,
             None => Ok(None),
         };
-        // It will stay invalid until the StorageClass is replaced, unless a node is in the way.
-        if outcome == Outcome::Invalid && home.is_ok() {
-            attempts.pause_for(config.longest_backoff);
-        }
         // The scheduler cannot help a driver that copies only on the node of the source. One that was
         // written for external-provisioner may copy anywhere.
         let mut can_leave = config.node_deployment;
@@ -205,10 +191,9 @@ fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
 enum Outcome {
     /// The volume may have been created, or still be.
     Uncertain,
-    /// There is no volume. The next attempt may succeed.
+    /// There is no volume. The next attempt may succeed, also after INVALID_ARGUMENT: some drivers
+    /// return that code for a wrong key in a Secret.
     Failed,
-    /// There is no volume, and the same call will fail again.
-    Invalid,
     /// There is no volume, but another node may have room for it.
     NoSpace,
 }
@@ -216,7 +201,6 @@ enum Outcome {
 impl Outcome {
     fn of(code: Code, can_move: bool) -> Self {
         match code {
-            Code::InvalidArgument => Self::Invalid,
             Code::ResourceExhausted if can_move => Self::NoSpace,
             Code::ResourceExhausted => Self::Failed,
             code if UNCERTAIN.contains(&code) => Self::Uncertain,
@@ -238,7 +222,7 @@ mod tests {
             (Code::DeadlineExceeded, Outcome::Uncertain),
             (Code::Unavailable, Outcome::Uncertain),
             (Code::Aborted, Outcome::Uncertain),
-            (Code::InvalidArgument, Outcome::Invalid),
+            (Code::InvalidArgument, Outcome::Failed),
             (Code::Unknown, Outcome::Failed),
             (Code::NotFound, Outcome::Failed),
             (Code::AlreadyExists, Outcome::Failed),

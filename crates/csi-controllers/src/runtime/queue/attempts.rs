@@ -1,11 +1,13 @@
 //! The backoff of one object.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::api::error::Error;
+use crate::runtime::calls::Subject;
 
 const RETRY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
 /// The other writer may change the object again at once.
@@ -30,6 +32,8 @@ pub(crate) struct Attempts {
     paused_until: Instant,
     /// A hash of the last error, until the next attempt begins.
     reported: Option<u64>,
+    /// Keeps the failed calls on record for as long as the object waits.
+    pub(super) subject: Option<Arc<Subject>>,
 }
 
 impl Default for Attempts {
@@ -44,6 +48,7 @@ impl Default for Attempts {
             limit: Duration::MAX,
             paused_until: now,
             reported: None,
+            subject: None,
         }
     }
 }

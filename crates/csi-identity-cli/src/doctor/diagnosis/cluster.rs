@@ -67,7 +67,9 @@ fn check_csinode(
         problem: format!(
             "The kubelet has not accepted {name}, although the driver responds correctly."
         ),
-        fix: "Restart the driver's pod on this node: before 1.36, kubelets try each socket once."
+        fix: "Wait two minutes: after failed registrations, the kubelet keeps a backoff of up to \
+              2m 2s for this socket path, even for a new process. Then restart the driver's pod on \
+              this node: before 1.36, kubelets try each socket once."
             .to_owned(),
         evidence: vec![
             format!("the CSINode {node} does not list the driver"),

@@ -117,6 +117,11 @@ impl<'a> Driver<'a> {
         let mut others = self.facts.plugins.iter().filter(|plugin| plugin.name() == Some(name));
         let fix = match others.next() {
             Some(other) => format!("Set --kubelet-registration-path to {}.", other.path.display()),
+            None if endpoint.starts_with(self.facts.kubelet.root.join("plugins").join(name)) => {
+                "Restart the driver's pod on this node, because its socket may have been deleted. If \
+                 that does not help, compare --kubelet-registration-path with the driver's socket."
+                    .to_owned()
+            }
             None => format!(
                 "Set --kubelet-registration-path to the driver's socket as the node sees it, such as \
                  {}/plugins/{name}/csi.sock.",

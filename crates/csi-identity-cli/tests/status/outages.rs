@@ -1,0 +1,55 @@
+//! What `status` says while the storage is down.
+
+use serde_json::{Value, json};
+
+use super::{Cluster, DRIVER, EARLIER, NOW};
+
+fn with_report(report: &Value, time: &str) -> Cluster {
+    let mut cluster = Cluster::with_nodes(&["a"]);
+    let event = cluster.add_event(DRIVER, ["Warning", "ControllerHealth", ""], time);
+    event["metadata"]["annotations"] = json!({"csi-identity/health": report.to_string()});
+    cluster
+}
+
+#[test]
+fn an_outage_is_a_problem_until_its_report_expires() {
+    let outage = json!({"instance": "ctl-0", "method": "CreateVolume", "since": EARLIER, "objects": 2, "error": "full"});
+    let report = json!({"outages": [outage]});
+    let expected = format!(
+        "outage: CreateVolume has been failing in ctl-0 since {EARLIER} for 2 objects (no success yet): full"
+    );
+    with_report(&report, NOW).status("").expect(1, &[&expected]);
+    with_report(&report, EARLIER).status(DRIVER).expect(0, &["Controllers: unknown"]);
+}
+
+#[test]
+fn a_pause_is_a_problem_unless_another_replica_works() {
+    let pause = json!({"instance": "ctl-1", "controllers": ["provisioner"], "since": NOW, "reason": "no array"});
+    let mut cluster = with_report(&json!({"pause": pause}), NOW);
+    let expected = format!("paused in ctl-1 (provisioner) since {NOW}: no array");
+    cluster.status(DRIVER).expect(1, &["Controllers: paused", &expected]);
+    cluster.add_lease("disk-acme-io", NOW);
+    cluster.status(DRIVER).expect(0, &[&expected]);
+}
+
+#[test]
+fn the_most_informative_event_is_the_reason() {
+    let generic = ["Normal", "ExternalProvisioning", "verify that the provisioner is running"];
+    let running = ["Normal", "Provisioning", "Creating a volume"];
+    let aborted = ["Warning", "ProvisioningFailed", "ABORTED: the volume is locked"];
+    let timeout = ["Warning", "ProvisioningFailed", "DEADLINE_EXCEEDED: no response"];
+    for (old, new, expected) in [
+        (running, &[generic][..], running),
+        (aborted, &[running, generic], running),
+        (generic, &[aborted, running], aborted),
+        (timeout, &[running, aborted, generic], timeout),
+    ] {
+        let mut cluster = Cluster::with_nodes(&["a"]);
+        cluster.add_event("data", old, EARLIER);
+        cluster.add_claim("data", new);
+        assert_eq!(
+            cluster.status("-o json").json()["drivers"][0]["claims"][0]["reason"],
+            expected[2]
+        );
+    }
+}

@@ -1,0 +1,72 @@
+"""The promises of docs/readiness.md while the storage is down."""
+
+import socket
+import time
+
+import pytest
+
+from harness import leftovers, scripted, status
+from harness.cluster import NODE, api, kubectl, until
+from harness.objects import CLAIMS, PODS, attachments, is_registered
+from harness.pages import ROOT
+from harness.scripted import NAME, NetworkDriver
+from harness.workloads import create, wait_until_ready
+
+pytestmark = pytest.mark.usefixtures("no_driver", "viewer")
+
+
+class DiskDriver(NetworkDriver):
+    def run_driver(self, *options):
+        super().run_driver(*options, "--disks")
+
+
+def test_canary_reveals_an_outage_of_an_idle_cluster():
+    driver = DiskDriver(ours=True)
+    driver.manifest += "parameters: {csi.storage.k8s.io/fstype: ext4}\n"
+    kubectl("replace --force -f -", input=driver.manifest)
+    driver.start()
+    driver.fail(scripted.INTERNAL)
+    assert status.status(NAME).returncode == 0
+    canary = (ROOT / "deploy/canary.yaml").read_text().replace("STORAGE_CLASS", "scripted").replace("*/10", "*")
+    kubectl("apply -f -", input=canary.replace("busybox:1.37", "busybox\n              imagePullPolicy: Never"))
+    [outage] = status.wait_for_report(NAME, "an outage", lambda report: report["outages"], 120)["outages"]
+    assert (outage["method"], outage["objects"]) == ("CreateVolume", 1)
+    kubectl("""patch cronjob storage-canary --patch '{"spec": {"suspend": true}}'""")
+
+    driver.work()
+    status.wait_for_report(NAME, "the outage ends", lambda report: not report["outages"], 90)
+    until("the Job completes", lambda: "storage-canary" in kubectl("get events --field-selector=reason=Completed"), 90)
+    until("its volume is deleted", lambda: not api(CLAIMS)["items"] and not driver.volumes(), 90)
+    kubectl("delete cronjob storage-canary")
+    leftovers.nothing_is_left()
+    driver.stop()
+
+
+def test_node_drains_after_the_driver_has_restarted_during_an_outage():
+    driver = DiskDriver(ours=True)
+    driver.election += ("--gate-on-readiness",)
+    with socket.create_server(("127.0.0.1", 0)) as array:
+        flags = ["--network", f"--array=127.0.0.1:{array.getsockname()[1]}"]
+        driver.run_driver(*flags)
+        driver.start_controllers()
+        until("the driver is registered", lambda: is_registered(NAME), 30)
+        create("web", "scripted", "1Gi")
+        wait_until_ready("web", seconds=120)
+    first = driver.processes.pop(0)
+    first.terminate()
+    first.wait()
+    until("the kubelet forgets the driver", lambda: not is_registered(NAME), 30)
+    driver.run_driver(*flags)
+
+    start = time.monotonic()
+    # With a grace period, the pod stays until its volume is unmounted.
+    kubectl(f"drain {NODE} --force --ignore-daemonsets --grace-period=1 --timeout=120s")
+    print(f"\nthe node is drained after {time.monotonic() - start:.0f} s")
+    assert not api(PODS)["items"] and is_registered(NAME)
+    until("the volume is detached", lambda: not attachments(), 90)
+    assert "paused in" in status.status(NAME).stdout
+
+    kubectl(f"uncordon {NODE}")
+    with socket.create_server(("127.0.0.1", int(flags[1].split(":")[1]))):
+        driver.forget("web")
+    driver.stop()
