@@ -27,7 +27,7 @@ def grant_rights(account: str) -> None:
     """Creates all ClusterRoles of the docs, and gives an account that of `status`."""
     roles = [
         block
-        for page in ("status", "node-readiness")
+        for page in ("status", "readiness")
         for block in blocks(ROOT / f"docs/{page}.md", "yaml")
         if "kind: ClusterRole" in block
     ]

@@ -37,7 +37,7 @@ def version(request):
         assert get("/version")["minor"].rstrip("+") == str(minor(request.param))
         roles = [
             block
-            for page in ("status", "node-readiness")
+            for page in ("status", "readiness")
             for block in blocks(ROOT / f"docs/{page}.md", "yaml")
             if "kind: ClusterRole" in block
         ]
