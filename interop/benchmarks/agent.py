@@ -43,8 +43,8 @@ The real sidecars were not measured.
 | | stand-ins | csi-identity |
 | --- | --- | --- |
 {agent}
-Idle memory is measured after {rest} s with one `/healthz` request per second. For each request, the stand-ins
-open a new connection to the driver. If the driver is down, they retry every second for 3 s. The agent keeps one connection open.
+Idle memory is measured after {rest} s with one `/healthz` request per second. Both sides open a new connection to the driver
+for each Probe, but concurrent requests to the agent share one Probe. If the driver is down, the stand-ins retry every second for 3 s.
 
 The `csi-identity` binary is {size:.1f} MB. GetPluginInfo takes {latencies[1]:.1f} µs on `csi-identity serve`, and {latencies[0]:.1f} µs on a
 plain tonic server with Cargo's default release settings.
@@ -164,7 +164,7 @@ def compare(ours: Path, load: Path, sides: Sequence[Start]) -> list[list[str]]:
     # The sidecars look for the plugin once a second, so it comes at another moment in each round.
     late = [[register_late_plugin(ours, start, 0.2 + turn / STARTS) for start in sides] for turn in range(STARTS)]
     with healthy_node(ours, sides[-1]) as node:
-        requests, deadline = 0.0, time.monotonic() + 60
+        requests, deadline = 0.0, time.monotonic() + 300
         while requests < 1_000_000 and time.monotonic() < deadline:
             requests += node.rate(load, 16, LOAD_SECONDS) * LOAD_SECONDS
         flooded = node.megabytes(), node.megabytes("RssAnon")

@@ -132,3 +132,16 @@ async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
     eventually("the second PVC is bound", || cluster.is_bound("second")).await;
     running.stop().await;
 }
+
+#[tokio::test]
+async fn a_restarted_container_withdraws_its_report() {
+    let mut cluster = Cluster::start().await;
+    cluster.set("--gate-on-readiness");
+    cluster.driver.readiness.set("array", Readiness::waiting("down"));
+    let killed = cluster.run_controllers();
+    cluster.wait_for_event("ControllerHealth", "paused").await;
+    killed.abort();
+    cluster.driver.readiness.set("array", Readiness::Ready);
+    cluster.run_controllers();
+    cluster.wait_for_event("ControllerHealth", "no longer").await;
+}

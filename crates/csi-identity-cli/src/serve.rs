@@ -132,6 +132,8 @@ impl Serve {
                 }
                 (result, ..) => return result,
             }
+            // An edit during an outage must not leave the driver unregistered.
+            driver.0 = driver.0.wait_for_readiness(Duration::ZERO);
         }
     }
 

@@ -199,6 +199,9 @@ fn mistakes_in_checks_say_what_to_write() {
         ("path: /, timeout: 0s", "above 0"),
         ("http: {url: 'http://a', status: 2000}", "from 200 to 599"),
         ("http: {url: 'https://a', ca_file: config.yaml}", "expected a certificate"),
+        ("exec: ['']", "expected a command"),
+        ("http: {url: 'https://a', server_name: '*.acme.io'}", "wildcard"),
+        ("http: {url: 'http://a', status: 204, body: ok}", "has no body"),
         ("any_of: []", "at least one entry"),
         ("any_of: [{tcp: 'a:1', path: /}]", "in each entry of any_of"),
         ("any_of: [{tcp: 'a:1', interval: 1s}]", "interval"),
@@ -272,4 +275,14 @@ fn health_fails_after_the_socket_is_deleted() {
     wait_until(&agent, "/healthz", 200, "ok");
     fs::remove_file(socket).unwrap();
     assert_eq!(["/healthz", "/livez", "/readyz"].map(|path| agent.get(path).0), [500, 503, 503]);
+}
+
+#[test]
+fn serve_registers_again_at_once_after_an_edit() {
+    let node = Node::new();
+    let (file, flags) = (configure(&node, "checks: []"), node.registration_flags());
+    let plugin = node.plugin_with(&format!("--config {file} --node-id a {flags}"));
+    configure(&node, "probe: {ready: false}");
+    wait_for(|| plugin.stderr().contains("registering it anyway"));
+    assert!(!plugin.stderr().contains("not ready yet"));
 }

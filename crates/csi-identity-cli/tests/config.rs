@@ -169,3 +169,8 @@ fn a_response_with_comment_lines_is_a_configuration() {
         wait_for(|| run(&format!("{command} -e {socket} -o json")).stdout.contains(expected));
     }
 }
+
+#[test]
+fn a_typo_in_a_response_is_named() {
+    check(r#"{"name": "a.io", "vendor_verison": "1"}"#).expect(2, &["`vendor_verison`"]);
+}

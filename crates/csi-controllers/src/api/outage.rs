@@ -1,7 +1,7 @@
 //! What keeps the controllers of one process from working, as they tell it to `status`.
 //!
 //! The report is an event about the CSIDriver, because events are the only objects that every chart
-//! lets its sidecars create. A process has one such event, and writes it only after trouble begins.
+//! lets its sidecars create. A process has one such event, and creates it only when trouble begins.
 
 use std::fmt;
 use std::time::Duration;

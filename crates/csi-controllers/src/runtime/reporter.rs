@@ -106,6 +106,11 @@ impl Reporter<'_> {
     }
 
     async fn publish(&self, mut reports: watch::Receiver<Report>) -> Infallible {
+        // A killed container may have left a report.
+        tokio::select! {
+            _ = self.presence.driver(|_| true) => drop(self.write(&Report::default()).await),
+            _ = reports.changed() => reports.mark_changed(),
+        }
         let mut needs_write = false;
         let mut has_warned = false;
         loop {
@@ -156,6 +161,7 @@ impl Reporter<'_> {
         };
         let events = Api::<Event>::namespaced(self.client.clone(), NAMESPACE);
         match events.patch(&name, &Patch::Merge(json!(event))).await {
+            Err(kube::Error::Api(status)) if status.is_not_found() && report.is_empty() => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => {
                 events.add(&Event { first_timestamp: now, count: Some(1), ..event }).await
             }

@@ -41,7 +41,7 @@ pub(super) async fn read(reader: &Reader) -> Result<Option<BTreeMap<String, Repo
                 reports.pauses.extend(pause);
             }
             Err(_) => {
-                reader.add_unchecked(format!("event {}: invalid {ANNOTATION}", metadata.key()))
+                reader.add_unchecked(format!("event {}: invalid {ANNOTATION}", metadata.key()));
             }
         }
     };

@@ -231,6 +231,10 @@ impl Kind for Http {
             check = check.status(status);
         }
         if let Some(body) = &self.body {
+            ensure!(
+                !matches!(self.status, Some(204 | 304)),
+                "a response with this status has no body"
+            );
             check = check.body(body);
         }
         let verifies = self.ca_file.is_some() || self.server_name.is_some();
@@ -247,9 +251,12 @@ impl Kind for Http {
             check = check.ca_file(file_path(&file)?);
         }
         if let Some(name) = &self.server_name {
-            let is_host = !name.is_empty() && !name.contains([':', '/', ' ']);
+            let is_host = !name.is_empty() && !name.contains([':', '/', ' ', '*']);
             let is_valid = is_host || name.parse::<IpAddr>().is_ok();
-            ensure!(is_valid, "expected a host name without a port as server_name, got {name:?}");
+            ensure!(
+                is_valid,
+                "expected a host name without a port or wildcard as server_name, got {name:?}"
+            );
             check = check.server_name(name);
         }
         if self.insecure_skip_verify {
@@ -380,7 +387,7 @@ fn exec<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
         }
     }
     let command = from.deserialize_any(Words)?;
-    if command.is_empty() {
+    if command.first().is_none_or(String::is_empty) {
         return Err(D::Error::custom("expected a command such as [pg_isready, -q]"));
     }
     Ok(Some(Check::exec(command)))

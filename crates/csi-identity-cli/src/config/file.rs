@@ -45,16 +45,16 @@ impl File {
         };
         let keys: BTreeMap<String, IgnoredAny> = serde_saphyr::from_str(&text).unwrap_or_default();
         let keys: BTreeSet<_> = keys.into_keys().collect();
-        let has_only = |fields: &[&str]| {
-            !keys.is_empty() && keys.iter().all(|key| fields.contains(&key.as_str()))
-        };
+        let has_setting = ["plugin_info", "checks"].iter().any(|key| keys.contains(*key));
+        let is_like =
+            |fields: &[&str]| !has_setting && fields.iter().any(|field| keys.contains(*field));
         let mut settings = Settings::default();
         let mut is_response = true;
-        if has_only(&["name", "vendor_version", "manifest"]) {
+        if is_like(&["name", "vendor_version", "manifest"]) {
             settings.plugin_info = serde_saphyr::from_str(&text).map_err(explain)?;
-        } else if has_only(&["capabilities"]) {
+        } else if is_like(&["capabilities"]) {
             settings.plugin_capabilities = serde_saphyr::from_str(&text).map_err(explain)?;
-        } else if has_only(&["ready"]) {
+        } else if is_like(&["ready"]) {
             settings.probe = serde_saphyr::from_str(&text).map_err(explain)?;
         } else {
             settings = serde_saphyr::from_str(&text).map_err(explain)?;

@@ -62,7 +62,8 @@ impl Http {
         let mut answer = std::pin::pin!(async {
             let answer = sender.send_request(request).await.map_err(failed)?;
             let found = answer.status();
-            // The kubelet's probes accept the same. Many arrays redirect to a login page.
+            // The kubelet accepts the same statuses. Unlike the kubelet, we follow no redirect: the
+            // login page of an array says no more than the redirect to it.
             let is_good = found.is_success() || found.is_redirection();
             if !status.map_or(is_good, |expected| expected == found.as_u16()) {
                 return Err(format!("{address} returned {found}"));

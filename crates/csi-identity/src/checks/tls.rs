@@ -112,7 +112,7 @@ fn explain(error: &io::Error) -> String {
             // Some of these errors go on with a list of all algorithms.
             let cause = format!("{cause:?}");
             return format!(
-                "unsupported certificate ({}); put the server's own certificate into ca_file",
+                "unsupported certificate ({}); put only the server's own certificate into ca_file",
                 cause.split(' ').next().unwrap_or_default()
             );
         }

@@ -1,8 +1,8 @@
 //! Decides from the results of calls whether the storage has an outage. No I/O and no clock.
 //!
 //! Each method is judged by itself, because a full pool still deletes volumes. An object counts
-//! only if no call of that method has succeeded since the object's trouble began. Otherwise the
-//! storage works, and the cause is in the object.
+//! only if no call of that method has begun after the object's first failure and succeeded. Otherwise
+//! the storage works, and the cause is in the object.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,9 @@ const TIME_FOR_RETRIES: SignedDuration = SignedDuration::from_secs(20);
 const LONGEST_CALL: SignedDuration = SignedDuration::from_secs(120);
 /// Rejections count from this many objects on, if they are not all in one namespace.
 const MANY_REJECTIONS: usize = 3;
-/// Drivers such as CephFS return INVALID_ARGUMENT if they cannot connect or log in.
-const ACCESS_ERRORS: [&str; 8] = [
+/// These blame the storage, whatever the code is. CephFS returns INVALID_ARGUMENT for a wrong key.
+const STORAGE_ERRORS: [&str; 9] = [
+    "pool is full",
     "failed to get connection",
     "failed to connect",
     "connection refused",
@@ -36,6 +37,8 @@ pub(crate) struct History(BTreeMap<&'static str, Method>);
 #[derive(Debug, Default)]
 pub(crate) struct Method {
     pub(crate) last_success: Option<Timestamp>,
+    /// When the newest of the successful calls began.
+    proved_at: Option<Timestamp>,
     /// The objects whose latest call runs or has failed.
     objects: BTreeMap<u64, Object>,
 }
@@ -54,6 +57,7 @@ struct Failure {
     /// The start and the end of the first failed call.
     began: Timestamp,
     ended: Timestamp,
+    latest: Timestamp,
 }
 
 /// The most informative kind comes last.
@@ -88,16 +92,21 @@ impl History {
         let method = self.0.entry(method).or_default();
         let Some(error) = error else {
             method.last_success = Some(now);
-            method.objects.remove(&object);
+            let began = method.objects.remove(&object).and_then(|object| object.running_since);
+            method.proved_at = method.proved_at.max(began);
             return;
         };
         let object = method.objects.entry(object).or_default();
         let began = object.running_since.take().unwrap_or(now);
-        let Some(kind) = Kind::of(error) else { return };
+        let Some(kind) = Kind::of(error) else {
+            // Only a call that has timed out can still be in the way.
+            object.failure.take_if(|failure| failure.kind != Kind::Timeout);
+            return;
+        };
         let is_alike = |old: &Failure| (old.kind == Kind::Rejection) == (kind == Kind::Rejection);
         let first = object.failure.take().filter(is_alike);
         let (began, ended) = first.map_or((began, now), |first| (first.began, first.ended));
-        object.failure = Some(Failure { kind, text: error.to_string(), began, ended });
+        object.failure = Some(Failure { kind, text: error.to_string(), began, ended, latest: now });
     }
 
     pub(super) fn forget(&mut self, object: u64) {
@@ -117,7 +126,10 @@ impl Method {
         let mut affected = Vec::new();
         for object in self.objects.values() {
             let (kind, text, began, is_overdue) = match (&object.failure, object.running_since) {
-                (Some(failure), _) if is_current(failure.ended) => {
+                // While a pool fills up, some calls succeed after others have failed.
+                (Some(failure), _)
+                    if Some(failure.ended) > self.proved_at && is_current(failure.latest) =>
+                {
                     let is_overdue = now.duration_since(failure.ended) >= TIME_FOR_RETRIES;
                     (failure.kind, failure.text.as_str(), failure.began, is_overdue)
                 }
@@ -167,7 +179,7 @@ impl Kind {
         Some(match error.code()? {
             Code::Aborted => return None,
             Code::DeadlineExceeded => Self::Timeout,
-            _ if ACCESS_ERRORS.iter().any(|words| text.contains(words)) => Self::Error,
+            _ if STORAGE_ERRORS.iter().any(|words| text.contains(words)) => Self::Error,
             Code::InvalidArgument
             | Code::OutOfRange
             | Code::ResourceExhausted
@@ -224,6 +236,9 @@ mod tests {
             (&[invalid(1), invalid(1), invalid(1)], None),
             (&[invalid(1), invalid(2), invalid(3)], None),
             (&[aborted, aborted], None),
+            (&[full(1), aborted], None),
+            (&[(1, Code::ResourceExhausted, "pool is full")], Some((1, "full"))),
+            (&[(1, Code::ResourceExhausted, "1Pi is too large")], None),
             (&[full(1), full(2), success], None),
             (&[full(1), success, full(1)], None),
             (&[timeout, invalid(1)], None),
@@ -246,6 +261,16 @@ mod tests {
         assert_eq!((found.since, found.last_success, found.hanging), (at(1), Some(at(1)), false));
         history.forget(1);
         assert_eq!(outage(&history, 22), None);
+    }
+
+    #[test]
+    fn a_success_that_began_before_the_failures_hides_them_only_until_their_retry() {
+        let mut history = after(&[(1, Internal, "")]);
+        history.begin(CREATE, 2, "", at(0));
+        history.end(CREATE, 2, None, at(30));
+        assert_eq!(outage(&history, 31), None);
+        history.end(CREATE, 1, Some(&Error::Driver(Internal, String::new())), at(32));
+        assert!(outage(&history, 32).is_some());
     }
 
     #[test]
