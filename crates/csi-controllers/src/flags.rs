@@ -6,6 +6,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, FromArgMatches, Id, ValueEnum};
 use csi_identity::parse_duration;
 
+use crate::settings::Topic;
 use crate::{ClusterOptions, Controller, Options, Settings};
 
 /// The kind of binary that parses the flags.
@@ -15,15 +16,15 @@ pub(crate) enum Binary {
     Local,
     /// A driver with `Args<Shared>`.
     Shared,
-    /// `csi-identity agent`, where `--leader-election` selects between local and shared volumes.
+    /// A binary where `--leader-election` selects between local and shared volumes.
     Agent,
-    /// A replacement for one upstream sidecar, which accepts any combination of flags.
+    /// The `csi-identity` CLI, which checks the combination of flags itself.
     Sidecar,
     /// A binary that flattens [`Options`] or [`ClusterOptions`] into its own arguments.
     Custom,
 }
 
-/// The flags of [`ClusterOptions`] for `csi-identity agent`, or for the replacement of a sidecar.
+/// The flags of [`ClusterOptions`]. With `IS_SIDECAR`, clap accepts any combination of them.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFlags<const IS_SIDECAR: bool>(ClusterOptions);
 
@@ -84,11 +85,13 @@ pub(crate) fn cluster(binary: Binary) -> Vec<Arg> {
     vec![
         switch("leader_election", "leader-election")
             .help("Manage the volumes of all nodes, in one elected replica")
+            .help_heading(Topic::Election.heading())
             // Another replica may long ago have finished what the directory records.
             .conflicts_with_all(is_optional.then_some("state_dir"))
             .hide(binary == Binary::Shared),
         with_value("leader_election_namespace", "leader-election-namespace", "NAME")
             .help("Keep the Leases in this namespace [default: the pod's namespace]")
+            .help_heading(Topic::Election.heading())
             .requires_all(election(is_optional)),
         switch("strict_topology", "strict-topology")
             .help("Create a volume only in the topology of the selected node")

@@ -2,13 +2,16 @@
 
 mod config;
 
+use std::any::TypeId;
 use std::convert::Infallible;
 use std::future::pending;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use clap::{Arg, ArgAction};
 use csi_identity::{AgentOptions, Endpoint};
+use csi_testkit::sidecars::boolean;
 
 use self::config::{AgentConfig, apply_checks};
 use crate::controllers::Controllers;
@@ -18,7 +21,7 @@ use crate::controllers::Controllers;
 /// One process replaces the upstream sidecars. The driver can be written in any language, and it
 /// may start later or restart. The agent keeps the driver registered until the agent stops.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
+#[command(mut_args = go_boolean, after_help = "\
 Examples:
   csi-identity agent -e /csi/csi.sock --http-endpoint :9808 \\
     --kubelet-registration-path /var/lib/kubelet/plugins/disk.acme.io/csi.sock
@@ -35,18 +38,22 @@ pub(crate) struct Agent {
     /// /etc/csi-identity/config.yaml]
     #[arg(short, long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// The log level of the upstream sidecars, for arguments that were copied from a chart.
+    /// Set the log level as in the upstream sidecars: 4 adds debug messages, and 6 adds the transport
     #[arg(long, hide = true, default_value_t = 0)]
     pub(crate) v: u32,
     #[command(flatten)]
     pub(crate) options: AgentOptions,
+    /// Serve the metrics and health checks on this additional address
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) metrics_address: Option<String>,
     #[command(flatten)]
     pub(crate) controllers: Controllers,
 }
 
 impl Agent {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let Self { endpoint, config, v: _, options, controllers: flags } = self;
+        let Self { endpoint, config, options, controllers: flags, .. } = self;
+        flags.for_mode()?;
         let config = config.map(AgentConfig::given).transpose()?.or_else(AgentConfig::find);
         let registers = options.register || options.kubelet_registration_path.is_some();
         let controllers = match config.as_ref().and_then(AgentConfig::file) {
@@ -81,4 +88,19 @@ impl Agent {
         running.stop().await;
         crate::exit_code(ended)
     }
+}
+
+/// Lets a boolean flag stand alone, or take a value as charts write it: `--leader-election=True`.
+fn go_boolean(flag: Arg) -> Arg {
+    if flag.get_value_parser().type_id() != TypeId::of::<bool>() {
+        return flag;
+    }
+    let flag = match flag.get_action() {
+        ArgAction::SetTrue => {
+            flag.default_value("false").hide_default_value(true).require_equals(true)
+        }
+        _ => flag,
+    };
+    let flag = flag.action(ArgAction::Set).num_args(0..=1).default_missing_value("true");
+    flag.value_name("BOOL").value_parser(|text: &str| boolean(text).ok_or("expected true or false"))
 }

@@ -1,11 +1,9 @@
 //! The controllers of `csi-identity agent`.
 
-use std::env;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::Context;
-use csi_controllers::{ClusterFlags, Options, Settings};
+use anyhow::{Context, ensure};
+use csi_controllers::{ClusterFlags, ClusterOptions, Options, Settings};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
 use tonic::codegen::http::Uri;
@@ -13,13 +11,16 @@ use tonic::codegen::http::Uri;
 use crate::config;
 
 /// Which controllers run, and for which volumes.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "Controllers")]
 pub(crate) struct Controllers {
     #[command(flatten)]
     pub(crate) options: Options,
     #[command(flatten)]
-    pub(crate) cluster: ClusterFlags<false>,
+    pub(crate) cluster: ClusterFlags<true>,
+    /// Manage the volumes of all nodes without Leases, like sidecars without --leader-election
+    #[arg(long)]
+    single_replica: bool,
     /// Use this kubeconfig [default: the pod's service account]
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
@@ -31,21 +32,8 @@ pub(crate) struct Controllers {
 }
 
 impl Controllers {
-    /// For the registrar, which has no flags for the names that `publish_identity` needs.
-    pub(crate) fn of_registrar() -> Self {
-        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-        // The manifests of node-driver-registrar have the second name.
-        let node_name = variable("NODE_NAME").or_else(|| variable("KUBE_NODE_NAME"));
-        let options = Options { node_name, pod_name: variable("POD_NAME"), ..Options::default() };
-        Self { options, ..Self::default() }
-    }
-
     pub(crate) fn is_idle(&self) -> bool {
         self.options.controllers.is_empty() && self.settings.identity.is_idle()
-    }
-
-    pub(crate) fn set_timeout(&mut self, limit: Duration) {
-        self.settings.timeout = Some(limit);
     }
 
     /// Takes from the file what applies to this container. One file serves all containers.
@@ -71,7 +59,7 @@ impl Controllers {
         agent: AgentOptions,
         monitor: Monitor,
     ) -> anyhow::Result<csi_controllers::Controllers> {
-        let (mut options, settings) = self.for_mode();
+        let (mut options, settings) = self.for_mode()?;
         if let Some(file) = self.kubeconfig {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
@@ -84,15 +72,30 @@ impl Controllers {
         Ok(csi_controllers::start_with(monitor, &plugin, options, settings).await?)
     }
 
-    /// For the whole cluster with `--leader-election`, and otherwise for this node.
-    fn for_mode(&self) -> (Options, Settings) {
+    /// For the whole cluster or for this node. clap cannot check the relations of these flags, because
+    /// it would count `--leader-election=false` as set.
+    pub(crate) fn for_mode(&self) -> anyhow::Result<(Options, Settings)> {
         let mut options = self.options.clone();
         let mut settings = self.settings.clone();
         let cluster = self.cluster.apply(&mut settings);
-        if cluster.leader_election {
-            options.cluster = Some(cluster);
+        let modes = [cluster.leader_election, self.single_replica, options.state_dir.is_some()];
+        ensure!(
+            modes.into_iter().filter(|is_set| *is_set).count() <= 1,
+            "--leader-election, --single-replica and --state-dir cannot be used with each other"
+        );
+        let is_central = cluster.leader_election || self.single_replica;
+        for (flag, is_set) in [
+            ("leader-election-namespace", cluster.leader_election_namespace.is_some()),
+            ("strict-topology", cluster.strict_topology),
+            ("enable-capacity", cluster.enable_capacity),
+            ("controller-publish-readonly", cluster.controller_publish_readonly),
+            ("extra-modify-metadata", cluster.extra_modify_metadata),
+            ("reconcile-sync", cluster.reconcile_sync != ClusterOptions::default().reconcile_sync),
+        ] {
+            ensure!(is_central || !is_set, "--{flag} needs --leader-election");
         }
-        (options, settings)
+        options.cluster = is_central.then_some(cluster);
+        Ok((options, settings))
     }
 }
 
@@ -127,7 +130,7 @@ mod tests {
         let flags = ["agent", "--extra-create-metadata", "--default-fstype=xfs"];
         let matches = Controllers::augment_args(Command::new("")).try_get_matches_from(flags);
         let (options, settings) =
-            Controllers::from_arg_matches(&matches.unwrap()).unwrap().for_mode();
+            Controllers::from_arg_matches(&matches.unwrap()).unwrap().for_mode().unwrap();
         assert!(options.cluster.is_none() && settings.extra_create_metadata);
         assert_eq!(settings.default_fstype, "xfs");
     }

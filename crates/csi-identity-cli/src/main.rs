@@ -18,10 +18,11 @@ mod serve;
 mod shell;
 mod sidecars;
 mod status;
-mod switches;
+mod switch;
 mod verify;
 mod wait_registered;
 
+use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -56,7 +57,7 @@ struct Cli {
     )]
     log_format: output::Format,
     #[arg(skip)]
-    notes: sidecars::Notes,
+    sidecar: csi_testkit::sidecars::Translation,
 }
 
 const EXIT_CODES: &str = "\
@@ -71,6 +72,7 @@ Exit codes:
 enum Command {
     Serve(Box<serve::Serve>),
     Agent(Box<agent::Agent>),
+    Switch(switch::Switch),
     WaitRegistered(wait_registered::WaitRegistered),
     Info(info::Info),
     Capabilities(capabilities::Capabilities),
@@ -91,12 +93,12 @@ fn main() -> ExitCode {
     // The sidecars exit with 1 whatever failed.
     let (cli, failure) = match sidecars::parse(std::env::args_os()) {
         Some(cli) => (cli, 1),
-        None => (parse(), 2),
+        None => (parse(std::env::args_os()), 2),
     };
-    let Cli { command, verbose, quiet, log_format, notes } = cli;
+    let Cli { command, verbose, quiet, log_format, sidecar } = cli;
     let quiet = quiet || matches!(command, Command::Demo(_) | Command::Config(_));
     output::start_log(verbose, quiet, log_format);
-    notes.log();
+    sidecars::log(sidecar);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => runtime.block_on(run(command, &mut output::stdout())),
@@ -109,14 +111,15 @@ fn main() -> ExitCode {
     })
 }
 
-fn parse() -> Cli {
-    let matches = switches::parse(Cli::command(), std::env::args_os().collect());
+fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
+    let matches = Cli::command().get_matches_from(args);
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let (Command::Agent(agent), Some((_, flags))) = (&mut cli.command, matches.subcommand()) {
-        cli.verbose = cli.verbose.max(sidecars::verbosity(agent.v));
+        cli.verbose = cli.verbose.max(u8::from(agent.v >= 4) + u8::from(agent.v >= 6));
+        agent.options.metrics_endpoint = agent.metrics_address.take();
         // Some controllers have another default, so `--timeout=10s` is a change.
         if flags.value_source("timeout") == Some(ValueSource::CommandLine) {
-            agent.controllers.set_timeout(agent.options.timeout);
+            agent.controllers.settings.timeout = Some(agent.options.timeout);
         }
     }
     cli
@@ -131,6 +134,7 @@ async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> 
     match command {
         Command::Serve(command) => command.run().await,
         Command::Agent(command) => command.run().await,
+        Command::Switch(command) => command.run(out),
         Command::WaitRegistered(command) => command.run(out).await,
         Command::Info(command) => command.run(out).await,
         Command::Capabilities(command) => command.run(out).await,

@@ -1,204 +1,100 @@
-//! The flags of the Kubernetes sidecars that `csi-identity agent` replaces.
-//!
-//! Called as `csi-node-driver-registrar` or `livenessprobe`, by a link for example, the program
-//! takes that sidecar's flags. So a chart only has to change the image.
+//! Runs `csi-identity agent` under the name of an upstream sidecar, with that sidecar's flags. So a
+//! chart only has to change the image.
 
-mod controllers;
-mod go;
-
+use std::cell::RefCell;
+use std::error::Error as _;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::exit;
-use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser};
-use csi_identity::{AgentOptions, Endpoint, RegisterWhen, parse_duration};
+use clap::{Arg, CommandFactory};
+use csi_testkit::sidecars::{Flag, Job, Translation};
 
-pub(crate) use self::go::{Notes, switch};
-use crate::agent::Agent;
-use crate::controllers::Controllers;
-use crate::output::Format;
 use crate::{Cli, Command};
 
-/// Register a CSI driver with the kubelet
-#[derive(Debug, Parser)]
-#[command(name = "csi-node-driver-registrar", version, args_override_self = true)]
-struct Registrar {
-    /// Call the driver on this socket
-    #[arg(long, default_value = "/run/csi/socket")]
-    csi_address: Endpoint,
-    /// Tell the kubelet this host path of the driver's socket
-    #[arg(long)]
-    kubelet_registration_path: Endpoint,
-    /// Create the registration socket in this directory, which is the kubelet's plugins_registry
-    #[arg(long, default_value = "/registration")]
-    plugin_registration_path: PathBuf,
-    /// Wait at most this long for a call to the driver; a value below 10s is raised to 10s
-    #[arg(long, default_value = "1s", value_parser = parse_duration)]
-    timeout: Duration,
-    /// Serve /healthz on this address, such as :9809
-    #[arg(long, default_value = "")]
-    http_endpoint: String,
-    /// Serve /healthz on this port unless --http-endpoint is set; 0 turns it off
-    #[arg(long, default_value_t = 0)]
-    health_port: u16,
-    /// Exit with 0 at once if the value is kubelet-registration-probe
-    #[arg(long, default_value = "")]
-    mode: String,
-    #[command(flatten)]
-    log: Log,
-}
-
-/// Report the health of a CSI driver over HTTP
-#[derive(Debug, Parser)]
-#[command(name = "livenessprobe", version, args_override_self = true)]
-struct LivenessProbe {
-    /// Call the driver on this socket
-    #[arg(long, default_value = "/run/csi/socket")]
-    csi_address: Endpoint,
-    /// Wait at most this long for a Probe call
-    #[arg(long, default_value = "3s", value_parser = parse_duration)]
-    probe_timeout: Duration,
-    /// Serve /healthz on this port unless --http-endpoint is set
-    #[arg(long, default_value_t = 9808)]
-    health_port: u16,
-    #[command(flatten)]
-    http: Http,
-    #[command(flatten)]
-    log: Log,
-}
-
-#[derive(Debug, Args)]
-struct Http {
-    /// Serve health checks and metrics on this address, such as :9808
-    #[arg(long, default_value = "")]
-    http_endpoint: String,
-    /// Serve the metrics on this additional address
-    #[arg(long, default_value = "")]
-    metrics_address: String,
-    /// Serve the metrics at this HTTP path
-    #[arg(long, default_value = "/metrics")]
-    metrics_path: String,
-}
-
-impl Http {
-    fn options(self, health_port: u16) -> AgentOptions {
-        AgentOptions {
-            http_endpoint: address(self.http_endpoint, health_port),
-            metrics_endpoint: Some(self.metrics_address).filter(|address| !address.is_empty()),
-            metrics_path: self.metrics_path,
-            ..AgentOptions::default()
-        }
-    }
-}
-
-#[derive(Debug, Args)]
-struct Log {
-    /// Set the log level: 4 adds debug messages, and 6 adds the transport
-    #[arg(long, default_value_t = 0)]
-    v: u32,
-    /// Write the log in this format
-    #[arg(long, value_enum, default_value_t)]
-    logging_format: Format,
-}
-
-/// What to run if the program was called by the name of a sidecar. Like [`Cli::parse`], this exits
-/// if the arguments are wrong.
+/// What to run if the binary has the name of a sidecar. It exits if the arguments are wrong.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
     let mut args = args.into_iter();
-    let program = args.next()?;
-    let (args, mut notes) =
-        (args.map(|it| it.to_string_lossy().into_owned()).collect(), Notes::default());
-    let (agent, log) = match Path::new(&program).file_name()?.to_str()? {
-        "csi-node-driver-registrar" | "node-driver-registrar" => {
-            parse_as::<Registrar>(Registrar::command(), args, &mut notes).into()
-        }
-        "livenessprobe" => {
-            parse_as::<LivenessProbe>(LivenessProbe::command(), args, &mut notes).into()
-        }
-        program => controllers::parse(program, args, &mut notes)?,
+    let job = match Path::new(&args.next()?).file_name()?.to_str()? {
+        "node-driver-registrar" => Job::Registrar,
+        name => Job::all().find(|job| job.binary() == name)?,
     };
-    Some(Cli {
-        command: Command::Agent(Box::new(agent)),
-        verbose: verbosity(log.v),
-        quiet: false,
-        log_format: log.logging_format,
-        notes,
-    })
-}
-
-/// How often `--verbose` has the effect of a log level of klog.
-pub(crate) fn verbosity(level: u32) -> u8 {
-    match level {
-        0..=3 => 0,
-        4..=5 => 1,
-        _ => 2,
-    }
-}
-
-fn parse_as<T: Parser>(command: clap::Command, args: Vec<String>, notes: &mut Notes) -> T {
-    let help = "Flags of klog and of the Go runtime are accepted and ignored. Checks are read from \
-                $CSI_IDENTITY_CONFIG or /etc/csi-identity/config.yaml.";
-    let command = command.mut_args(switch).after_help(help).no_binary_name(true);
-    let args = go::translate(&command, args, notes);
-    let matches = command.try_get_matches_from(args);
-    matches.and_then(|matches| T::from_arg_matches(&matches)).unwrap_or_else(|error| {
-        // If the output is closed, the exit code still says it.
-        let _ = error.print();
-        let is_understood = error.kind() == ErrorKind::MissingRequiredArgument;
-        exit(if is_understood { 1 } else { error.exit_code() })
-    })
-}
-
-impl From<Registrar> for (Agent, Log) {
-    fn from(flags: Registrar) -> Self {
-        // Charts for releases before 2.9 run this as an exec probe, and it has done nothing since.
-        if flags.mode == "kubelet-registration-probe" {
-            exit(0);
+    let args: Vec<_> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let error = |reason: &str| help(job).error(ErrorKind::InvalidValue, reason);
+    let sidecar = Translation::new(job, &args, &variable, &validator());
+    let mut sidecar = sidecar.unwrap_or_else(|reason| error(&reason).exit());
+    for (name, flag) in [("h", "--help"), ("help", "--help"), ("version", "--version")] {
+        if sidecar.flags.remove(name).is_some_and(|value| value != "false") {
+            help(job).get_matches_from([job.binary(), flag]);
         }
-        let default = AgentOptions::default();
-        let options = AgentOptions {
-            kubelet_registration_path: Some(flags.kubelet_registration_path),
-            plugin_registration_path: flags.plugin_registration_path,
-            // Here it is the limit for NodeGetInfo too, which takes longer in some clouds.
-            timeout: flags.timeout.max(default.timeout),
-            http_endpoint: address(flags.http_endpoint, flags.health_port),
-            healthz_of_registration: true,
-            // node-driver-registrar does not call Probe, and pods need the driver to terminate.
-            register_when: RegisterWhen::Serving,
-            ..default
+    }
+    if job == Job::Registrar && !sidecar.flags.contains_key("kubelet-registration-path") {
+        // If the output is closed, the exit code still says it.
+        let _ = error("--kubelet-registration-path is required").print();
+        exit(1);
+    }
+    // Charts for releases before 2.9 run this as an exec probe, and it has done nothing since.
+    if sidecar.flags.get("mode").is_some_and(|mode| mode == "kubelet-registration-probe") {
+        exit(0);
+    }
+    let mut cli = crate::parse([job.binary().to_owned()].into_iter().chain(sidecar.arguments()));
+    if let Command::Agent(agent) = &mut cli.command {
+        agent.options.healthz_of_registration = job == Job::Registrar;
+    }
+    Some(Cli { sidecar, ..cli })
+}
+
+/// Returns a function that tries one argument on the parser of `agent`.
+pub(crate) fn validator() -> impl Fn(&str) -> Result<(), String> {
+    let parser = RefCell::new(Cli::command().args_override_self(true));
+    move |argument| {
+        let line = ["csi-identity", "agent", "--endpoint=/csi.sock", argument];
+        let Err(error) = parser.borrow_mut().try_get_matches_from_mut(line) else { return Ok(()) };
+        Err(error.source().map_or("the value is not supported".to_owned(), ToString::to_string))
+    }
+}
+
+/// Logs what was left out of the command line.
+pub(crate) fn log(sidecar: Translation) {
+    if !sidecar.ignored.is_empty() {
+        tracing::info!("flags without an effect: --{}", sidecar.ignored.join(" --"));
+    }
+    sidecar.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+}
+
+/// Describes each flag with the help of its equivalent.
+fn help(job: Job) -> clap::Command {
+    let cli = Cli::command();
+    let flags = Flag::of(job).filter_map(|flag| {
+        let mut ours = cli.find_subcommand("agent")?.get_arguments().chain(cli.get_arguments());
+        let help = match flag.name {
+            "health-port" => "Serve /healthz on this port unless --http-endpoint is set".into(),
+            "mode" => "Exit with 0 at once if the value is kubelet-registration-probe".into(),
+            _ => ours.find(|ours| ours.get_long() == Some(flag.agent))?.get_help()?.to_string(),
         };
-        let controllers = Controllers::of_registrar();
-        (Agent { controllers, ..agent(flags.csi_address, options) }, flags.log)
-    }
-}
-
-impl From<LivenessProbe> for (Agent, Log) {
-    fn from(flags: LivenessProbe) -> Self {
-        let options = AgentOptions {
-            probe_timeout: flags.probe_timeout,
-            ..flags.http.options(flags.health_port)
-        };
-        (agent(flags.csi_address, options), flags.log)
-    }
-}
-
-fn agent(endpoint: Endpoint, options: AgentOptions) -> Agent {
-    Agent { endpoint, config: None, v: 0, options, controllers: Controllers::default() }
-}
-
-fn address(http_endpoint: String, health_port: u16) -> Option<String> {
-    match (http_endpoint.is_empty(), health_port) {
-        (false, _) => Some(http_endpoint),
-        (true, 0) => None,
-        (true, port) => Some(format!(":{port}")),
-    }
+        let default = flag.default.filter(|_| !help.contains("[default"));
+        let arg = Arg::new(flag.name).long(flag.name).value_name("VALUE").require_equals(true);
+        Some(arg.help(help).default_values(default))
+    });
+    clap::Command::new(job.binary()).version(env!("CARGO_PKG_VERSION")).args(flags).after_help(
+        "Flags of klog and of the Go runtime are accepted and ignored. Checks are read from \
+         $CSI_IDENTITY_CONFIG or /etc/csi-identity/config.yaml.",
+    )
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use clap::Args;
+    use csi_controllers::{ClusterFlags, ClusterOptions, Controller, Settings};
+    use csi_identity::AgentOptions;
+
     use super::*;
+    use crate::agent::Agent;
+    use crate::output::Format;
 
     fn parse(command: &str) -> Option<Cli> {
         super::parse(command.split(' ').map(OsString::from))
@@ -245,6 +141,87 @@ mod tests {
         ] {
             let cli = parse(&format!("livenessprobe {flags}")).unwrap();
             assert_eq!((cli.verbose, cli.log_format), expected, "{flags}");
+        }
+    }
+
+    #[test]
+    fn the_table_agrees_with_the_agent() {
+        let mut cli = Cli::command();
+        cli.build();
+        let agent = cli.find_subcommand("agent").unwrap();
+        let flags = Job::all().flat_map(Flag::of);
+        for flag in flags.filter(|flag| flag.kind != "gate" && !"-*!".contains(flag.agent)) {
+            let ours = agent.get_arguments().find(|ours| ours.get_long() == Some(flag.agent));
+            let ours = ours.expect(flag.name);
+            let is_boolean = ours.get_value_parser().type_id() == std::any::TypeId::of::<bool>();
+            assert_eq!(is_boolean, flag.kind == "bool", "{flag:?}");
+            if let (Some(default), [ours]) = (flag.default, ours.get_default_values()) {
+                assert!(*ours == default || flag.name == "timeout", "{flag:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_controller_image_has_the_settings_of_its_controller() {
+        use Controller::*;
+        let settings = Settings::augment_args(clap::Command::new(""));
+        let settings = ClusterFlags::<true>::augment_args(settings);
+        for (job, controller) in Job::all().zip([Provisioner, Attacher, Resizer, Snapshotter]) {
+            for setting in settings.get_arguments() {
+                for name in setting.get_long_and_visible_aliases().unwrap() {
+                    let is_in_table = Flag::of(job).any(|flag| flag.name == name);
+                    assert_eq!(is_in_table, controller.has_flag(setting), "{job:?} --{name}");
+                }
+            }
+        }
+    }
+
+    fn read(command: &str) -> (ClusterOptions, Settings, Translation) {
+        let (options, settings) = agent(command).controllers.for_mode().unwrap();
+        (options.cluster.unwrap(), settings, parse(command).unwrap().sidecar)
+    }
+
+    /// The arguments are those of public charts.
+    #[test]
+    fn flags_of_charts() {
+        let (cluster, settings, notes) = read(
+            "csi-provisioner --timeout=60s --v=2 --feature-gates=Topology=true --feature-gates A=1 \
+             --extra-create-metadata --leader-election=True --strict-topology=0 --logtostderr \
+             --worker-threads=1 --immediate-topology --capacity-ownerref-level -1",
+        );
+        assert!(
+            cluster.leader_election && settings.extra_create_metadata && !cluster.strict_topology
+        );
+        assert_eq!(settings.timeout, Some(Duration::from_secs(60)));
+        assert_eq!(settings.feature_gates, ["Topology=true", "A=1"]);
+        assert_eq!(settings.worker_threads.unwrap().get(), 1);
+        assert_eq!(
+            (settings.immediate_topology, settings.capacity_ownerref_level),
+            (Some(true), Some(-1))
+        );
+        assert_eq!((notes.ignored.concat(), notes.warnings.len()), ("logtostderr".into(), 0));
+
+        let (cluster, settings, _) =
+            read("csi-resizer -workers 25 -handle-volume-inuse-error=false");
+        assert!(!cluster.leader_election && !settings.handle_volume_inuse_error);
+        assert_eq!(settings.worker_threads.unwrap().get(), 25);
+    }
+
+    #[test]
+    fn what_an_earlier_release_ignored_still_starts() {
+        let (_, settings, notes) =
+            read("csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m");
+        assert_eq!((settings.worker_threads, settings.modify_timeout), (None, None));
+        assert_eq!((notes.warnings.len(), notes.ignored.concat()), (2, "modify-timeout".into()));
+        assert!(notes.warnings[0].contains("--worker-threads"), "{notes:?}");
+    }
+
+    #[test]
+    fn only_the_provisioner_reads_flags_after_a_word() {
+        for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
+            let (_, settings, notes) =
+                read(&format!("{name} --leader-election true --default-fstype=xfs"));
+            assert_eq!((&*settings.default_fstype, notes.warnings.len()), (expected, 1));
         }
     }
 }

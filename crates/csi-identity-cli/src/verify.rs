@@ -1,6 +1,6 @@
 //! `csi-identity verify`
 
-mod manifests;
+pub(crate) mod manifests;
 mod reports;
 mod selection;
 mod volumes;

@@ -180,13 +180,19 @@ fn the_agent_takes_switches_as_charts_write_them() {
 
 #[test]
 fn a_switch_that_is_false_counts_as_left_out() {
-    let (accepted, missing) = ("nothing to do", "required arguments were not provided");
+    let (accepted, missing) = ("nothing to do", "needs --leader-election");
     for (flags, expected) in [
         ("--leader-election=false --strict-topology", missing),
         ("--leader-election=false --enable-capacity=true", missing),
         ("--leader-election=false --leader-election-namespace=storage", missing),
         ("--leader-election=false --strict-topology=false", accepted),
         ("--strict-topology=false", accepted),
+        ("--leader-election=F --strict-topology=1", missing),
+        ("--leader-election=True --immediate-topology --handle-volume-inuse-error", accepted),
+        ("--immediate-topology false --handle-volume-inuse-error=0", accepted),
+        ("--leader-election=yes", "expected true or false"),
+        ("--single-replica --strict-topology", accepted),
+        ("--single-replica --leader-election", "cannot be used with"),
         ("--leader-election --strict-topology --enable-capacity=false", accepted),
         ("--leader-election=false --extra-create-metadata", accepted),
         ("--leader-election=false --state-dir=/state", accepted),

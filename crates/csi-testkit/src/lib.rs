@@ -33,6 +33,8 @@ pub mod kubelet;
 mod launch;
 mod node;
 pub mod observation;
+#[doc(hidden)]
+pub mod sidecars;
 pub mod verify;
 
 pub use explain::{explain, explain_complete};

@@ -237,6 +237,7 @@ fn flags_and_feature_gates_depend_on_the_version() {
         "(ADDRESS),",
         "(ADDRESS), '--feature-gates=Topology=true,HonorPVReclaimPolicy=true',",
     );
+    let typo = Replace("election=1", "election=1, --leader-elect");
     let groups = Replace("election=1", "election=1, --enable-volume-group-snapshots=false");
     expect(
         None,
@@ -246,6 +247,13 @@ fn flags_and_feature_gates_depend_on_the_version() {
             (&[groups], "320 Deployment/controller/snapshotter/enable-volume-group-snapshots"),
             (&[groups, Replace("v8.2.0", "v8.1.1")], ""),
             (&[groups, Replace("v8.2.0", "0.2.0")], ""),
+            (&[typo], "320 Deployment/controller/snapshotter/leader-elect"),
+            (&[typo, Replace("v8.2.0", "0.2.0")], "320 Deployment/controller/snapshotter"),
+            (&[typo, Replace("v8.2.0", "v8.2.0-vendor.1")], ""),
+            (
+                &[Replace("election=1", "election=1, --timeout=60")],
+                "320 Deployment/controller/snapshotter/timeout",
+            ),
             (
                 &[Replace("(ADDRESS),", "(ADDRESS), --leader-election-type=leases,")],
                 "320 Deployment/controller/provisioner/leader-election-type",

@@ -21,7 +21,7 @@ pub(crate) struct File {
     pub(crate) keys: BTreeSet<String>,
     /// Whether the file is only the response to one Identity call.
     pub(crate) is_response: bool,
-    pub(super) bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
 }
 
 impl File {

@@ -33,24 +33,28 @@ impl Args {
             return Ok(None);
         }
         let mut manifests = Manifests::default();
-        for path in &self.manifests {
-            if path == Path::new("-") {
-                let read = read_pipe(io::stdin()).and_then(|bytes| add(&mut manifests, bytes));
-                read.context("cannot use the standard input")?;
-                continue;
-            }
-            for file in files(path).with_context(|| format!("cannot use {}", path.display()))? {
-                let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
-                let read = bytes.and_then(|bytes| add(&mut manifests, bytes));
-                read.with_context(|| format!("cannot use {}", file.display()))?;
-            }
-        }
+        read_each(&self.manifests, |text| manifests.read(text))?;
         Ok(Some(manifests))
     }
 }
 
-fn add(manifests: &mut Manifests, bytes: Vec<u8>) -> anyhow::Result<()> {
-    Ok(manifests.read(&decode(bytes)?)?)
+/// Passes the text of each file to `add`. A path can also be a directory, or `-` for the standard input.
+pub(crate) fn read_each(
+    paths: &[PathBuf],
+    mut add: impl FnMut(&str) -> io::Result<()>,
+) -> anyhow::Result<()> {
+    let mut add = |bytes| anyhow::Ok(add(&decode(bytes)?)?);
+    for path in paths {
+        if path == Path::new("-") {
+            read_pipe(io::stdin()).and_then(&mut add).context("cannot use the standard input")?;
+            continue;
+        }
+        for file in files(path).with_context(|| format!("cannot use {}", path.display()))? {
+            let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
+            bytes.and_then(&mut add).with_context(|| format!("cannot use {}", file.display()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Does not open /dev/stdin, which fails if the standard input is a socket.

@@ -20,11 +20,12 @@ mod flags;
 mod image;
 mod installation;
 mod needs;
-mod options;
 mod paths;
 mod rbac;
 mod rules;
 mod sidecar;
+#[doc(hidden)]
+pub mod switch;
 mod workload;
 
 use std::collections::HashSet;
@@ -73,17 +74,7 @@ impl Manifests {
         let started = Instant::now();
         let file = without_crds(file);
         let read = objects::read(&file);
-        let is_template = match &read {
-            Ok(objects) => objects.iter().any(|object| name(object).contains("{{")),
-            Err(_) => ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"]
-                .iter()
-                .any(|action| file.contains(action)),
-        };
-        if is_template {
-            return Err(invalid(
-                "expected Kubernetes objects, got a Helm template; render it with `helm template`",
-            ));
-        }
+        objects::reject_template(&file, read.as_deref().ok())?;
         self.objects.extend(read?.into_iter().filter(|object| object["kind"].is_string()));
         let mut seen = HashSet::new();
         self.objects.reverse();
@@ -148,11 +139,10 @@ pub fn check(
     Ok(Report { plugin: installation.title(), rows, strict: false, took })
 }
 
-/// Empties the documents with CustomResourceDefinitions, which no rule reads and which are most of a
-/// large chart. The line numbers stay.
+/// Empties the documents with CustomResourceDefinitions. The line numbers stay.
 fn without_crds(file: &str) -> String {
     let documents = file.split("\n---").map(|document| {
-        if document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition") {
+        if objects::is_crd(document) {
             "\n".repeat(document.matches('\n').count())
         } else {
             document.to_owned()

@@ -7,9 +7,27 @@ use serde_saphyr::DuplicateKeyPolicy;
 
 /// Returns the documents of a file, with each list replaced by its items. Empty documents are left out.
 pub(super) fn read(text: &str) -> io::Result<Vec<Value>> {
+    let mut documents = parse(text, 0)?;
+    let objects = documents.iter_mut().flat_map(items).map(Value::take);
+    Ok(objects.filter(|object| !object.is_null()).collect())
+}
+
+/// Returns the items of a list, or else the document itself.
+pub(super) fn items(document: &mut Value) -> &mut [Value] {
+    let is_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
+    if !is_list || !document["items"].is_array() {
+        return std::slice::from_mut(document);
+    }
+    document["items"].as_array_mut().map(Vec::as_mut_slice).unwrap_or_default()
+}
+
+/// Returns the documents in a part of a file, which has `lines_before` lines before that part.
+pub(super) fn parse(text: &str, lines_before: u64) -> io::Result<Vec<Value>> {
     let mut options = serde_saphyr::Options::default();
     // Charts often repeat a label, and kubectl takes the last value.
     options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+    // Kubernetes reads `defaultMode: 0644` as octal.
+    options.legacy_octal_numbers = true;
     // The default limits are too small for a cluster's CRDs. The limits on aliases stay.
     if let Some(budget) = &mut options.budget {
         budget.max_documents = usize::MAX;
@@ -17,20 +35,28 @@ pub(super) fn read(text: &str) -> io::Result<Vec<Value>> {
         budget.max_nodes = usize::MAX;
     }
     let text = text.trim_start_matches('\u{feff}');
-    let documents: Vec<Value> =
-        serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-            // The parser's message would show the line, which may contain a secret.
-            let line = error.location().map(|place| format!(" in line {}", place.line()));
-            invalid(format!("invalid YAML{}", line.unwrap_or_default()))
-        })?;
-    let objects = documents.into_iter().flat_map(|mut document| {
-        let is_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
-        match document.get_mut("items") {
-            Some(Value::Array(items)) if is_list => std::mem::take(items),
-            _ => vec![document],
-        }
-    });
-    Ok(objects.filter(|object| !object.is_null()).collect())
+    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
+        // The parser's message would show the line, which may contain a secret.
+        let line =
+            error.location().map(|place| format!(" in line {}", lines_before + place.line()));
+        invalid(format!("invalid YAML{}", line.unwrap_or_default()))
+    })
+}
+
+/// Whether a document is a CustomResourceDefinition. These are most of a large chart, and nothing reads them.
+pub(super) fn is_crd(document: &str) -> bool {
+    document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
+}
+
+/// Fails if a text is a Helm template. `objects` is `None` if the text is not valid YAML.
+pub(super) fn reject_template(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
+    let actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
+    let is_template = match objects {
+        Some(objects) => objects.iter().any(|object| name(object).contains("{{")),
+        None => actions.iter().any(|action| text.contains(action)),
+    };
+    let reason = "expected Kubernetes objects, got a Helm template; render it with `helm template`";
+    if is_template { Err(invalid(reason)) } else { Ok(()) }
 }
 
 pub(super) fn invalid(reason: impl Into<String>) -> io::Error {

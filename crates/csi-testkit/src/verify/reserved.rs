@@ -1,9 +1,8 @@
 //! The parameters of a class that are meant for the sidecars and not for the driver.
 
-pub(super) const RESERVED: &str = "csi.storage.k8s.io/";
+use crate::sidecars::Version;
 
-/// The major, minor and patch version of a sidecar.
-pub(super) type Version = (u32, u32, u32);
+pub(super) const RESERVED: &str = "csi.storage.k8s.io/";
 
 const ANY: Version = (0, 0, 0);
 

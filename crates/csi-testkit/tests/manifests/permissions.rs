@@ -263,6 +263,21 @@ fn every_kind_of_binding_is_followed() {
 }
 
 #[test]
+fn an_unusual_image_does_not_turn_the_check_off() {
+    for image in [
+        "csi-resizer@sha256:12",
+        "csi-resizer:v2.99.0",
+        "google_containers_csi-resizer-arm64:v2.0.0",
+        "ose-csi-external-resizer-rhel9:v4.18.0",
+    ] {
+        expect(
+            None,
+            &[(&[NO_PODS, Replace("csi-resizer:v2.0.0", image)], "301 Deployment/controller/pods")],
+        );
+    }
+}
+
+#[test]
 fn permissions_that_the_manifests_do_not_show_are_not_tested() {
     let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(Without);
     for (edits, reason) in [
@@ -270,9 +285,9 @@ fn permissions_that_the_manifests_do_not_show_are_not_tested() {
         (&no_rbac[..2], "do not contain the roles"),
         (&no_rbac[1..2], "do not contain the roles"),
         (&no_rbac[..1], "ClusterRole/acme is bound, but is not in the manifests"),
-        (&[NO_PODS, Replace("v2.0.0", "canary")], "sidecar version"),
-        (&[NO_PODS, Replace("v2.0.0", "v2.99.0")], "sidecar version"),
-        (&[NO_PODS, Replace("csi-resizer:v2.0.0", "vendor-csi-resizer:v2.0.0")], "sidecar version"),
+        (&[Replace("v2.0.0", "canary")], "sidecar version"),
+        (&[Replace("v2.0.0", "v2.99.0")], "sidecar version"),
+        (&[NO_PODS, Replace("csi-resizer:v2.0.0", "vendor-resizer:v2.0.0")], "sidecar version"),
         (&[NO_PODS, Replace("election=true", "election=true, --kubeconfig=/guest")], "kubeconfig"),
         (
             &[

@@ -2,35 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::sidecars::go::{self, Argument, Syntax, boolean};
+
 /// Replaces text that the manifests do not show, such as a value from a ConfigMap. No real argument
 /// can contain this character.
 pub(super) const HIDDEN: &str = "\0";
-
-/// The flags that take no separate value, so that `--leader-election false` turns leader election on.
-const SWITCHES: [&str; 14] = [
-    "alsologtostderr",
-    "controller-publish-readonly",
-    "enable-capacity",
-    "enable-volume-group-snapshots",
-    "extra-create-metadata",
-    "handle-volume-inuse-error",
-    "immediate-topology",
-    "leader-election",
-    "logtostderr",
-    "node-deployment",
-    "node-deployment-immediate-binding",
-    "publish-identity",
-    "register",
-    "strict-topology",
-];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Syntax {
-    /// Go's package `flag`, which ignores everything from the first word that is not a flag.
-    Go,
-    /// pflag and clap, which continue after such a word.
-    Gnu,
-}
 
 /// The value of a flag or an environment variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +18,7 @@ pub(super) enum Setting<'a> {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
-    values: Vec<(String, String)>,
+    pub(super) values: Vec<Argument>,
     /// Whether there may be more flags, as when a shell script starts the sidecar.
     is_hidden: bool,
 }
@@ -74,28 +50,10 @@ impl Flags {
     }
 
     pub(super) fn parse(arguments: &[String], syntax: Syntax) -> Self {
-        let mut values = Vec::new();
-        let mut arguments = arguments.iter().peekable();
-        while let Some(argument) = arguments.next().filter(|argument| *argument != "--") {
-            let flag = argument.strip_prefix("--").or(argument.strip_prefix('-'));
-            let word = flag.unwrap_or(argument);
-            let name = word.split('=').next().unwrap_or_default();
-            if name.contains(HIDDEN) {
-                return Self::hidden();
-            }
-            if flag.is_none_or(str::is_empty) {
-                match syntax {
-                    Syntax::Go => break,
-                    Syntax::Gnu => continue,
-                }
-            }
-            let is_value = |next: &&String| !next.starts_with('-') || next.parse::<i64>().is_ok();
-            let value = match word.split_once('=') {
-                Some((_, value)) => value,
-                None if SWITCHES.contains(&name) => "true",
-                None => arguments.next_if(is_value).map_or("true", String::as_str),
-            };
-            values.push((name.to_owned(), value.to_owned()));
+        let (values, words) = go::split(arguments, syntax);
+        let words = words.iter().filter_map(|word| word.split('=').next());
+        if values.iter().map(|flag| &*flag.name).chain(words).any(|name| name.contains(HIDDEN)) {
+            return Self::hidden();
         }
         Self { values, is_hidden: false }
     }
@@ -113,15 +71,22 @@ impl Flags {
     }
 
     pub(super) fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
-        let values = self.values.iter().filter(move |(flag, _)| flag == name);
-        values.map(|(_, value)| value.as_str())
+        let values = self.values.iter().filter(move |flag| flag.name == name);
+        values.map(|flag| flag.value.as_deref().unwrap_or("true"))
+    }
+
+    /// Returns the name and value of each entry in `--feature-gates`.
+    pub(super) fn gates(&self) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.all("feature-gates").flat_map(|gates| gates.split(','));
+        let pairs = entries.map(|entry| entry.split_once('=').unwrap_or((entry, "")));
+        pairs.map(|(gate, value)| (gate.trim(), value.trim())).filter(|pair| *pair != ("", ""))
     }
 
     /// Returns `None` if the manifests do not show whether the switch is on.
     pub(super) fn switch(&self, name: &str, default: bool) -> Option<bool> {
         match self.get(name) {
             Setting::Absent => Some(default),
-            Setting::Given(value) => go_bool(value),
+            Setting::Given(value) => boolean(value),
             Setting::Hidden => None,
         }
     }
@@ -129,11 +94,10 @@ impl Flags {
     /// Returns `None` if the manifests do not show whether the feature gate is on.
     pub(super) fn gate(&self, name: &str, default: bool) -> Option<bool> {
         let mut is_on = Some(default).filter(|_| !self.is_hidden);
-        for entry in self.all("feature-gates").flat_map(|gates| gates.split(',')) {
-            let (gate, value) = entry.split_once('=').unwrap_or((entry, ""));
-            if gate.trim() == name {
-                is_on = go_bool(value.trim());
-            } else if gate.contains(HIDDEN) || gate.trim().starts_with("All") {
+        for (gate, value) in self.gates() {
+            if gate == name {
+                is_on = boolean(value);
+            } else if gate.contains(HIDDEN) || gate.starts_with("All") {
                 // AllAlpha and AllBeta depend on the stage of each gate in each version.
                 is_on = None;
             }
@@ -168,14 +132,6 @@ pub(super) fn expand(text: &str, variables: &BTreeMap<&str, String>, has_env_fro
         }
     }
     expanded + rest
-}
-
-fn go_bool(value: &str) -> Option<bool> {
-    match value {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
 }
 
 #[cfg(test)]

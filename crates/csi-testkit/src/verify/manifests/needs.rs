@@ -10,6 +10,7 @@ use super::installation::Driver;
 use super::rbac::Scope;
 use super::sidecar::{Job, Origin, Sidecar};
 use super::workload::{Container, Workload};
+use crate::sidecars::Version;
 use crate::verify::objects::text;
 use crate::verify::reserved::RESERVED;
 
@@ -28,6 +29,10 @@ const SNAPSHOTS: &str = "volumesnapshots.snapshot.storage.k8s.io";
 const SNAPSHOT_CLASSES: &str = "volumesnapshotclasses.snapshot.storage.k8s.io";
 const CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
 const CONTENT_STATUS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io/status";
+const GROUP_CLASSES: &str = "volumegroupsnapshotclasses.groupsnapshot.storage.k8s.io";
+const GROUP_CONTENTS: &str = "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io";
+const GROUP_CONTENT_STATUS: &str =
+    "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io/status";
 pub(super) const LEASES: &str = "leases.coordination.k8s.io";
 
 /// Whether a container makes a request. The texts complete "if ...".
@@ -72,6 +77,7 @@ pub(super) fn of(
     let mut table = Table { driver, workload, container, sidecar, needs: Vec::new() };
     match sidecar.origin {
         Origin::Upstream(version) => upstream::fill(&mut table, version),
+        Origin::Unversioned => upstream::fill_common(&mut table),
         Origin::StandIn | Origin::Agent | Origin::BuiltIn => ours::fill(&mut table),
         Origin::Other if sidecar.is_controller() => return None,
         Origin::Other => {}
@@ -81,6 +87,35 @@ pub(super) fn of(
         table.needs.iter_mut().for_each(|need| need.harm = Harm::Degrades);
     }
     Some(table.needs)
+}
+
+/// Returns what our container needs for things that manifests do not show: the keys of its
+/// configuration file, and classes that are created later.
+pub(super) fn beyond_manifests(sidecar: &Sidecar, publishes: bool, untaints: bool) -> Vec<Need> {
+    let with_class = |job, gate| {
+        let is_on = When::known(sidecar.does(job)).and(When::set(sidecar.flags.gate(gate, true)));
+        is_on.and(When::Unknown("the cluster has such a class"))
+    };
+    let groups = with_class(Job::Snapshotter, "CSIVolumeGroupSnapshot")
+        .and(When::set(sidecar.flags.switch("enable-volume-group-snapshots", true)));
+    let registrar = |is_set| When::known(is_set && sidecar.does(Job::Registrar));
+    let rows: [(When, &str, &[&str]); 7] = [
+        (with_class(Job::Resizer, "VolumeAttributesClass"), ATTRIBUTES_CLASSES, &["get"]),
+        (groups, GROUP_CLASSES, &["get"]),
+        (groups, GROUP_CONTENTS, &["get", "list", "watch", "patch"]),
+        (groups, GROUP_CONTENT_STATUS, &["patch"]),
+        (registrar(publishes), CSI_NODES, &["get", "list", "watch", "patch"]),
+        (registrar(untaints), NODES, &["list", "watch", "patch"]),
+        (registrar(untaints), CSI_NODES, &["get"]),
+    ];
+    let need = |(when, resource, verbs)| Need {
+        resource,
+        verbs,
+        scope: Scope::Cluster,
+        when,
+        harm: Harm::Fails,
+    };
+    rows.into_iter().map(need).filter(|need| need.when != When::Never).collect()
 }
 
 impl When {
@@ -135,6 +170,10 @@ impl Table<'_> {
 
     fn gate(&self, gate: &str, default: bool) -> When {
         When::set(self.sidecar.flags.gate(gate, default))
+    }
+
+    fn gate_in(&self, version: Version, gate: &str) -> When {
+        When::set(self.sidecar.gate_in(version, gate))
     }
 
     fn declares(&self, rpc: Rpc, otherwise: When) -> When {

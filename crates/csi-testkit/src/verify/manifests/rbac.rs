@@ -32,6 +32,8 @@ pub(super) enum Verdict {
 pub(super) struct Account<'a> {
     objects: &'a [Value],
     bindings: Vec<&'a Value>,
+    /// The objects with a name that a binding refers to.
+    roles: Vec<&'a Value>,
     /// Whether a ClusterRoleBinding is meant for it, and not for every user.
     pub(super) is_bound_in_cluster: bool,
 }
@@ -45,16 +47,19 @@ impl<'a> Account<'a> {
             let subjects = entries(&binding["subjects"]).iter();
             let own: Vec<_> =
                 subjects.filter(|subject| includes(subject, binding, account, home)).collect();
-            if !own.is_empty() {
-                bindings.push(binding);
+            if own.is_empty() {
+                continue;
             }
+            bindings.push(binding);
             is_bound_in_cluster |= binding["kind"] == "ClusterRoleBinding"
                 && !is_irrelevant(objects, text(&binding["roleRef"]["name"]))
                 && own.iter().any(|subject| {
                     subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
                 });
         }
-        Self { objects, bindings, is_bound_in_cluster }
+        let names: Vec<_> = bindings.iter().map(|it| text(&it["roleRef"]["name"])).collect();
+        let roles = objects.iter().filter(|object| names.contains(&name(object))).collect();
+        Self { objects, bindings, roles, is_bound_in_cluster }
     }
 
     /// `resource` is written as for kubectl: `volumeattachments.storage.k8s.io/status`.
@@ -82,8 +87,11 @@ impl<'a> Account<'a> {
     fn through(&self, binding: &Value, verb: &str, resource: &str, scope: &Scope) -> Verdict {
         let kind = text(&binding["roleRef"]["kind"]);
         let wanted = text(&binding["roleRef"]["name"]);
-        let mut roles: Vec<_> = of_kind(self.objects, kind)
-            .filter(|role| name(role) == wanted)
+        let mut roles: Vec<_> = self
+            .roles
+            .iter()
+            .copied()
+            .filter(|role| role["kind"] == kind && name(role) == wanted)
             .filter(|role| kind != "Role" || may_be_equal(namespace(role), namespace(binding)))
             .collect();
         let mut verdict = match roles.first() {
@@ -108,6 +116,9 @@ impl<'a> Account<'a> {
             }
             if matches!(scope, Scope::Object(_, None)) && allows(role, verb, resource, |_| true) {
                 verdict = Verdict::Unknown(format!("{} limits {resource} by name", label(role)));
+            }
+            if role["aggregationRule"].is_null() {
+                continue;
             }
             for part in of_kind(self.objects, "ClusterRole").filter(|part| aggregates(role, part)) {
                 if !roles.iter().any(|known| std::ptr::eq(*known, part)) {

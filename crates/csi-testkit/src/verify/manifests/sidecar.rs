@@ -1,27 +1,23 @@
 //! Recognizes the containers that do the job of a CSI sidecar.
 
-use super::flags::{Flags, Syntax};
-use super::image::{Image, Version};
+use super::flags::Flags;
+use super::image::{Image, job_named};
+use crate::sidecars::go::Syntax;
+pub(super) use crate::sidecars::{CONTROLLERS, Job};
+use crate::sidecars::{Flag, Version};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Job {
-    Provisioner,
-    Attacher,
-    Resizer,
-    Snapshotter,
-    Registrar,
-    LivenessProbe,
-}
-
-pub(super) const CONTROLLERS: [Job; 4] =
-    [Job::Provisioner, Job::Attacher, Job::Resizer, Job::Snapshotter];
+/// `switch` sets this variable to the images that a container replaces. It marks the container as
+/// ours, whatever name a registry gives to our image.
+pub(super) const REPLACES: &str = "CSI_IDENTITY_REPLACES";
 
 /// Whose code does the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// An upstream controller in a version whose source the rules follow.
+    /// An upstream sidecar. A version after the newest known version is treated like that version.
     Upstream(Version),
-    /// Any other build that takes the flags of an upstream sidecar.
+    /// An upstream sidecar whose image does not show its version.
+    Unversioned,
+    /// A version that is too old for the rules, or a vendor's own software.
     Other,
     /// csi-identity under the name of a sidecar.
     StandIn,
@@ -41,49 +37,6 @@ pub(super) struct Sidecar {
     is_shared: bool,
 }
 
-impl Job {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Provisioner => "provisioner",
-            Self::Attacher => "attacher",
-            Self::Resizer => "resizer",
-            Self::Snapshotter => "snapshotter",
-            Self::Registrar => "node-driver-registrar",
-            Self::LivenessProbe => "livenessprobe",
-        }
-    }
-
-    fn all() -> impl Iterator<Item = Self> {
-        CONTROLLERS.into_iter().chain([Self::Registrar, Self::LivenessProbe])
-    }
-
-    /// Finds the job of an upstream image or binary.
-    fn named(name: &str) -> Option<Self> {
-        let name = name.strip_suffix(".exe").unwrap_or(name);
-        let prefixes = ["csi-external-", "csi-", "external-"];
-        let short = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
-        // "provisioner" alone is also the name of other software.
-        let fits = |job: &Self| {
-            short == Some(job.name()) || (name == job.name() && !CONTROLLERS.contains(job))
-        };
-        Self::all().find(fits)
-    }
-
-    /// Whether the rules follow the source of this version. To add a version, compare its API calls
-    /// with the tables in `needs`.
-    fn knows(self, version: Version) -> bool {
-        // The last release of each major version
-        let releases: &[Version] = match self {
-            Self::Provisioner => &[(2, 2, 2), (3, 6, 4), (4, 0, 1), (5, 3, 0), (6, 4, 1)],
-            Self::Attacher => &[(3, 5, 1), (4, 13, 1)],
-            Self::Resizer => &[(1, 14, 0), (2, 3, 1)],
-            Self::Snapshotter => &[(4, 2, 1), (5, 0, 1), (6, 3, 4), (7, 0, 2), (8, 7, 1)],
-            Self::Registrar | Self::LivenessProbe => &[],
-        };
-        releases.iter().any(|last| last.0 == version.0 && version <= *last)
-    }
-}
-
 impl Sidecar {
     /// Returns `None` for any other container. `arguments` is what follows the binary.
     pub(super) fn recognize(
@@ -91,41 +44,43 @@ impl Sidecar {
         image: Image<'_>,
         binary: Option<&str>,
         arguments: &[String],
+        is_switched: bool,
     ) -> Option<Self> {
         let binary = binary.and_then(|path| path.rsplit(['/', '\\']).next());
         let flags = Flags::parse(arguments, Syntax::Gnu);
         if let Some(ours) = Self::ours(image, arguments, &flags) {
             return Some(ours);
         }
-        let of_image = Job::named(image.upstream_name());
-        let of_binary = binary.and_then(Job::named);
-        if let Some(job) = of_binary.or(of_image) {
-            let origin = match image.version().filter(|version| job.knows(*version)) {
-                _ if image.repository.contains("csi-identity") => Origin::StandIn,
-                _ if of_image != Some(job) => Origin::Other,
-                _ if image.is_ours() => Origin::StandIn,
-                version => version.map_or(Origin::Other, Origin::Upstream),
+        let has_address = flags.all("csi-address").next().is_some();
+        let of_image = job_named(image.name).or(image.renamed_job().filter(|_| has_address));
+        let of_binary = binary.and_then(job_named);
+        // All images of an OpenShift release have the same name, and differ only in their digest.
+        let of_container = job_named(&container.replace("liveness-probe", "livenessprobe"))
+            .filter(|_| has_address && image.tag.is_empty() && binary.is_none());
+        if let Some(job) = of_binary.or(of_image).or(of_container) {
+            let origin = match image.version().filter(|_| of_image == Some(job)) {
+                _ if is_switched || image.is_ours() => Origin::StandIn,
+                Some(version) if version < job.known_versions().0 => Origin::Other,
+                version => version.map_or(Origin::Unversioned, Origin::Upstream),
             };
             let flags = match job {
                 // A shell or another wrapper starts the sidecar.
                 _ if binary.is_some() && of_binary.is_none() => Flags::hidden(),
-                Job::Provisioner => flags,
-                _ => Flags::parse(arguments, Syntax::Go),
+                _ => Flags::parse(arguments, Syntax::of(job)),
             };
             return Some(Self { jobs: vec![job], origin, flags, is_shared: false });
         }
 
         // A vendor's image. Its name may tell the job, but nothing tells how it reads its flags.
-        let has_address = flags.all("csi-address").next().is_some();
         let is_in_script = |job: &Job| {
             let mut words = arguments.iter().flat_map(|script| script.split([' ', '/', '\n']));
             binary.is_some_and(|shell| shell.ends_with("sh"))
-                && words.any(|word| Job::named(word) == Some(*job))
+                && words.any(|word| job_named(word) == Some(*job))
         };
         let jobs: Vec<_> = Job::all()
             .filter(|job| {
                 let is_in_name = image.name.contains(job.name()) || container.contains(job.name());
-                Job::named(container) == Some(*job)
+                job_named(container) == Some(*job)
                     || is_in_script(job)
                     || (has_address && (is_in_name || controllers(&flags).contains(job)))
                     || (*job == Job::Registrar && registers(&flags))
@@ -182,10 +137,22 @@ impl Sidecar {
         matches!(self.origin, Origin::StandIn | Origin::Agent | Origin::BuiltIn)
     }
 
+    /// Whether its version may have flags and needs that the rules do not know.
+    pub(super) fn has_unknown_version(&self) -> bool {
+        match self.origin {
+            Origin::Upstream(version) => {
+                self.jobs.iter().any(|job| version > job.known_versions().1)
+            }
+            _ => !self.is_ours(),
+        }
+    }
+
     /// Whether its controllers manage only the volumes of their own node.
     pub(super) fn is_per_node(&self) -> Option<bool> {
         match self.origin {
-            Origin::Agent | Origin::BuiltIn => self.elects_leader().map(|elects| !elects),
+            Origin::Agent | Origin::BuiltIn => {
+                Some(!self.elects_leader()? && !self.flags.switch("single-replica", false)?)
+            }
             _ => self.flags.switch("node-deployment", false),
         }
     }
@@ -206,11 +173,17 @@ impl Sidecar {
         self.flags.switch("enable-capacity", is_automatic)
     }
 
+    /// Whether a feature gate is on, if the sidecar has this version.
+    pub(super) fn gate_in(&self, version: Version, name: &str) -> Option<bool> {
+        let gate = self.jobs.iter().find_map(|job| Flag::gate(*job, name))?;
+        self.flags.gate(name, gate.default_in(version) == Some("true"))
+    }
+
     /// Whether its provisioner uses the topology of a driver that declares one.
     pub(super) fn uses_topology(&self) -> Option<bool> {
         match self.origin {
-            Origin::Upstream(version) => self.flags.gate("Topology", version >= (5, 0, 0)),
-            Origin::Other => None,
+            Origin::Upstream(version) => self.gate_in(version, "Topology"),
+            Origin::Unversioned | Origin::Other => None,
             _ => self.flags.gate("Topology", true),
         }
     }

@@ -1,13 +1,15 @@
 //! Reads the pods of the manifests, with their containers and environment.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use super::flags::{Flags, HIDDEN, Setting, Syntax, expand};
+use super::flags::{Flags, HIDDEN, Setting, expand};
 use super::image::Image;
-use super::sidecar::{Job, Origin, Sidecar};
-use crate::verify::objects::{entries, label, name, namespace, text};
+use super::sidecar::{Job, Origin, REPLACES, Sidecar};
+use crate::sidecars::go::Syntax;
+use crate::verify::objects::{entries, label, name, namespace, of_kind, text};
 
 const KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
 
@@ -21,6 +23,7 @@ pub(super) struct Workload<'a> {
     /// The specification of its pods.
     pub(super) pod: &'a Value,
     pub(super) containers: Vec<Container<'a>>,
+    mentioned: OnceCell<HashSet<String>>,
 }
 
 #[derive(Debug)]
@@ -54,7 +57,7 @@ impl<'a> Workload<'a> {
         workloads.iter().filter(|object| !is_copy(object)).map(|object| Self::new(object)).collect()
     }
 
-    fn new(object: &'a Value) -> Self {
+    pub(super) fn new(object: &'a Value) -> Self {
         let spec = &object["spec"];
         let pod = if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] };
         let namespace = namespace(object);
@@ -68,7 +71,14 @@ impl<'a> Workload<'a> {
                 container.sidecar = container.sidecar.take().map(Sidecar::in_daemon_set);
             }
         }
-        Self { object, label: label(object), namespace, pod, containers }
+        Self {
+            object,
+            label: label(object),
+            namespace,
+            pod,
+            containers,
+            mentioned: OnceCell::new(),
+        }
     }
 
     pub(super) fn sidecars(&self) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
@@ -100,16 +110,34 @@ impl<'a> Workload<'a> {
         names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
     }
 
+    /// Whether the pods get no token of their service account.
+    pub(super) fn lacks_token(&self, objects: &[Value]) -> bool {
+        let account = of_kind(objects, "ServiceAccount").find(|account| {
+            name(account) == self.service_account() && namespace(account) == self.namespace
+        });
+        let of_account =
+            account.and_then(|account| account["automountServiceAccountToken"].as_bool());
+        let mut mounts =
+            self.containers.iter().flat_map(|container| entries(&container.spec["volumeMounts"]));
+        self.pod["automountServiceAccountToken"].as_bool().or(of_account) == Some(false)
+            && !mounts.any(|mount| text(&mount["mountPath"]).contains("/run/secrets"))
+    }
+
     pub(super) fn is_for_windows(&self) -> bool {
         self.pod["nodeSelector"]["kubernetes.io/os"] == "windows"
             || self.pod["os"]["name"] == "windows"
+            || self.pod["securityContext"]["windowsOptions"]["hostProcess"] == true
             || self.host_paths().any(|path| path.contains('\\') || path.get(1..2) == Some(":"))
     }
 
     /// Whether a word is in the arguments, variables or host paths.
     pub(super) fn mentions(&self, word: &str) -> bool {
-        self.containers.iter().any(|container| container.mentions(word))
-            || self.host_paths().any(|path| path.split(['/', '\\']).any(|part| part == word))
+        let words = self.mentioned.get_or_init(|| {
+            let tokens = self.containers.iter().flat_map(Container::tokens);
+            let texts = tokens.chain(self.host_paths().collect::<Vec<_>>());
+            texts.flat_map(|text| text.split(['/', '\\'])).map(str::to_owned).collect()
+        });
+        words.contains(word)
     }
 
     fn host_paths(&self) -> impl Iterator<Item = &'a str> {
@@ -120,7 +148,7 @@ impl<'a> Workload<'a> {
 }
 
 impl<'a> Container<'a> {
-    fn new(spec: &'a Value, namespace: Option<&str>) -> Self {
+    pub(super) fn new(spec: &'a Value, namespace: Option<&str>) -> Self {
         let has_env_from = !entries(&spec["envFrom"]).is_empty();
         let mut variables = BTreeMap::new();
         let read = |value: &Value, variables: &BTreeMap<&str, String>| match value {
@@ -143,8 +171,13 @@ impl<'a> Container<'a> {
         let (binary, arguments) = words.split_at(command.len().min(1));
         let name = text(&spec["name"]);
         let image = Image::parse(text(&spec["image"]));
-        let sidecar =
-            Sidecar::recognize(name, image, binary.first().map(String::as_str), arguments);
+        let sidecar = Sidecar::recognize(
+            name,
+            image,
+            binary.first().map(String::as_str),
+            arguments,
+            variables.contains_key(REPLACES),
+        );
         Self { spec, name, image, words, variables, has_env_from, sidecar }
     }
 
@@ -156,9 +189,24 @@ impl<'a> Container<'a> {
         }
     }
 
+    /// Returns what follows the binary, with the variables expanded.
+    pub(super) fn arguments(&self) -> &[String] {
+        &self.words[entries(&self.spec["command"]).len().min(1)..]
+    }
+
     /// Reads the command line of any container, for flags that many drivers have.
     pub(super) fn flags(&self) -> Flags {
         Flags::parse(&self.words, Syntax::Gnu)
+    }
+
+    pub(super) fn has_kubeconfig(&self, sidecar: &Sidecar) -> bool {
+        let flags = self.flags();
+        let has_flag = ["kubeconfig", "master"]
+            .iter()
+            .any(|flag| flags.all(flag).any(|value| !value.is_empty()));
+        has_flag
+            || (sidecar.does(Job::Provisioner)
+                && matches!(self.variable("KUBECONFIG"), Setting::Given(_)))
     }
 
     /// Returns the parts of all arguments and variables: paths, names and numbers.

@@ -9,18 +9,14 @@ use super::Harm::{Degrades, Fails, Informer};
 use super::When::{Always, Likely, Never};
 use super::{
     ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CONTENT_STATUS, CONTENTS,
-    CSI_NODES, EVENTS, NODES, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOTS, STORAGE_CLASSES,
-    Table, When,
+    CSI_NODES, EVENTS, GROUP_CLASSES, GROUP_CONTENT_STATUS, GROUP_CONTENTS, NODES, PVC_STATUS,
+    PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOTS, STORAGE_CLASSES, Table, When,
 };
+use crate::sidecars::Version;
 use crate::verify::manifests::flags::Setting;
-use crate::verify::manifests::image::Version;
 use crate::verify::manifests::rbac::Scope;
 use crate::verify::manifests::sidecar::Job;
 
-const GROUP_CLASSES: &str = "volumegroupsnapshotclasses.groupsnapshot.storage.k8s.io";
-const GROUP_CONTENTS: &str = "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io";
-const GROUP_CONTENT_STATUS: &str =
-    "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io/status";
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
 pub(super) fn fill(table: &mut Table<'_>, version: Version) {
@@ -37,6 +33,21 @@ pub(super) fn fill(table: &mut Table<'_>, version: Version) {
     }
 }
 
+/// Adds what both the oldest and the newest known version need.
+pub(super) fn fill_common(table: &mut Table<'_>) {
+    let Some((oldest, newest)) = table.sidecar.jobs.first().map(|job| job.known_versions()) else {
+        return;
+    };
+    fill(table, oldest);
+    let earlier = std::mem::take(&mut table.needs);
+    fill(table, newest);
+    table.needs.retain(|new| {
+        earlier
+            .iter()
+            .any(|old| (old.resource, old.verbs, old.when) == (new.resource, new.verbs, new.when))
+    });
+}
+
 fn provisioner(table: &mut Table<'_>, version: Version) {
     let since = |first: Version| When::known(version >= first);
     let before = |first: Version| When::known(version < first);
@@ -50,7 +61,7 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
     // lib volume_store.go doSaveVolume, and controller.go deleteVolumeOperation
     table.add(Always, Fails, PVS, &["create", "delete"]);
     // lib controller.go deleteVolumeOperation removes the finalizer of the PV.
-    let finalizer = table.gate("HonorPVReclaimPolicy", version >= (5, 0, 0)).or(since((6, 2, 0)));
+    let finalizer = table.gate_in(version, "HonorPVReclaimPolicy").or(since((6, 2, 0)));
     table.add(finalizer.and(since((3, 1, 0))).and(before((5, 0, 0))), Fails, PVS, &["update"]);
     table.add(finalizer.and(since((5, 0, 0))), Fails, PVS, &["patch"]);
     // lib controller.go rescheduleProvisioning
@@ -67,7 +78,7 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
     table.add(table.restores().and(protects), Degrades, SNAPSHOTS, &["update"]);
     // controller.go prepareProvision
     let has_attributes = When::known(table.driver.has_class("VolumeAttributesClass"));
-    let gate = table.gate("VolumeAttributesClass", version >= (6, 0, 0));
+    let gate = table.gate_in(version, "VolumeAttributesClass");
     table.add(has_attributes.and(gate).and(since((4, 0, 0))), Fails, ATTRIBUTES_CLASSES, &["get"]);
 
     // csi-provisioner.go main, which waits for every informer that it has created
@@ -86,7 +97,7 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
     let has_no_lister = has_no_lister.or(before((2, 1, 0)));
     let has_selected_node = When::known(table.driver.waits_for_consumer());
     table.add(has_selected_node.and(has_no_lister).and(before((6, 0, 0))), Fails, NODES, &["get"]);
-    let grants = table.gate("CrossNamespaceVolumeDataSource", false).and(since((3, 4, 0)));
+    let grants = table.gate_in(version, "CrossNamespaceVolumeDataSource").and(since((3, 4, 0)));
     table.add(grants, informer, "referencegrants.gateway.networking.k8s.io", LIST_WATCH);
 
     // capacity.go prepare, syncCapacity and deleteCapacity
@@ -138,7 +149,7 @@ fn resizer(table: &mut Table<'_>, version: Version) {
     table.add(Always, Fails, PVC_STATUS, &["patch"]);
 
     // modifycontroller/controller.go NewModifyController. Expansion does not wait for this informer.
-    let gate = table.gate("VolumeAttributesClass", version >= (2, 0, 0));
+    let gate = table.gate_in(version, "VolumeAttributesClass");
     let gate = gate.and(When::known(version >= (1, 10, 0)));
     let has_class = When::known(table.driver.has_class("VolumeAttributesClass"));
     table.add(
@@ -176,7 +187,7 @@ fn snapshotter(table: &mut Table<'_>, version: Version) {
     let groups = if version < (8, 2, 0) {
         table.switch("enable-volume-group-snapshots", false).and(since((7, 0, 0)))
     } else {
-        table.gate("CSIVolumeGroupSnapshot", version >= (8, 7, 0))
+        table.gate_in(version, "CSIVolumeGroupSnapshot")
     };
     let has_class = When::known(table.driver.has_class("VolumeGroupSnapshotClass"));
     // snapshot_controller_base.go Run waits for these too, so that single snapshots are stuck. Since

@@ -91,10 +91,9 @@ pub(super) static CHECKS: &[Check] = &[
                             workload.case(container),
                             format!("the driver does not declare {capability}"),
                         ),
-                        (Some(false), Origin::Other) => findings.not_tested(format!(
-                            "the version of {} is not known",
-                            workload.case(container)
-                        )),
+                        (Some(false), Origin::Unversioned | Origin::Other) => findings.not_tested(
+                            format!("the version of {} is not known", workload.case(container)),
+                        ),
                         (Some(_), _) => findings.pass(),
                         (None, _) => findings.not_tested(NEEDS_CONTROLLER),
                     }

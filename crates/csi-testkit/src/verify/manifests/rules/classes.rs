@@ -167,7 +167,8 @@ fn keys(class: &Value) -> impl Iterator<Item = &str> {
 }
 
 fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
-    let origin = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar.origin);
+    let reader = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar);
+    let origin = reader.filter(|it| !it.has_unknown_version()).map(|sidecar| sidecar.origin);
     findings.pass();
     for parameter in keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
         let case = format!("{}/{parameter}", label(class));
@@ -181,7 +182,7 @@ fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &
                 ),
             ),
             (Some(_), _) => {}
-            (None, None | Some(Origin::Other)) => findings.not_tested(format!(
+            (None, None) => findings.not_tested(format!(
                 "{} has {RESERVED}{parameter}, which no known version of the {sidecar} accepts",
                 label(class)
             )),

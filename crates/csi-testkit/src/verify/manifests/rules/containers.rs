@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use super::{BREAKS, Check};
+use crate::sidecars::{Flag, Translation, go};
 use crate::verify::Rule;
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::Findings;
-use crate::verify::manifests::flags::Setting;
-use crate::verify::manifests::options;
+use crate::verify::manifests::flags::{HIDDEN, Setting};
 use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
 use crate::verify::manifests::workload::{Container, Workload};
 use crate::verify::objects::{entries, text};
@@ -17,9 +17,9 @@ pub(super) static CHECKS: &[Check] = &[
     Check {
         rule: Rule {
             id: "CSI-ID-320",
-            title: "Each upstream controller knows its flags, and has the variables that they require",
+            title: "Each sidecar knows its flags, and has the variables that they require",
             severity: BREAKS,
-            source: "the main function of each upstream controller",
+            source: "the main function of each upstream sidecar",
             reason: "The sidecar exits when it starts.",
             fix: "Remove a flag or feature gate that this version does not know. Set a variable with a \
                 fieldRef: NODE_NAME from spec.nodeName, NAMESPACE from metadata.namespace, and \
@@ -205,16 +205,45 @@ fn report_unknown_options(
     sidecar: &Sidecar,
     findings: &mut Findings,
 ) {
-    let (Origin::Upstream(version), &[job]) = (sidecar.origin, &sidecar.jobs[..]) else { return };
+    let (Origin::Upstream(_) | Origin::StandIn, &[job]) = (sidecar.origin, &sidecar.jobs[..])
+    else {
+        return;
+    };
     if sidecar.flags.is_hidden() {
         return findings.not_tested(hidden(workload));
     }
     findings.pass();
-    for (what, name) in options::unknown(job, version, &sidecar.flags) {
-        findings.fail(
-            format!("{}/{name}", workload.case(container)),
-            format!("the {} {} does not know the {what} {name}", job.name(), container.image.tag),
-        );
+    let Origin::Upstream(version) = sidecar.origin else {
+        let arguments: Vec<_> =
+            container.arguments().iter().map(|it| it.replace(HIDDEN, "$()")).collect();
+        if let Err(reason) = Translation::new(job, &arguments, &|_| None, &|_| Ok(())) {
+            findings.fail(workload.case(container), reason);
+        }
+        return;
+    };
+    let case = |name: &str| format!("{}/{name}", workload.case(container));
+    let release = format!("the {} {}", job.name(), container.image.tag);
+    // A vendor's build, which has a suffix in its tag, may have flags of its own.
+    let may_have_more = sidecar.has_unknown_version() || container.image.tag.contains(['-', '_']);
+    for go::Argument { name, value, .. } in &sidecar.flags.values {
+        let value = value.as_deref().unwrap_or("true");
+        match Flag::named(name).find(|flag| flag.is_for(job)) {
+            Some(flag) if flag.exists_upstream(job, version) => findings.fail_if(
+                !value.contains(HIDDEN)
+                    && !value.contains("${")
+                    && go::normalize(flag.kind, value.trim_start_matches('-')).is_none(),
+                case(name),
+                &format!("{release} rejects the value {value:?} for {name}"),
+            ),
+            None if may_have_more => findings
+                .not_tested(format!("the rules do not know whether {release} has the flag {name}")),
+            _ => findings.fail(case(name), format!("{release} does not know the flag {name}")),
+        }
+    }
+    // The sidecars also accept the gates of Kubernetes' libraries, which the table does not list.
+    for gate in sidecar.flags.gates().filter_map(|(name, _)| Flag::gate(job, name)) {
+        let seen = format!("{release} does not know the feature gate {}", gate.name);
+        findings.fail_if(!gate.exists_upstream(job, version), case(gate.name), &seen);
     }
 }
 
@@ -241,7 +270,8 @@ fn address(sidecar: &Sidecar) -> Setting<'_> {
     let flag = |name| sidecar.flags.get(name);
     let address = flag("http-endpoint").or(flag("health-port"));
     match sidecar.origin {
-        Origin::Agent | Origin::BuiltIn => address,
+        Origin::BuiltIn => address,
+        Origin::Agent => address.or(flag("metrics-address")),
         _ if sidecar.does(Job::LivenessProbe) => address.or(Setting::Given("9808")),
         _ => address.or(flag("metrics-address")),
     }

@@ -8,13 +8,12 @@ use super::{BREAKS, Check};
 use crate::verify::Rule;
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::Findings;
-use crate::verify::manifests::flags::Setting;
 use crate::verify::manifests::installation::Installation;
 use crate::verify::manifests::needs::{self, Harm, LEASES, Need, When};
 use crate::verify::manifests::rbac::{Account, Scope, Verdict, role_allows};
-use crate::verify::manifests::sidecar::{Job, Sidecar};
-use crate::verify::manifests::workload::{Container, Workload};
-use crate::verify::objects::{entries, label, name, namespace, of_kind, text};
+use crate::verify::manifests::sidecar::Job;
+use crate::verify::manifests::workload::Workload;
+use crate::verify::objects::{label, name, of_kind, text};
 use crate::verify::rules::Test::Manifests;
 
 pub(super) static CHECKS: &[Check] = &[
@@ -95,7 +94,7 @@ struct Gap<'a> {
 /// Finds the permissions of a pod, if they can be judged one by one.
 fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Account<'a>, NoAccount> {
     let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
-    if controllers.any(|(container, sidecar)| has_kubeconfig(container, sidecar)) {
+    if controllers.any(|(container, sidecar)| container.has_kubeconfig(sidecar)) {
         return Err(NoAccount::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
     }
     let account_name = workload.service_account();
@@ -107,7 +106,7 @@ fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Accoun
             false => Err(unbound(workload)),
         };
     };
-    if lacks_token(all, workload) && !controller.flags.is_hidden() {
+    if workload.lacks_token(all.objects) && !controller.flags.is_hidden() {
         let seen = "automountServiceAccountToken is false, so the controllers cannot log in";
         return Err(NoAccount::Wrong(seen.to_owned()));
     }
@@ -143,26 +142,6 @@ fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Accoun
 
 fn unbound(workload: &Workload<'_>) -> NoAccount {
     NoAccount::Unknown(format!("the manifests do not contain the roles of {}", workload.label))
-}
-
-fn has_kubeconfig(container: &Container<'_>, sidecar: &Sidecar) -> bool {
-    let flags = container.flags();
-    let has_flag =
-        ["kubeconfig", "master"].iter().any(|flag| flags.all(flag).any(|value| !value.is_empty()));
-    has_flag
-        || (sidecar.does(Job::Provisioner)
-            && matches!(container.variable("KUBECONFIG"), Setting::Given(_)))
-}
-
-fn lacks_token(all: &Installation<'_>, workload: &Workload<'_>) -> bool {
-    let account = of_kind(all.objects, "ServiceAccount").find(|account| {
-        name(account) == workload.service_account() && namespace(account) == workload.namespace
-    });
-    let of_account = account.and_then(|account| account["automountServiceAccountToken"].as_bool());
-    let mut mounts =
-        workload.containers.iter().flat_map(|container| entries(&container.spec["volumeMounts"]));
-    workload.pod["automountServiceAccountToken"].as_bool().or(of_account) == Some(false)
-        && !mounts.any(|mount| text(&mount["mountPath"]).contains("/run/secrets"))
 }
 
 /// Reports each resource once for a pod, however many verbs and containers it concerns.
@@ -218,6 +197,12 @@ fn gaps<'a>(
             )),
             (Ok(account), Some(needs)) => {
                 findings.pass();
+                if sidecar.has_unknown_version() {
+                    findings.not_tested(format!(
+                        "the sidecar version in {} may need more than the known versions",
+                        text(&container.spec["image"])
+                    ));
+                }
                 for need in needs {
                     let lacking = need
                         .verbs

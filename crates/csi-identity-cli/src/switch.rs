@@ -1,0 +1,129 @@
+//! `csi-identity switch`
+
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use csi_identity::{Check, read_limited};
+use csi_testkit::sidecars::{Job, Version};
+use csi_testkit::verify::manifests::switch::{Config, Documents, Options, sidecar_version, switch};
+use csi_testkit::verify::printable;
+
+use crate::config::{File, text};
+use crate::sidecars::validator;
+use crate::verify::manifests::read_each;
+
+/// Replace the upstream sidecars in a driver's manifests with csi-identity
+///
+/// The new manifests go to standard output, and a summary goes to standard error. The command never
+/// contacts a cluster.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  helm get manifest RELEASE | csi-identity switch --image IMAGE >/dev/null    # preview
+  helm upgrade RELEASE CHART --version VERSION --reuse-values --post-renderer csi-identity \\
+    --post-renderer-args switch --post-renderer-args --image=IMAGE
+  kubectl kustomize DIR | csi-identity switch --image IMAGE | kubectl apply -f -")]
+pub(crate) struct Switch {
+    /// Read the manifests from these files or directories; - is standard input
+    #[arg(value_name = "FILE", default_value = "-")]
+    files: Vec<PathBuf>,
+    /// Use this image of csi-identity
+    #[arg(long, value_parser = image)]
+    image: String,
+    /// Change the node pods too; replacing a node pod ends its FUSE mounts
+    #[arg(long)]
+    nodes: bool,
+    /// Validate this configuration file, and mount it from a ConfigMap
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Assume this namespace for objects that have none [default: the namespace in the role bindings]
+    #[arg(short, long, value_name = "NAME", value_parser = namespace)]
+    namespace: Option<String>,
+    /// Assume this version for a sidecar whose image shows none, such as csi-provisioner=v5.2.0
+    #[arg(long, value_name = "NAME=VERSION", value_delimiter = ',', value_parser = sidecar_version)]
+    sidecar_version: Vec<(Job, Version)>,
+    /// Leave the sidecar with this container name unchanged
+    #[arg(long, value_name = "CONTAINER", value_delimiter = ',')]
+    keep: Vec<String>,
+}
+
+impl Switch {
+    pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
+        ensure!(
+            self.files != [Path::new("-")] || !io::stdin().is_terminal(),
+            "expected manifests in a pipe or in a file, got a terminal"
+        );
+        // Helm 3 reports only a broken pipe if a post-renderer exits before it has read its input.
+        let mut documents = Documents::default();
+        read_each(&self.files, |text| documents.read(text))?;
+        let summary = self.apply(&mut documents)?;
+        out.write_all(documents.to_string().as_bytes())?;
+        out.flush()?;
+        for line in summary {
+            // The manifests are complete even if standard error is closed.
+            let _ = writeln!(io::stderr(), "{}", printable(&line));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the lines of the summary.
+    fn apply(self, documents: &mut Documents) -> anyhow::Result<Vec<String>> {
+        let mut notes = Vec::new();
+        let mut options = Options::default();
+        options.image = self.image;
+        options.nodes = self.nodes;
+        options.config = self.config.map(|path| config(&path, &mut notes)).transpose()?;
+        options.namespace = self.namespace;
+        options.versions = self.sidecar_version.into_iter().collect();
+        options.keep = self.keep;
+        Ok([switch(documents, &options, &validator())?, notes].concat())
+    }
+}
+
+/// Reads the configuration file, and the certificates that it names in its own directory.
+fn config(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
+    let File { mut settings, bytes, .. } = File::read(path)?;
+    let mut config = Config::default();
+    config.publishes_identity = settings.publish_identity;
+    config.removes_taint = settings.startup_taint.is_some();
+    config.files.insert("config.yaml".to_owned(), text::decode(bytes)?);
+    for file in settings.ca_files() {
+        let shown = file.display();
+        if file.is_absolute() && config.files["config.yaml"].contains(&shown.to_string()) {
+            notes.push(format!("warning: the image or a mount must provide the ca_file {shown}"));
+            continue;
+        }
+        let name = file.file_name().filter(|_| file.parent() == path.parent());
+        let name = name.with_context(|| {
+            format!("expected a ca_file next to {}, got {shown}", path.display())
+        })?;
+        Check::validate_ca_file(&*file)?;
+        let certificates = text::decode(read_limited(&*file, 1)?)?;
+        ensure!(
+            !certificates.contains("PRIVATE KEY"),
+            "{shown} has a private key, which a ConfigMap would reveal"
+        );
+        config.files.insert(name.display().to_string(), certificates);
+    }
+    Ok(config)
+}
+
+fn image(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-/:@[]".contains(letter);
+    let has_all_parts = !text.split(['/', '@']).any(|part| part.is_empty() || part.ends_with(':'));
+    let is_valid = text.chars().all(is_allowed) && has_all_parts;
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("expected an image such as REGISTRY/csi-identity:VERSION")
+}
+
+fn namespace(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-');
+    let is_valid = (1..64).contains(&text.len()) && text.chars().all(is_allowed);
+    is_valid.then(|| text.to_owned()).ok_or("expected lower-case letters, digits and dashes")
+}
