@@ -26,7 +26,7 @@ DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 # Not in the order of their names
 CRATES = {"top-crate": "mid-crate", "mid-crate": "zero-crate", "zero-crate": None}
 IMAGES = re.findall(r"^FROM .* AS (csi-(?!controllers).*|livenessprobe)$", DOCKERFILE, re.MULTILINE)
-PAGES_WITH_THE_VERSION = ("docs/install.md", "docs/switch.md", "docs/switch.zh-CN.md")
+PAGES_WITH_THE_VERSION = ("docs/install.md", "docs/switch.md", "docs/switch.zh-CN.md", "docs/switch-reference.md")
 DOWNLOADS = "/Acme/csi/releases/download/v1.2.3"
 PROGRAM = r"""#!/bin/sh
 call="${0##*/} $*"
