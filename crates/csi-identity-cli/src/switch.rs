@@ -58,7 +58,6 @@ impl Switch {
             self.files != [Path::new("-")] || !io::stdin().is_terminal(),
             "expected manifests in a pipe or in a file, got a terminal"
         );
-        // Helm 3 reports only a broken pipe if a post-renderer exits before it has read its input.
         let mut documents = Documents::default();
         read_each(&self.files, |text| documents.read(text))?;
         let summary = self.apply(&mut documents)?;

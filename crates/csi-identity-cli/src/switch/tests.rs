@@ -171,6 +171,21 @@ fn sidecars_that_differ_are_replaced_one_by_one() {
 }
 
 #[test]
+fn several_replicas_are_not_called_a_single_replica() {
+    switch(&(chart(&[PROVISIONER, ATTACHER]) + " replicas: 2"), "")
+        .says("several pods without Leases");
+}
+
+#[test]
+fn an_aggregated_role_is_completed() {
+    let aggregated = "kind: ClusterRole\nmetadata: {name: acme}\naggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}\n---\n";
+    let input = chart(&[PROVISIONER])
+        .replacen("{name: acme}", "{name: part, labels: {a: b}}", 1)
+        .replace("[create,", "[watch, create,");
+    switch(&[aggregated, &input].concat(), "").says("adds list on events");
+}
+
+#[test]
 fn what_cannot_be_replaced_stays_with_the_reason() {
     let with = |rest| chart(&[format!("{PROVISIONER} {rest}")]);
     for (input, flags, reason) in [

@@ -110,6 +110,10 @@ impl<'a> Workload<'a> {
         names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
     }
 
+    pub(super) fn has_replicas(&self) -> bool {
+        self.object["kind"] == "DaemonSet" || self.object["spec"]["replicas"].as_u64() > Some(1)
+    }
+
     /// Whether the pods get no token of their service account.
     pub(super) fn lacks_token(&self, objects: &[Value]) -> bool {
         let account = of_kind(objects, "ServiceAccount").find(|account| {

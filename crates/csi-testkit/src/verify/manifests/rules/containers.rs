@@ -53,8 +53,7 @@ pub(super) static CHECKS: &[Check] = &[
         },
         run: |all, findings| {
             for workload in &all.workloads {
-                let has_replicas = workload.object["kind"] == "DaemonSet"
-                    || workload.object["spec"]["replicas"].as_u64().is_some_and(|count| count > 1);
+                let has_replicas = workload.has_replicas();
                 for (container, sidecar) in
                     workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller())
                 {

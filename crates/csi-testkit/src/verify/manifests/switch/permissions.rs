@@ -62,11 +62,14 @@ pub(super) fn missing(
     for (need, is_of_controller) in
         all_needs.iter().filter(|(need, _)| is_wanted(need, &account, objects))
     {
+        // A role outside the manifests probably serves the upstream controllers, unless the manifests
+        // have their own rule for this resource.
+        let may_be_elsewhere =
+            *is_of_controller && !may_any(&account, &["get", "watch", "update"], need);
         for verb in need.verbs {
             let place = match (account.may(verb, need.resource, &need.scope), &need.scope) {
                 (Verdict::Allowed, _) => continue,
-                // Such a role was written for the upstream controllers, but not for our registrar.
-                (Verdict::Unknown(reason), _) if *is_of_controller => {
+                (Verdict::Unknown(reason), _) if may_be_elsewhere => {
                     doubts.insert(reason);
                     continue;
                 }
@@ -99,11 +102,13 @@ fn is_wanted(need: &Need, account: &Account<'_>, objects: &[Value]) -> bool {
         ("secrets", _) => false,
         (LEASES, _) if of_kind(objects, "Lease").next().is_some() => false,
         // The upstream sidecar would need the resource too, so the chart shows whether it is used.
-        (resource, When::Unknown(_)) => ["watch", "update"]
-            .iter()
-            .any(|verb| account.may(verb, resource, &need.scope) == Verdict::Allowed),
+        (_, When::Unknown(_)) => may_any(account, &["watch", "update"], need),
         _ => true,
     }
+}
+
+fn may_any(account: &Account<'_>, verbs: &[&str], need: &Need) -> bool {
+    verbs.iter().any(|verb| account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
 }
 
 /// Finds the namespace of the objects that name none. A ClusterRoleBinding has to state it.

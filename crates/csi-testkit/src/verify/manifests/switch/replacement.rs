@@ -237,6 +237,10 @@ fn solitary(
         || workload.pod.to_string().contains(&format!(r#""containerName":"{name}""#));
     let reasons = [
         (settings.is_on("node-deployment"), "has --node-deployment"),
+        (
+            job.is_controller() && workload.has_replicas() && !settings.is_on("leader-election"),
+            "runs in several pods without Leases",
+        ),
         (entries(&workload.pod["initContainers"]).contains(spec), "is an init container"),
         (
             has_hidden_value || !entries(&spec["envFrom"]).is_empty(),
