@@ -1,8 +1,7 @@
-"""The steps of docs/switch.md, for a driver whose Probe always says ready and whose array goes down."""
+"""The checks of docs/switch-reference.md, for a driver whose Probe always says ready and whose array goes down."""
 
 import re
 import socket
-import textwrap
 import time
 from pathlib import Path
 
@@ -17,19 +16,13 @@ from harness.workloads import create, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("no_driver", "viewer")
 
-PAGE = ROOT / "docs/switch.md"
+PAGE = ROOT / "docs/switch-reference.md"
 NAME = "csi.huawei.com"
 LABEL = "topology.kubernetes.io/protocol.iscsi"
 MANIFEST = Path(__file__).with_name("vendor.yaml").read_text()
 CONTROLLER_ROLE = ROOT / "interop/platforms/controllers.yaml"
 # The two controllers of the array
 PORTS = [8088, 8089]
-AGENT = """\
-- name: agent
-  image: vendor/csi-identity:1
-{args}
-  volumeMounts: [{{name: socket-dir, mountPath: /csi}}, {{name: checks, mountPath: /etc/csi-identity}}{more}]
-"""
 
 
 @pytest.mark.parametrize("way", ["only_images", "images_and_configmap", "one_container"])
@@ -94,7 +87,7 @@ def change_the_configmap():
         ("checks: [{name: array, tpc: x}]", "config.yaml is invalid"),
         (config() + "  - {name: archive, path: /none, on_failure: degraded}\n", "archive: /none"),
     ]:
-        api("/api/v1/namespaces/huawei-csi/configmaps/csi-identity", config_map(text), "PUT")
+        api("/api/v1/namespaces/huawei-csi/configmaps/huawei-csi-node-csi-identity", config_map(text), "PUT")
         # The kubelet updates the volume once a minute, or when the pod changes.
         kubectl(f"annotate pod --all --namespace=huawei-csi --overwrite time={time.time()}")
         until(expected, lambda expected=expected: expected in status.status(NAME).stdout, 90)
@@ -104,19 +97,18 @@ def change_the_configmap():
 def install(way):
     manifest = with_one_container() if way == "one_container" else MANIFEST
     files = {"etc/csi-identity/config.yaml": config()} if way == "only_images" else {}
-    for name in set(re.findall(r"image: vendor/(.*):1", manifest)):
+    for name in set(re.findall(r"image: .?vendor/(.*):1", manifest)):
         built = cluster.ours_as([name]) if name != "scripted-driver" else BUILT
         cluster.import_image(f"docker.io/vendor/{name}:1", built=built, files=files)
     kubectl(f"apply -f {CONTROLLER_ROLE}")
     # The fixture `viewer` has created it.
     kubectl("delete clusterrole csi-identity-publish")
-    follow("kubectl create clusterrole")
+    if way != "one_container":
+        follow("kubectl create clusterrole")
     kubectl("apply -f -", input=manifest)
     if way == "images_and_configmap":
         (WORK / "config.yaml").write_text(config())
         follow("kubectl -n huawei-csi create configmap")
-    elif way == "one_container":
-        api("/api/v1/namespaces/huawei-csi/configmaps", config_map(config()))
     for workload in ("daemonset/huawei-csi-node", "deployment/huawei-csi-controller"):
         kubectl(f"rollout status {workload} --namespace=huawei-csi --timeout=120s")
 
@@ -127,20 +119,17 @@ def uninstall():
     kubectl("delete daemonset,deployment --all --namespace=huawei-csi --cascade=foreground --timeout=60s")
     kubectl("delete -f - --ignore-not-found --timeout=60s", input=MANIFEST)
     kubectl(f"delete -f {CONTROLLER_ROLE}")
-    kubectl("delete clusterrolebinding csi-identity-publish")
+    kubectl("delete clusterrolebinding csi-identity-publish --ignore-not-found")
+    kubectl(
+        "delete clusterrole,clusterrolebinding csi-identity:huawei-csi:daemonset:huawei-csi-node --ignore-not-found"
+    )
 
 
 def with_one_container():
-    node, controller = [textwrap.indent(block, "  ") for block in blocks(PAGE, "yaml") if block.startswith("args:")]
-    manifest = MANIFEST
-    for pod, args, more in [
-        ("node", node, ", {name: registration-dir, mountPath: /registration}"),
-        ("controller", controller, ""),
-    ]:
-        new = textwrap.indent(AGENT.format(args=args, more=more), " " * 8)
-        new += "      volumes:\n        - {name: checks, configMap: {name: csi-identity}}\n"
-        manifest = re.sub(f" *# Sidecars of the {pod}\n.*?\n      volumes:\n", new, manifest, count=1, flags=re.DOTALL)
-    return manifest
+    (WORK / "config.yaml").write_text(config())
+    versions = "provisioner=v6.4.1,attacher=v4.13.1,resizer=v2.3.1,snapshotter=v8.7.1,livenessprobe=v2.19.0"
+    flags = ["--image=vendor/csi-identity:1", "--nodes", "--config=config.yaml", f"--sidecar-version={versions}"]
+    return cluster.output([BUILT / "csi-identity", "switch", *flags], input=MANIFEST, cwd=WORK)
 
 
 def config():
@@ -150,7 +139,7 @@ def config():
 
 
 def config_map(text):
-    return {"metadata": {"name": "csi-identity"}, "data": {"config.yaml": text}}
+    return {"metadata": {"name": "huawei-csi-node-csi-identity"}, "data": {"config.yaml": text}}
 
 
 def follow(first_words):

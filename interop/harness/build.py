@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from harness import cluster, ginkgo
+from harness import cluster, conda, ginkgo
 from harness.pages import ROOT, blocks
 from harness.processes import BUILT, INTEROP, TARGET, Argument, Failure, cargo, go, install
 
@@ -59,6 +59,11 @@ def sidecar_suite() -> None:
     storage_suite()
     # The local tests build the real hostpathplugin.
     with_kubernetes("build", "-o", f"{BUILT}/mock-hostpathplugin", "./programs/hostpathplugin")
+
+
+def helms() -> dict[int, Path]:
+    """The directory of each major version of Helm."""
+    return {3: conda.install("kubernetes-helm", "3.19.0"), 4: conda.install("kubernetes-helm", "4.2.0")}
 
 
 def archives() -> None:

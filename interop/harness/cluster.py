@@ -331,6 +331,10 @@ def import_image(
             shutil.copy(path, binaries)
             for library in re.findall(r"/\S+", output(["ldd", path], check=False)):
                 shell(f"cp --parents --dereference {library} {root}")
+        if main == "csi-identity":
+            # As in deploy/Dockerfile
+            for link in [main, *NODE_SIDECARS, "csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter"]:
+                (root / link).symlink_to(f"usr/bin/{main}")
         if "busybox" in programs:
             # Its links point to the machine's own busybox until the image runs, so nothing may be copied over them.
             shell(f"busybox --install -s {binaries} 2>/dev/null")
