@@ -1,5 +1,7 @@
 //! Finds the drivers in the manifests, and the pods and classes of each driver.
 
+use std::collections::HashMap;
+
 use serde_json::Value;
 
 use super::declared::Declared;
@@ -18,6 +20,8 @@ pub(super) struct Installation<'a> {
     pub(super) other_workloads: Vec<Workload<'a>>,
     pub(super) running: Declared<'a>,
     names: Vec<&'a str>,
+    /// The CSIDriver and the classes, by the name of their driver.
+    by_driver: HashMap<&'a str, Vec<&'a Value>>,
     /// For each workload, the names of its drivers. Empty if the manifests do not tell.
     owners: Vec<Vec<&'a str>>,
 }
@@ -68,7 +72,17 @@ impl<'a> Installation<'a> {
             if names.len() == 1 { names } else { Vec::new() }
         });
         let owners = owners.collect();
-        Self { objects, workloads, other_workloads, running, names, owners }
+        let mut by_driver = HashMap::<_, Vec<_>>::new();
+        for object in objects {
+            let of_class = ["provisioner", "driver", "driverName"]
+                .iter()
+                .find_map(|field| object[field].as_str());
+            if let Some(driver) = (object["kind"] == "CSIDriver").then(|| name(object)).or(of_class)
+            {
+                by_driver.entry(driver).or_default().push(object);
+            }
+        }
+        Self { objects, workloads, other_workloads, running, names, by_driver, owners }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -97,8 +111,13 @@ impl<'a> Installation<'a> {
         }
     }
 
+    fn objects_of(&'a self, driver: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+        let objects = self.by_driver.get(driver).into_iter().flatten().copied();
+        objects.filter(move |object| object["kind"] == kind)
+    }
+
     fn driver(&'a self, driver: &'a str) -> Driver<'a> {
-        let object = of_kind(self.objects, "CSIDriver").find(|object| name(object) == driver);
+        let object = self.objects_of(driver, "CSIDriver").next();
         let is_running = self.running.name() == Some(driver);
         let declared = if is_running { self.running } else { Declared(None) };
         Driver { name: driver, object, declared, all: self }
@@ -118,9 +137,7 @@ impl<'a> Driver<'a> {
 
     /// Returns its StorageClasses, VolumeSnapshotClasses or other classes.
     pub(super) fn classes(self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-        of_kind(self.all.objects, kind).filter(move |class| {
-            ["provisioner", "driver", "driverName"].iter().any(|field| class[field] == self.name)
-        })
+        self.all.objects_of(self.name, kind)
     }
 
     pub(super) fn has_class(self, kind: &'a str) -> bool {

@@ -70,15 +70,14 @@ pub fn switch(
         summaries.push((position, notes));
     }
 
-    let of_chart: Vec<_> =
-        after.iter().filter(|it| permissions::is_of_chart(it)).cloned().collect();
+    let rbac = permissions::Rbac::new(&after);
     let installation = Installation::new(&after, None);
     let mut summary = Vec::new();
     for (position, mut notes) in summaries {
         let workload = Workload::new(&after[position]);
         if !pod::is_left_out(&workload, options) {
             let driver = installation.driver_of(&workload);
-            let roles = permissions::missing(&of_chart, driver, &workload, options, &mut notes);
+            let roles = permissions::missing(&rbac, driver, &workload, options, &mut notes);
             added.extend(roles.map_err(about(&workload))?);
         }
         summary.push(title(&workload));

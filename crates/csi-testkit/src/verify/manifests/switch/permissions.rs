@@ -1,6 +1,6 @@
 //! Writes roles and bindings for the RBAC permissions that our containers lack.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde_json::{Value, json};
 
@@ -18,20 +18,59 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 /// The verbs, by resource.
 type Rules = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
-/// Whether an object counts when we look for missing permissions. The role of a Helm hook may be deleted
-/// while the driver runs. Without our own roles, a second run comes to the same result as the first.
-pub(super) fn is_of_chart(object: &Value) -> bool {
-    object["metadata"]["annotations"]["helm.sh/hook"].is_null() && !name(object).starts_with(PREFIX)
+/// The objects that decide what a service account may do. The index keeps large inputs fast.
+pub(super) struct Rbac<'a> {
+    all: &'a [Value],
+    /// A binding is under the names of its subjects. What may concern any account has the empty name.
+    by_name: HashMap<&'a str, Vec<&'a Value>>,
+}
+
+impl<'a> Rbac<'a> {
+    pub(super) fn new(all: &'a [Value]) -> Self {
+        // The role of a Helm hook may be deleted while the driver runs. Without our own roles, a second
+        // run comes to the same result as the first.
+        let counts = |object: &&Value| {
+            object["metadata"]["annotations"]["helm.sh/hook"].is_null()
+                && !name(object).starts_with(PREFIX)
+        };
+        let account = |subject: &'a Value| {
+            if subject["kind"] == "ServiceAccount" { text(&subject["name"]) } else { "" }
+        };
+        let mut by_name = HashMap::<_, Vec<_>>::new();
+        for object in all.iter().filter(counts) {
+            let names = match text(&object["kind"]) {
+                "RoleBinding" | "ClusterRoleBinding" => {
+                    entries(&object["subjects"]).iter().map(account).collect()
+                }
+                "Role" | "ClusterRole" | "ServiceAccount" => vec![name(object)],
+                "Lease" => vec![""],
+                _ => continue,
+            };
+            names.into_iter().for_each(|name| by_name.entry(name).or_default().push(object));
+        }
+        Self { all, by_name }
+    }
+
+    fn of(&self, account: &str) -> Vec<Value> {
+        let named = |name: &str| self.by_name.get(name).into_iter().flatten().copied();
+        let mut names = BTreeSet::from([account, ""]);
+        names.extend(named(account).chain(named("")).map(|it| text(&it["roleRef"]["name"])));
+        if names.iter().copied().flat_map(named).any(|role| role["aggregationRule"].is_object()) {
+            names.extend(of_kind(self.all, "ClusterRole").map(name));
+        }
+        names.into_iter().flat_map(named).cloned().collect()
+    }
 }
 
 /// Returns the objects to add for a workload that is already switched.
 pub(super) fn missing(
-    objects: &[Value],
+    rbac: &Rbac<'_>,
     driver: Driver<'_>,
     workload: &Workload<'_>,
     options: &Options,
     notes: &mut Vec<String>,
 ) -> Result<Vec<Value>, String> {
+    let objects = &rbac.of(workload.service_account());
     let known_home = workload.namespace.or(options.namespace.as_deref());
     let account = Account::new(objects, workload.service_account(), known_home);
     let (publishes, untaints) = options
@@ -58,7 +97,7 @@ pub(super) fn missing(
 
     // By namespace, where `None` is the cluster
     let mut roles = BTreeMap::<Option<&str>, Rules>::new();
-    let home = || known_home.map_or_else(|| release_namespace(objects, workload), Ok);
+    let home = || known_home.map_or_else(|| release_namespace(rbac.all, workload), Ok);
     for (need, is_of_controller) in
         all_needs.iter().filter(|(need, _)| is_wanted(need, &account, objects))
     {

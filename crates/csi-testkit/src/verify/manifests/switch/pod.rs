@@ -49,7 +49,7 @@ pub(super) fn switch(
                 Ok(replacement) => replacements.push(replacement),
                 Err(Obstacle::Stays(reason)) => notes.push(format!("{name} stays: {reason}")),
                 Err(Obstacle::NeedsVersion(job)) => {
-                    questions.push(format!("{}=vX.Y.Z", job.binary()))
+                    questions.push(format!("{}=vX.Y.Z", job.binary()));
                 }
             }
         }
