@@ -6,7 +6,7 @@ import time
 import pytest
 
 from harness import leftovers, scripted, status
-from harness.cluster import NODE, api, kubectl, until
+from harness.cluster import NODE, api, kubectl, shell, until
 from harness.objects import CLAIMS, PODS, attachments, is_registered
 from harness.pages import ROOT
 from harness.scripted import NAME, NetworkDriver
@@ -17,6 +17,8 @@ pytestmark = pytest.mark.usefixtures("no_driver", "viewer")
 
 class DiskDriver(NetworkDriver):
     def run_driver(self, *options):
+        # The cluster has its own /dev, in which only csi-driver-loop creates these files.
+        shell("for n in $(seq 0 255); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $n; done")
         super().run_driver(*options, "--disks")
 
 
