@@ -205,7 +205,7 @@ impl Cluster {
             .wait()
     }
 
-    /// Answers one request, with pages of two objects.
+    /// Answers one request, with pages of two objects unless the list is long.
     fn serve(&self, mut stream: &TcpStream) {
         let lines = BufReader::new(stream).lines().map_while(Result::ok);
         let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
@@ -214,7 +214,7 @@ impl Cluster {
             return;
         };
         let plural = path.rsplit('/').next().unwrap();
-        let mut all = self.objects.get(plural).cloned().unwrap_or_default();
+        let mut all = Vec::from_iter(self.objects.get(plural).into_iter().flatten());
         for (selector, runs) in [("phase%3DRunning", true), ("phase%21%3DRunning", false)] {
             all.retain(|it| {
                 !query.contains(selector) || (it["status"]["phase"] == "Running") == runs
@@ -222,7 +222,7 @@ impl Cluster {
         }
         let token = query.split(['&', ' ']).find_map(|it| it.strip_prefix("continue="));
         let first = token.map_or(0, |it| it.parse().unwrap());
-        let end = all.len().min(first + 2);
+        let end = all.len().min(first + 2 + all.len() / 10);
         let columns = ["Name", "Status", "Ready", "Restarts", "Age", "Node"]
             .map(|name| json!({"name": name}));
         let body = json!({
