@@ -61,7 +61,7 @@ async fn status_of(cluster: &Cluster) -> status::Driver {
     status::read(client, None, LIMIT).await.unwrap().drivers.remove(0)
 }
 
-/// The errors are like those of ceph-csi. All clusters run at once, because an outage takes 20 s.
+/// The errors resemble ceph-csi's errors. All clusters run at once, because an outage takes 20 s.
 #[tokio::test]
 async fn failing_calls_are_an_outage_until_the_first_success() {
     let start = async |first: Status, later: Status| {

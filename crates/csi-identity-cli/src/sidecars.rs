@@ -181,7 +181,7 @@ mod tests {
         (options.cluster.unwrap(), settings, parse(command).unwrap().sidecar)
     }
 
-    /// The arguments are those of public charts.
+    /// The arguments come from public charts.
     #[test]
     fn flags_of_charts() {
         let (cluster, settings, notes) = read(

@@ -35,7 +35,7 @@ pub(crate) struct Switch {
     /// Use this image of csi-identity
     #[arg(long, value_parser = image)]
     image: String,
-    /// Change the node pods too; replacing a node pod ends its FUSE mounts
+    /// Change the node pods too; replacing a node pod breaks its FUSE mounts
     #[arg(long)]
     nodes: bool,
     /// Validate this configuration file, and mount it from a ConfigMap
@@ -50,6 +50,9 @@ pub(crate) struct Switch {
     /// Leave the sidecar with this container name unchanged
     #[arg(long, value_name = "CONTAINER", value_delimiter = ',')]
     keep: Vec<String>,
+    /// Confirm that the cluster has no in-tree volumes of Azure File, Cinder, Portworx or vSphere
+    #[arg(long)]
+    no_in_tree_volumes: bool,
 }
 
 impl Switch {
@@ -80,6 +83,7 @@ impl Switch {
         options.namespace = self.namespace;
         options.versions = self.sidecar_version.into_iter().collect();
         options.keep = self.keep;
+        options.no_in_tree_volumes = self.no_in_tree_volumes;
         Ok([switch(documents, &options, &validator())?, notes].concat())
     }
 }

@@ -1,4 +1,4 @@
-# The sidecars' arguments and RBAC permissions are those of the Azure Disk driver's chart of December 2026.
+# The sidecars' arguments and RBAC permissions are the same as in the Azure Disk driver's chart of December 2026.
 # Many flags have one dash, and VolumeSnapshots can be neither watched nor updated.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

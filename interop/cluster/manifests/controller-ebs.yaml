@@ -1,4 +1,4 @@
-# The sidecars' arguments and RBAC permissions are those of the AWS EBS driver 1.64.
+# The sidecars' arguments and RBAC permissions are the same as in the AWS EBS driver 1.64.
 # The containers run without root, and their Leases are limited to one namespace.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

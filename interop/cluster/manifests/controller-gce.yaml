@@ -1,4 +1,4 @@
-# The sidecars' arguments and RBAC permissions are those of the GCE PD driver 1.26.
+# The sidecars' arguments and RBAC permissions are the same as in the GCE PD driver 1.26.
 # Each sidecar has its own HTTP port, and one failed liveness probe restarts it.
 apiVersion: v1
 kind: Namespace

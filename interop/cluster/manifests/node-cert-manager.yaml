@@ -1,4 +1,4 @@
-# The sidecars' arguments are those of cert-manager's CSI driver in December 2026.
+# The sidecars' arguments are the same as in cert-manager's CSI driver in December 2026.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: node}

@@ -1,4 +1,4 @@
-# The sidecars' arguments are those of the AWS EBS driver 1.64.
+# The sidecars' arguments are the same as in the AWS EBS driver 1.64.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: node}

@@ -1,4 +1,4 @@
-# The sidecars' arguments are those of the Secrets Store driver 1.6.
+# The sidecars' arguments are the same as in the Secrets Store driver 1.6.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: node}

@@ -131,7 +131,7 @@ fn one_agent_gets_what_its_sidecars_had() {
         ("/ports/0/containerPort", "9808"),
         ("/readinessProbe/tcpSocket/port", "9808"),
         ("/securityContext/runAsUser", "7"),
-        ("/resources", "limits: {memory: 1Gi}"),
+        ("/resources", "{limits: {memory: 1Gi}, requests: {memory: 1Gi, cpu: 1}}"),
     ] {
         assert_eq!(agent.pointer(field), Some(&yaml(expected)), "{field}");
     }
@@ -210,6 +210,26 @@ fn what_cannot_be_replaced_stays_with_the_reason() {
 }
 
 #[test]
+fn a_driver_with_unsupported_in_tree_volumes_needs_a_flag() {
+    for driver in ["cinder-csi-plugin:v1.31.0", "driver:v3.3.1 | name: vsphere-csi-controller"] {
+        let input = chart(&[PROVISIONER, driver]);
+        let output = switch(&input, "");
+        assert_eq!(output.text, input);
+        output.says("add --no-in-tree-volumes");
+        assert_eq!(switch(&input, "--no-in-tree-volumes").containers()[0]["image"], IMAGE);
+    }
+    switch(&chart(&[PROVISIONER]), "--no-in-tree-volumes").says("has no effect");
+}
+
+#[test]
+fn a_default_that_cannot_be_kept_is_named() {
+    for (resizer, is_named) in [("csi-resizer:v1.12.0", true), ("csi-resizer:v1.13.0", false)] {
+        let summary = switch(&chart(&[resizer]), "").summary;
+        assert_eq!(summary.contains("RecoverVolumeExpansionFailure"), is_named, "{summary}");
+    }
+}
+
+#[test]
 fn a_sidecar_keeps_the_defaults_of_its_version() {
     let before_5 =
         "--feature-gates=Topology=false,HonorPVReclaimPolicy=false,VolumeAttributesClass=false";
@@ -219,6 +239,7 @@ fn a_sidecar_keeps_the_defaults_of_its_version() {
         ("csi-identity/csi-provisioner:v4.0.0", "", before_5),
         ("google_containers_csi-provisioner-arm64:v4.0.0", "", before_5),
         ("csi-provisioner@sha256:12", given, before_5),
+        ("csi-provisioner:v4.0", "--sidecar-version=csi-provisioner=v4.0", before_5),
         ("ose-csi-external-provisioner-rhel9:v5.18.0", given, before_5),
         ("release@sha256:12 | name: csi-provisioner", given, before_5),
         ("csi-provisioner:v5.0.0", given, "--feature-gates=VolumeAttributesClass=false"),
@@ -298,10 +319,16 @@ fn a_node_pod_gets_the_configuration_and_its_permissions() {
 #[test]
 fn values_mean_what_they_mean_to_kubernetes() {
     let strings = ["no", "on", "y", "~", "0755", "1_000", "1e3", "0x1F", "12:30", "2001-01-01"];
-    let fields = format!("mode: 0644\nplain: [inf, NaN, 1.2.3]\nstrings: {}\n", json!(strings));
+    let fields = format!(
+        "mode: 0644\nplain: [inf, NaN, 1.2.3, é, 1234e56789, 7e777]\nstrings: {}\n",
+        json!(strings)
+    );
     let output = switch(&(chart(&[LIVENESS]) + &fields), "");
     assert_eq!(output.object("Deployment")["mode"], 420);
-    assert_eq!(output.object("Deployment")["plain"], json!(["inf", "NaN", "1.2.3"]));
+    assert_eq!(
+        output.object("Deployment")["plain"],
+        json!(["inf", "NaN", "1.2.3", "é", "1234e56789", "7e777"])
+    );
     for string in strings {
         assert!(
             output.text.replace('\'', "\"").contains(&format!("- {string:?}\n")),

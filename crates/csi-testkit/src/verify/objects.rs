@@ -1,9 +1,10 @@
 //! Reads Kubernetes objects from YAML or JSON, as people, Helm, kustomize and kubectl save them.
 
+use std::borrow::Cow;
 use std::io;
 
 use serde_json::Value;
-use serde_saphyr::DuplicateKeyPolicy;
+use serde_saphyr::{DuplicateKeyPolicy, Error};
 
 /// Returns the documents of a file, with each list replaced by its items. Empty documents are left out.
 pub(super) fn read(text: &str) -> io::Result<Vec<Value>> {
@@ -34,13 +35,27 @@ pub(super) fn parse(text: &str, lines_before: u64) -> io::Result<Vec<Value>> {
         budget.max_events = usize::MAX;
         budget.max_nodes = usize::MAX;
     }
-    let text = text.trim_start_matches('\u{feff}');
-    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-        // The parser's message would show the line, which may contain a secret.
-        let line =
-            error.location().map(|place| format!(" in line {}", lines_before + place.line()));
-        invalid(format!("invalid YAML{}", line.unwrap_or_default()))
-    })
+    let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
+    loop {
+        let error = match serde_saphyr::from_multiple_with_options(&text, options.clone()) {
+            Ok(documents) => return Ok(documents),
+            Err(error) => error,
+        };
+        let Some(offset) = overflowing_number(&text, &error) else {
+            // The parser's message would show the line, which may contain a secret.
+            let line =
+                error.location().map(|place| format!(" in line {}", lines_before + place.line()));
+            return Err(invalid(format!("invalid YAML{}", line.unwrap_or_default())));
+        };
+        text.to_mut().insert_str(offset, "!!str ");
+    }
+}
+
+/// Finds a value such as the commit hash `1234e56789`, which Kubernetes reads as a string.
+fn overflowing_number(text: &str, error: &Error) -> Option<usize> {
+    let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
+    let (offset, first) = text.char_indices().nth(location.span().offset().try_into().ok()?)?;
+    first.is_ascii_digit().then_some(offset)
 }
 
 /// Whether a document is a CustomResourceDefinition. These are most of a large chart, and nothing reads them.

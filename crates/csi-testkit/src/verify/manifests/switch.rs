@@ -32,6 +32,7 @@ pub struct Options {
     pub namespace: Option<String>,
     pub versions: BTreeMap<Job, Version>,
     pub keep: Vec<String>,
+    pub no_in_tree_volumes: bool,
 }
 
 /// Changes the documents, and returns the lines of a summary.
@@ -98,7 +99,9 @@ pub fn sidecar_version(text: &str) -> Result<(Job, Version), String> {
     let job = job_named(name).or(job_named(&format!("csi-{name}"))).ok_or_else(|| {
         format!("expected one of {}", Job::all().map(Job::binary).collect::<Vec<_>>().join(", "))
     })?;
-    Ok((job, parse_version(version).ok_or(format!("expected a version, as in {name}=v4.0.1"))?))
+    // The defaults do not depend on the patch version.
+    let version = parse_version(version).or(parse_version(&format!("{version}.0")));
+    Ok((job, version.ok_or(format!("expected a version, as in {name}=v4.0.1"))?))
 }
 
 /// Returns a note for each option without an effect. A misspelled `--keep` is an error, because the
@@ -120,6 +123,9 @@ fn unused_options(workloads: &[Workload<'_>], options: &Options) -> Result<Vec<S
                 job.binary()
             ));
         }
+    }
+    if options.no_in_tree_volumes && !workloads.iter().any(replacement::may_have_in_tree_volumes) {
+        notes.push("--no-in-tree-volumes has no effect on this driver".to_owned());
     }
     if !options.nodes && options.config.as_ref().is_some_and(Config::is_for_registrar) {
         notes.push("publish_identity and startup_taint have no effect without --nodes".to_owned());

@@ -114,6 +114,7 @@ fn add_mounts(old: &Value, new: &Value) -> Option<Value> {
 /// Takes the larger request and the larger limit, where no limit is the largest. A sum could violate a
 /// LimitRange.
 fn larger_resources(old: &Value, new: &Value) -> Option<Value> {
+    let (old, new) = (&with_default_requests(old)?, &with_default_requests(new)?);
     let mut larger = json!({});
     for (kind, amounts) in [old, new].into_iter().filter_map(Value::as_object).flatten() {
         if amounts.is_array() {
@@ -129,6 +130,18 @@ fn larger_resources(old: &Value, new: &Value) -> Option<Value> {
         }
     }
     Some(larger)
+}
+
+/// Kubernetes uses a limit as the request if there is no request.
+fn with_default_requests(resources: &Value) -> Option<Value> {
+    let Some(limits) = resources["limits"].as_object() else { return Some(resources.clone()) };
+    let mut requests = limits.clone();
+    if !resources["requests"].is_null() {
+        requests.extend(resources["requests"].as_object()?.clone());
+    }
+    let mut resources = resources.clone();
+    resources["requests"] = requests.into();
+    Some(resources)
 }
 
 /// Reads an amount such as `100m` or `1.5Gi`.

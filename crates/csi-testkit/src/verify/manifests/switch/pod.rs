@@ -8,15 +8,12 @@ use super::replacement::{Obstacle, Replacement};
 use super::{Options, agent};
 use crate::sidecars::{Job, Validate};
 use crate::verify::manifests::sidecar::{Origin, REPLACES};
-use crate::verify::manifests::workload::{Container, Workload};
+use crate::verify::manifests::workload::Workload;
 use crate::verify::objects::{entries, text};
 
 pub(super) const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// Drivers that also manage in-tree volumes, which our controllers cannot translate.
-const WITH_IN_TREE_VOLUMES: [&str; 4] = ["azurefile", "cinder", "portworx", "vsphere"];
-
-/// Returns the new specification of the pod, or `None` if the pod gets no container of ours.
+/// Returns the new specification of the pod, or `None` if the pod gets no csi-identity container.
 pub(super) fn switch(
     workload: &Workload<'_>,
     options: &Options,
@@ -149,12 +146,9 @@ fn is_node_pod(workload: &Workload<'_>) -> bool {
 }
 
 fn warnings(workload: &Workload<'_>, replacements: &[Replacement<'_>]) -> Vec<String> {
-    let controllers = || replacements.iter().filter(|replacement| replacement.job.is_controller());
-    let lacks_lease = controllers()
+    let mut controllers = replacements.iter().filter(|replacement| replacement.job.is_controller());
+    let lacks_lease = controllers
         .any(|it| !it.settings.is_on("leader-election") && !it.settings.is_on("node-deployment"));
-    let has_in_tree = |driver: &Container<'_>| {
-        WITH_IN_TREE_VOLUMES.iter().any(|name| driver.image.repository.contains(name))
-    };
     let is_on_delete = workload.object["spec"]["updateStrategy"]["type"] == "OnDelete";
     let warnings = [
         (
@@ -162,17 +156,13 @@ fn warnings(workload: &Workload<'_>, replacements: &[Replacement<'_>]) -> Vec<St
             "without Leases, the old and the new controllers overlap as long as in any rollout of these pods",
         ),
         (
-            controllers().next().is_some() && workload.drivers().any(has_in_tree),
-            "warning: in-tree volumes of this driver need the upstream controllers; use --keep if you have any",
-        ),
-        (
             is_node_pod(workload) && !is_on_delete,
-            "warning: replacing these pods ends their FUSE mounts; to keep the mounts, first set the \
+            "warning: replacing these pods breaks their FUSE mounts; to keep the mounts, first set the \
              update strategy to OnDelete, then drain each node before you delete its pod",
         ),
         (
             is_node_pod(workload) && is_on_delete,
-            "warning: deleting one of these pods ends its FUSE mounts; drain the node first",
+            "warning: deleting one of these pods breaks its FUSE mounts; drain the node first",
         ),
         (is_on_delete, "with the update strategy OnDelete, a pod changes only when you delete it"),
     ];

@@ -47,6 +47,14 @@ impl<'a> Replacement<'a> {
         // Without the namespace, because a later tool may still change it.
         let container = Container::new(old, None);
         let (job, version, flags) = recognize(&container, options)?;
+        if job.is_controller() && !options.no_in_tree_volumes && may_have_in_tree_volumes(workload)
+        {
+            return Err(
+                "in-tree volumes of this driver are not supported; if the cluster has none, \
+                        add --no-in-tree-volumes"
+                    .into(),
+            );
+        }
         check_gates(job, flags)?;
         check_user(workload, old)?;
         let (mut spec, mut notes) = (old.clone(), Vec::new());
@@ -74,6 +82,13 @@ impl<'a> Replacement<'a> {
         if !settings.ignored.is_empty() {
             notes.push(format!("has flags without an effect: --{}", settings.ignored.join(" --")));
         }
+        let recovery = "RecoverVolumeExpansionFailure";
+        if job == Job::Resizer
+            && version < Some((1, 13, 0))
+            && flags.gates().all(|gate| gate.0 != recovery)
+        {
+            notes.push(format!("gets {recovery}=true, which was off by default before v1.13"));
+        }
         let newest @ (major, minor, _) = job.known_versions().1;
         if version > Some(newest) {
             notes.push(format!(
@@ -89,6 +104,16 @@ impl<'a> Replacement<'a> {
         let solitary = solitary(workload, &container, job, &settings, &arguments);
         Ok(Self { name, job, spec, settings, socket, solitary, notes })
     }
+}
+
+/// Whether the driver also manages a kind of in-tree volume that our controllers cannot translate.
+pub(super) fn may_have_in_tree_volumes(workload: &Workload<'_>) -> bool {
+    let names = ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
+    workload.drivers().any(|driver| {
+        names
+            .iter()
+            .any(|name| driver.image.repository.contains(name) || driver.name.contains(name))
+    })
 }
 
 fn recognize<'a>(
