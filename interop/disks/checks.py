@@ -33,7 +33,7 @@ class Checks:
 
     def always(self) -> None:
         """Checks what has to hold during faults too."""
-        existing = self.workload.existing()
+        existing = [image for image in self.workload.existing() if image not in self.workload.handled]
         for is_volume, list_ids in ((True, self.client.volume_ids), (False, self.client.snapshot_ids)):
             # An error is the right answer while a disk is missing.
             with suppress(CallError):
@@ -156,7 +156,8 @@ class Checks:
         disk = self.layout.place_of(pool).storage.disk
         linux.sync(disk.path)
         thick = [it for it in self.workload.volumes() if it.storage.disk is disk and not it.volume.thin]
-        needed = sum(extents.shared + extents.holes for extents in (linux.extents(it.file()) for it in thick))
+        families = Counter(it.family for it in self.workload.images if it.storage.disk is disk and disk.fs != "ext4")
+        needed = sum(linux.extents(it.file()).holes + it.largest_size * (families[it.family] > 1) for it in thick)
         kept = disk.size() * KEEP_FREE // 100 if disk is self.host.root_disk else 0
         left, reported = max(0, disk.free() - kept - needed), self.client.capacity(pool)
         if left - disk.size() // 100 - MARGIN <= reported <= max(0, disk.free() - kept) + MIB:

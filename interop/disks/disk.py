@@ -38,6 +38,20 @@ class Disk:
         # The background work of ext4 would look like requests of the driver.
         linux.mount(self.device, self.path, self.fs, options="noinit_itable" if self.fs == "ext4" else "")
 
+    def blocks(self) -> Path:
+        """Saves the blocks as they are now, as a VM snapshot does."""
+        saved = Path(f"/run/blocks-{next(NUMBERS)}")
+        linux.run("cp", f"/proc/{os.getpid()}/fd/{self.file}", saved)
+        return saved
+
+    def roll_back(self, saved: Path) -> None:
+        """Replaces all blocks. The node must not have the disk mounted."""
+        self._unmount()
+        assert soon(lambda: not linux.is_in_use(self.device))
+        os.close(self.descriptor)
+        linux.run("cp", saved, f"/proc/{os.getpid()}/fd/{self.file}")
+        self.plug_in()
+
     def reconnect(self) -> bool:
         """Gives the disk a new device, as a reset of its bus does. Returns false if the old device stays in use."""
         self._unmount()
@@ -86,6 +100,8 @@ class Disk:
     def occupy(self, name: str, leave: int) -> None:
         """Grows a file until only `leave` bytes are free, or until the file system refuses."""
         with (self.path / name).open("ab") as file:
+            # With a hole in the file, `cp` skips its unwritten blocks.
+            file.truncate(max(file.tell(), MIB))
             for step in (64 * MIB, 4 * MIB, MIB // 4, 4096):
                 with suppress(OSError):
                     while self.free() - step >= leave:

@@ -1,17 +1,17 @@
-"""What happens to the node of a seed: kills, reboots, and disks that leave, fail, fill up or are replaced."""
+"""What happens to the node of a seed: kills, reboots, and disks that leave, fail, fill up or are exchanged."""
 
-import subprocess
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from random import Random
 
-from disks import linux
+from disks import linux, manual
 from disks.checks import Checks
-from disks.layout import BALLAST, FOREIGN_FILE, Place
+from disks.host import ROOT
+from disks.layout import BALLAST, DISK_SIZE, FOREIGN_FILE, Place
 from disks.linux import MIB
 from disks.model import Image, Storage, Violation
 from disks.waiting import PATIENCE
+from harness.processes import Failure
 
 Fault = Callable[[], None]
 
@@ -29,10 +29,7 @@ class Faults:
 
         self.during_calls = some(self.kill, self.kill_only_the_driver, self.restart, self.reboot, self.cut_power)
         self.during_calls += some(self.unmount_disk, self.break_disk, self.fill_disk, self.mount_old_copy)
-        self.between_calls = some(self.back_up, self.replace_disk, self.exchange_disks, self.mount_blank_disk)
-        # Pools on the root disk meet the other faults of disks only after they have moved.
-        if not self.layout.removable():
-            self.between_calls += some(self.replace_disk)
+        self.between_calls = some(self.back_up, self.exchange_disks, self.mount_blank_disk)
         self.late_share = random.choice([0, 0.5, 0.9])
 
     def end_all(self) -> None:
@@ -111,32 +108,11 @@ class Faults:
         """Copies a disk while its pods run."""
         place = self._healthy_place()
         if place and len(self.copies[place.storage]) < 2 and self.workload.collect(5):
-            copy = self._copy(place.storage, place.storage.directory)
-            self.history.add(f"{place.at} is copied to {copy.disk.name}")
-            self.copies[place.storage].append(copy)
-
-    def replace_disk(self) -> None:
-        """Moves pools to a new disk. A directory on the root disk keeps its old files under the new mount."""
-        self.end_all()
-        place = self.random.choice(self.layout.places)
-        storage, is_stopped = place.storage, self.random.random() < 0.5
-        self.checks.end_pods(self._images(storage))
-        if is_stopped:
-            self.restart()
-        copy = self._copy(storage, self.random.choice(["", "k8s"]))
-        self._note(f"{place.at} is copied to {copy.disk.name}/{copy.directory}, which is then mounted in its place")
-        if storage.disk is not self.host.root_disk:
-            self.copies[storage].append(replace(storage, changes=dict(storage.changes)))
-            self.layout.overcommitted.discard(storage.disk)
-        storage.disk, storage.directory, storage.is_copy = copy.disk, copy.directory, True
-        place.mount(storage)
-        # Until a pool changes, the original is as good as the copy.
-        self.checks.recovered()
-        for pool in place.pools:
-            probe = self.workload.create(self.host.volume(pool, size=MIB, fs=None))
-            self.checks.finish_tasks()
-            if not probe.exists:
-                raise Violation("recovery", f"pool {pool} refuses a volume on its new disk")
+            # A temporary file of the driver may vanish meanwhile.
+            with suppress(Failure):
+                copy = self.copy(place, place.storage.directory)
+                self.history.add(f"{place.at} is copied to {copy.disk.name}")
+                self.copies[place.storage].append(copy)
 
     def exchange_disks(self) -> None:
         first = self._healthy_place()
@@ -159,11 +135,28 @@ class Faults:
             place.mount(Storage(self.layout.new_disk(), "", {}))
             place.has_blank_disk = True
 
+    def copy(self, place: Place, directory: str) -> Storage:
+        """Copies the pools to a new disk with the manual's commands."""
+        # The copies share no blocks, but thick volumes still reserve their size.
+        extra = 2 * sum(image.largest_size for image in self.images_on(place.storage)) + 16 * MIB
+        disk = self.host.add_disk(fs=self.layout.fs, size=DISK_SIZE + extra)
+        copy, free = Storage(disk, directory, dict(place.storage.changes), is_copy=True), disk.free()
+        copy.path().mkdir(exist_ok=True)
+        manual.run_section("Replace a disk", POOL=ROOT / place.at, NEW=copy.path())
+        for name in (BALLAST, FOREIGN_FILE):
+            (copy.path() / name).unlink(missing_ok=True)
+        linux.sync(disk.path)
+        disk.occupy(BALLAST, self.layout.space + extra - (free - disk.free()))
+        return copy
+
+    def images_on(self, storage: Storage) -> list[Image]:
+        return [image for image in self.workload.images if image.storage is storage]
+
     def _bring_back(self, place: Place) -> None:
         disk = place.storage.disk
         if disk.is_dead:
             self.history.add(f"the pods of the failed disk of {place.at} terminate")
-            self.checks.end_pods(self._images(place.storage))
+            self.checks.end_pods(self.images_on(place.storage))
             place.mount(None)
             if not disk.reconnect():
                 raise Violation("recovery", f"the failed disk of {place.at} stays in use without pods and mounts")
@@ -171,27 +164,9 @@ class Faults:
             self.history.add(f"the disk of {place.at} is back")
             place.mount(place.storage)
 
-    def _copy(self, storage: Storage, directory: str) -> Storage:
-        # The copies share no blocks.
-        disk = self.layout.new_disk(extra=sum(image.largest_size for image in self._images(storage)) + 16 * MIB)
-        copy = Storage(disk, directory, dict(storage.changes), is_copy=True)
-        copy.path().mkdir(exist_ok=True)
-        if disk.fs == "btrfs":
-            # `cp` does not copy this attribute, but new files inherit it.
-            linux.run("chattr", "+C", copy.path())
-        entries = [entry for entry in storage.path().iterdir() if entry.name not in (BALLAST, FOREIGN_FILE)]
-        if entries:
-            # A temporary file of the driver may vanish meanwhile.
-            subprocess.run(["cp", "--archive", *entries, copy.path()], capture_output=True, check=False)
-        linux.sync(disk.path)
-        return copy
-
     def _healthy_place(self) -> Place | None:
         places = [it for it in self.layout.removable() if it.mounted is it.storage and not it.storage.disk.is_dead]
         return self.random.choice(places) if places else None
-
-    def _images(self, storage: Storage) -> list[Image]:
-        return [image for image in self.workload.images if image.storage is storage]
 
     def _note(self, event: str) -> None:
         self.is_calm = False

@@ -89,6 +89,14 @@ class Host:
                 raise Failure(f"{disk.name} is still in use after all processes and mounts have gone")
         self._mount_root()
 
+    def roll_back(self, saved: Mapping[Disk, Path]) -> None:
+        """Reboots with earlier blocks on some disks."""
+        self.reboot()
+        self._release_mounts()
+        for disk, blocks in saved.items():
+            disk.roll_back(blocks)
+        self._mount_root()
+
     def thaw(self) -> None:
         for point in linux.mounts_below(KUBELET):
             linux.thaw(point)

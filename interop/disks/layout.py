@@ -40,7 +40,8 @@ class Place:
 
 
 class Layout:
-    def __init__(self, log: Path, random: Random, fs: str) -> None:
+    def __init__(self, log: Path, random: Random, fs: str, has_fstab: bool) -> None:
+        self.has_fstab = has_fstab
         self.fs, self.space = fs, random.choice([64, 96, 160]) * MIB
         names = ["default", "fast", "slow"][: random.choice([1, 1, 2, 2, 3])]
         kinds = ["root", "root", "disk", "disk", "directory", "bind", "shared"]
@@ -51,7 +52,7 @@ class Layout:
         # The disks on which foreign files or thin volumes may have taken space that the driver had reserved
         self.overcommitted: set[Disk] = set()
 
-    def build(self, has_fstab: bool) -> None:
+    def build(self) -> None:
         root = self.host.root_disk
         root.occupy(BALLAST, self.space + root.size() * KEEP_FREE // 100)
         points: dict[str, dict[str, str]] = {}
@@ -68,7 +69,7 @@ class Layout:
             (ROOT / at).mkdir(parents=True)
             if kind != "root":
                 self.places[-1].mount(storage)
-                if has_fstab:
+                if self.has_fstab:
                     self.host.add_to_fstab(at, self.fs)
             for name, path in pools.items():
                 # A named pool that is not a mount point needs this directory.
@@ -77,9 +78,9 @@ class Layout:
         for disk in self.host.disks:
             linux.sync(disk.path)
 
-    def new_disk(self, extra: int = 0) -> Disk:
-        disk = self.host.add_disk(fs=self.fs, size=DISK_SIZE + extra)
-        disk.occupy(BALLAST, self.space + extra)
+    def new_disk(self) -> Disk:
+        disk = self.host.add_disk(fs=self.fs, size=DISK_SIZE)
+        disk.occupy(BALLAST, self.space)
         return disk
 
     def place_of(self, pool: str) -> Place:
@@ -88,10 +89,10 @@ class Layout:
     def removable(self) -> list[Place]:
         return [place for place in self.places if place.storage.disk is not self.host.root_disk]
 
-    def make_space(self, disk: Disk) -> None:
+    def make_space(self, disk: Disk, least: int = 24 * MIB) -> None:
         """Deletes foreign files, as the operator of a full disk does."""
         (disk.path / FOREIGN_FILE).unlink(missing_ok=True)
         linux.sync(disk.path)
-        if disk.free() < 24 * MIB:
-            os.truncate(disk.path / BALLAST, max(0, (disk.path / BALLAST).stat().st_size - 24 * MIB))
+        if disk.free() < least:
+            os.truncate(disk.path / BALLAST, max(0, (disk.path / BALLAST).stat().st_size - least))
             linux.sync(disk.path)

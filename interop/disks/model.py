@@ -21,8 +21,13 @@ INVARIANTS = {
     "capacity": "GetCapacity reports the space that is left, and a PVC of that size is created",
     "size": "a pod gets the size of its PVC",
     "recovery": "pools and calls recover without help when the cause of a fault is gone",
+    "advice": "a refusal names a step, and that step resolves it",
 }
-SECTOR = 512
+SECTOR, PAGE, PAGE_DISTANCE = 512, 4096, 128 << 10
+
+# The number of a MiB, and whether this is its scattered pages or the rest
+Part = tuple[int, bool]
+Versions = dict[Part, frozenset[int]]
 
 
 class Violation(Exception):
@@ -48,39 +53,42 @@ class History:
 
 
 class Content:
-    """The versions that each MiB of a pod's data may have. Version 0 is zeros."""
+    """The versions that each part of a pod's data may have. Version 0 is zeros."""
 
     def __init__(self) -> None:
-        self.versions: dict[int, frozenset[int]] = {}
+        self.versions: Versions = {}
 
-    def allow(self, chunks: range, version: int) -> None:
+    def allow(self, parts: Collection[Part], version: int) -> None:
         """A write has begun."""
-        for index in chunks:
-            self.versions[index] = self.versions.get(index, frozenset([0])) | {version}
+        for part in parts:
+            self.versions[part] = self.versions.get(part, frozenset([0])) | {version}
 
-    def require(self, chunks: range, version: int) -> None:
+    def require(self, parts: Collection[Part], version: int) -> None:
         """A write is synced."""
-        self.versions.update(dict.fromkeys(chunks, frozenset([version])))
+        self.versions.update(dict.fromkeys(parts, frozenset([version])))
+
+    def allow_older(self, older: Versions) -> None:
+        """The operator has accepted a copy with these versions."""
+        self.versions = {part: now | older.get(part, {0}) for part, now in self.versions.items()}
 
     def difference(self, path: Path) -> str | None:
         """Describes the first data in a file or device that the model does not allow."""
         if not path.exists():
             return None if all(0 in versions for versions in self.versions.values()) else "the pod's file is gone"
         with path.open("rb") as file:
-            for index, versions in sorted(self.versions.items()):
+            for index in sorted({index for index, _ in self.versions}):
+                versions, rest = (self.versions.get((index, is_page), frozenset([0])) for is_page in (True, False))
                 file.seek(index * MIB)
                 found = file.read(MIB)
                 if len(found) < MIB and path.is_block_device() and 0 not in versions:
                     return f"the device ends in MiB {index}"
                 found = found.ljust(MIB, b"\0")
-                if any(found == pattern(version, index) for version in versions):
-                    continue
-                # An interrupted write leaves a mix.
-                allowed = {pattern(version, index, SECTOR) for version in versions}
-                for start in range(0, MIB, SECTOR):
-                    if found[start : start + SECTOR] not in allowed:
-                        version = struct.unpack_from("Q", found, start)[0]
-                        return f"expected version {sorted(versions)} in MiB {index}, got {version}"
+                for page in pages(index):
+                    start, end = page % MIB, page % MIB + PAGE
+                    block = start - start % PAGE_DISTANCE
+                    around = found[block:start] + found[end : block + PAGE_DISTANCE]
+                    if wrong := _wrong(found[start:end], index, versions) or _wrong(around, index, rest):
+                        return wrong
         return None
 
 
@@ -112,6 +120,8 @@ class Image:
     # The size that a clone needs; an expansion that has failed may have grown the image.
     largest_size: int = 0
     exists: bool = False
+    # The same object for all images that were copied from each other
+    family: object = field(default_factory=object)
     # The clones, restores and snapshots that are being made from this image
     copies: list["Image"] = field(default_factory=list)
     # From the first NodeStageVolume until NodeUnstageVolume has succeeded
@@ -140,3 +150,19 @@ class Image:
 
 def pattern(version: int, index: int, length: int = MIB) -> bytes:
     return struct.pack("QQ", version, index) * (length // 16) if version else bytes(length)
+
+
+def pages(index: int) -> range:
+    """The offsets of the scattered pages in a MiB."""
+    return range(index * MIB + index * 7 * PAGE % PAGE_DISTANCE, (index + 1) * MIB, PAGE_DISTANCE)
+
+
+def _wrong(found: bytes, index: int, versions: frozenset[int]) -> str | None:
+    if any(found == pattern(version, index, len(found)) for version in versions):
+        return None
+    # An interrupted write leaves a mix.
+    allowed = {pattern(version, index, SECTOR) for version in versions}
+    for start in range(0, len(found), SECTOR):
+        if found[start : start + SECTOR] not in allowed:
+            return f"expected version {sorted(versions)} in MiB {index}, got {struct.unpack_from('Q', found, start)[0]}"
+    return None

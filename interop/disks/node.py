@@ -9,7 +9,7 @@ from threading import Barrier
 from typing import Any
 
 from disks import linux
-from disks.client import Snapshot, Volume, code
+from disks.client import CallError, Snapshot, Volume, code
 from disks.host import ROOT, Host
 from disks.linux import MIB
 from disks.waiting import soon
@@ -34,6 +34,21 @@ class Node(Host):
         self.client.mount(volume).write_text(text)
         self.client.unmount(volume)
         return volume
+
+    def run_pod(self, volume: Volume, text: str) -> Volume:
+        """A pod writes and syncs a file, and keeps running."""
+        file = self.client.mount(volume)
+        file.write_text(text)
+        linux.sync(file)
+        return volume
+
+    def refusal(self, volume: Volume) -> str:
+        """Why a pod does not start. Is empty if the pod starts."""
+        try:
+            self.client.mount(volume)
+        except CallError as error:
+            return str(error)
+        return ""
 
     def read(self, volume: Volume) -> str:
         text = self.client.mount(volume).read_text()

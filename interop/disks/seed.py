@@ -15,6 +15,7 @@ from disks.checks import Checks
 from disks.disk import FILE_SYSTEMS
 from disks.faults import Faults
 from disks.layout import Layout
+from disks.maintenance import Operator
 from disks.model import INVARIANTS, History, Violation
 from disks.workload import Workload
 from harness.processes import RUN, Failure
@@ -26,10 +27,13 @@ TIME_LIMIT = 300
 def play(workload: Workload, random: Random) -> None:
     checks = Checks(workload)
     faults = Faults(checks, random)
+    operator, operator_share = Operator(faults, random), random.choice([0.05, 0.15, 0.3])
     fault_share, recovery_share = random.choice([0.3, 0.5, 0.8]), random.choice([0.1, 0.25, 0.5])
     change_share = random.choice([0.1, 0.2, 0.4])
     workload.host.start()
     checks.recovered()
+    if random.random() < 0.2:
+        operator.clone_vm()
     for number in range(ROUNDS):
         workload.history.add(f"round {number}")
         workload.choose()
@@ -46,6 +50,8 @@ def play(workload: Workload, random: Random) -> None:
                 checks.capacity()
         if number > 1 and faults.between_calls and random.random() < change_share:
             random.choice(faults.between_calls)()
+        if number > 1 and random.random() < operator_share:
+            random.choice(operator.actions)()
     faults.end_all()
     checks.capacity()
     # After a power cut, only the disks can have the data.
@@ -64,13 +70,13 @@ def main(seed: int, ignored: Collection[str]) -> int:
     linux.isolate()
     fs, history = FILE_SYSTEMS[seed % len(FILE_SYSTEMS)], History(ignored)
     # Separate generators keep the faults of a seed the same when the results of its operations differ.
-    layout = Layout(RUN / f"seed-{seed}.log", Random(f"layout {seed}"), fs)
+    layout = Layout(RUN / f"seed-{seed}.log", Random(f"layout {seed}"), fs, has_fstab=seed % 2 == 0)
     host, workload = layout.host, Workload(layout, history, Random(f"workload {seed}"))
     result = "passed"
     signal.signal(signal.SIGALRM, give_up)
     signal.alarm(TIME_LIMIT)
     try:
-        layout.build(has_fstab=seed % 2 == 0)
+        layout.build()
         play(workload, Random(f"faults {seed}"))
     except Violation as violation:
         result = f"{violation.invariant}: {violation}\nInvariant: {INVARIANTS[violation.invariant]}"

@@ -1,23 +1,24 @@
 """A release can use the pools that this version has written, and this version can then use them again.
 
-The test is skipped until `interop/disks/run --release d5bd879` has built that release.
+The test is skipped until `interop/disks/run --release d5bd879` has built the releases.
 """
 
 import pytest
 
 from disks.container import Version
 
-RELEASE = Version.released("d5bd879")
+RELEASES = {commit: Version.released(commit) for commit in ("d5bd879", "e495c4f")}
 
 
-@pytest.mark.skipif(not RELEASE.binary.exists(), reason="needs the binary that `--release d5bd879` builds")
+@pytest.mark.skipif(not all(it.binary.exists() for it in RELEASES.values()), reason="needs the binaries of `--release`")
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("fs", ["ext4", "xfs"])
-def test_rollback_and_upgrade_keep_all_volumes(node, fs):
+def test_rollback_and_upgrade_keep_all_volumes(node, fs, release):
     node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
     for at in node.pools.values():
         node.add_disk(at, fs)
     volumes, snapshots, doomed, running = {}, {}, [], []
-    for turn, version in enumerate([node.version, RELEASE, node.version]):
+    for turn, version in enumerate([node.version, RELEASES[release], node.version]):
         node.stop()
         node.version = version
         node.start()

@@ -16,7 +16,7 @@ from disks import linux
 from disks.client import CallError, Snapshot, Volume
 from disks.layout import Layout
 from disks.linux import MIB
-from disks.model import History, Image, pattern
+from disks.model import PAGE, History, Image, pages, pattern
 
 MAX_IMAGES = 24
 
@@ -37,6 +37,8 @@ class Workload:
         self.host, self.client = layout.host, layout.host.client
         self.images: list[Image] = []
         self.deleted: set[str] = set()
+        # The images whose files the operator is working on. Nobody deletes them, and lists may omit them.
+        self.handled: set[Image] = set()
         self.tasks: dict[Image, Task] = {}
         self.threads = futures.ThreadPoolExecutor(2 * MAX_IMAGES)
         self.versions = itertools.count(1)
@@ -47,6 +49,7 @@ class Workload:
         self.option_share = random.choice([0, 0, 0.5])
         self.bursts = random.choice([[1, 2], [0, 1, 2, 4], [0, 1, 1, 10]])
         self.delete_weight = random.choice([1, 2, 4])
+        self.scatter_share = random.choice([0, 0.5, 1])
 
     # Rounds
 
@@ -154,16 +157,21 @@ class Workload:
 
     def write(self, image: Image, share: float | None = None) -> None:
         version, share = next(self.versions), share or self.random.choice([0.1, 0.5, 1, 1])
+        is_scattered = self.random.random() < self.scatter_share
 
         def attempt() -> None:
             self._note_needs(image)
             try:
                 chunks = range(max(1, int(_writable_mib(image.volume, self._size(image)) * share)))
+                parts = list(itertools.product(chunks, [True] if is_scattered else [True, False]))
                 for target in [image, *image.copies]:
-                    target.content.allow(chunks, version)
+                    target.content.allow(parts, version)
                 descriptor = os.open(self.client.data_path(image.volume), os.O_WRONLY | os.O_CREAT)
                 with open(descriptor, "wb") as file:
-                    file.writelines(pattern(version, index) for index in chunks)
+                    for index in chunks:
+                        for offset in pages(index) if is_scattered else [index * MIB]:
+                            file.seek(offset)
+                            file.write(pattern(version, index, PAGE if is_scattered else MIB))
                     file.flush()
                     os.fsync(descriptor)
             except OSError as error:
@@ -173,9 +181,10 @@ class Workload:
                     free = image.storage.disk.free() // MIB
                     self.history.violate("space", f"{image.name}: {error.strerror}, with {free} MiB free on the disk")
                 return
-            image.content.require(chunks, version)
+            image.content.require(parts, version)
             image.count_change()
-            self.history.add(f"write {image.name}: version {version} is synced in {len(chunks)} MiB")
+            extent = f"{'pages of ' if is_scattered else ''}{len(chunks)} MiB"
+            self.history.add(f"write {image.name}: version {version} is synced in {extent}")
 
         self.tasks[image] = Task("write", attempt)
 
@@ -211,7 +220,7 @@ class Workload:
 
     def _operations(self, image: Image) -> list[Callable[[Image], None] | None]:
         # A finalizer protects the source of a copy.
-        deletes = [] if image.copies else [self.delete] * self.delete_weight
+        deletes = [] if image.copies or image in self.handled else [self.delete] * self.delete_weight
         if isinstance(image.object, Snapshot):
             return [None] * 6 + deletes
         if image.is_broken:
@@ -226,6 +235,7 @@ class Workload:
         if source:
             # Until the copy exists, it may get any version that the source has.
             source.copies.append(image)
+            image.family = source.family
             image.content.versions = dict(source.content.versions)
             source.needs_blocks |= self.layout.fs != "ext4" and source.storage.disk is image.storage.disk
 

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use csi_identity::proto::csi::v1::Topology;
+use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_node::check_mount_options;
 use csi_volumes::{
     Access, Call, Capacity, Clones, NewSnapshot, NewVolume, Origin, Snapshot, SnapshotList,
@@ -15,7 +16,7 @@ use tonic::Status;
 use crate::Driver;
 use crate::file_system::FileSystem;
 use crate::id::DEFAULT;
-use crate::images::facts::{Facts, Source};
+use crate::images::metadata::{ImageMetadata, Source};
 use crate::images::{Image, ImageKind};
 use crate::space::MAX_FILE_SIZE;
 use crate::store::Found;
@@ -71,9 +72,12 @@ impl Volumes for Driver {
             check_mount_options(fs_type, &access.mount_options)?;
         }
         let Some(volume) = volume else { return Ok(()) };
-        let Image { facts, path, .. } = self.pools.existing(ImageKind::Volume, &volume.id)?.image;
-        let reason = match facts.fs {
-            Some(_) if access.is_block && !facts.was_raw => "was created for another access type",
+        let Image { metadata, path, .. } =
+            self.pools.existing(ImageKind::Volume, &volume.id)?.image;
+        let reason = match metadata.fs {
+            Some(_) if access.is_block && !metadata.was_raw => {
+                "was created for another access type"
+            }
             None if !access.is_block && FileSystem::of_image(&path).is_err() => {
                 "is a raw block volume without ext4 or xfs"
             }
@@ -117,12 +121,13 @@ impl Snapshots for Driver {
         self.pools.wait_for_ledgers();
         let from = self.pools.existing(ImageKind::Volume, &of.id)?;
         // It is never written again, so it can be thin.
-        let mut facts = Facts::new(from.image.facts.fs, true, Some(Source::Volume(of.id.clone())));
-        let metadata =
+        let mut metadata =
+            ImageMetadata::new(from.image.metadata.fs, true, Some(Source::Volume(of.id.clone())));
+        let parameter =
             |key| new.parameters.get(&format!("csi.storage.k8s.io/volumesnapshot/{key}"));
-        facts.claim = full_name(metadata("namespace"), metadata("name"));
+        metadata.claim = full_name(parameter("namespace"), parameter("name"));
         let (name, size) = (&*new.name, from.image.size);
-        let image = NewImage { kind: ImageKind::Snapshot, name, size, facts, from: Some(&from) };
+        let image = NewImage { kind: ImageKind::Snapshot, name, size, metadata, from: Some(&from) };
         Ok(call.uninterrupted(async { from.store.create(image, |_| Ok(())) }).await?.into())
     }
 
@@ -206,11 +211,14 @@ impl Driver {
                 false => Status::resource_exhausted(reason),
             })?;
         let wanted = new.fs_type.as_deref().and_then(FileSystem::named);
-        let fs = wanted.map(|fs| from.as_ref().and_then(|from| from.image.facts.fs).unwrap_or(fs));
-        let mut facts = Facts::new(fs, *thin, source);
-        facts.claim = full_name(namespace.as_ref(), claim.as_ref());
+        let fs =
+            wanted.map(|fs| from.as_ref().and_then(|from| from.image.metadata.fs).unwrap_or(fs));
+        let mut metadata = ImageMetadata::new(fs, *thin, source);
+        metadata.claim = full_name(namespace.as_ref(), claim.as_ref());
+        metadata.single_pod =
+            new.access.iter().any(|access| access.mode == Mode::SingleNodeSingleWriter);
         let (name, size) = (&*new.name, new.size);
-        let image = NewImage { kind: ImageKind::Volume, name, size, facts, from: from.as_ref() };
+        let image = NewImage { kind: ImageKind::Volume, name, size, metadata, from: from.as_ref() };
         let created = store.create(image, |reservation| {
             let volumes = store.images(ImageKind::Volume);
             let check =
@@ -230,7 +238,7 @@ impl Class {
 /// An image gets its name when it is complete.
 impl From<Image> for Volume {
     fn from(image: Image) -> Self {
-        Self::finished(image.id, image.size).origin(match image.facts.source {
+        Self::finished(image.id, image.size).origin(match image.metadata.source {
             None => Origin::Empty,
             Some(Source::Volume(id)) => Origin::Volume(id),
             Some(Source::Snapshot(id)) => Origin::Snapshot(id),
@@ -240,12 +248,12 @@ impl From<Image> for Volume {
 
 impl From<Image> for Snapshot {
     fn from(image: Image) -> Self {
-        let volume = image.facts.source.as_ref().map_or("", Source::id);
+        let volume = image.metadata.source.as_ref().map_or("", Source::id);
         Self::finished(
             &image.id,
             volume,
             image.size,
-            image.facts.created.unwrap_or_else(SystemTime::now),
+            image.metadata.created.unwrap_or_else(SystemTime::now),
         )
     }
 }

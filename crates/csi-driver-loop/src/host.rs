@@ -44,12 +44,20 @@ pub(crate) struct Host {
 }
 
 /// Where a directory is, or where it would be created.
-pub(crate) struct Place {
-    /// The path on its file system: `/` for a whole disk.
-    pub(crate) on_disk: PathBuf,
-    pub(crate) mount: Mount,
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct Location {
+    /// `/` for a whole disk.
+    pub(crate) path_on_disk: PathBuf,
     /// As `statvfs` identifies it.
     pub(crate) file_system: u64,
+    /// The directory and its parents below their mount point. None without the node's mounts.
+    pub(crate) plain_dirs: Option<Vec<PathBuf>>,
+}
+
+/// A directory that need not exist yet, with its mount.
+pub(crate) struct Resolved {
+    pub(crate) location: Location,
+    pub(crate) mount: Mount,
     /// Whether the directory, or its nearest existing parent, is empty and has nothing mounted.
     pub(crate) may_be_mount_point: bool,
     /// The directory or its nearest existing parent, and the rest of the path.
@@ -89,6 +97,26 @@ impl Host {
         Ok(Pinned::new(self.open(dir, OFlags::DIRECTORY)?, dir))
     }
 
+    /// Opens a directory if it exists.
+    pub(crate) fn find_dir(&self, dir: &Path) -> Result<Option<Pinned>, Status> {
+        match self.open_dir(dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some).at(dir),
+        }
+    }
+
+    /// Fails if [`find_dir`](Self::find_dir) has another result than before.
+    pub(crate) fn check_same_dir(&self, dir: &Path, before: Option<&Pinned>) -> Result<(), Status> {
+        match (before, self.find_dir(dir)?) {
+            (Some(before), Some(now)) if before.is_same_dir(&now).at(dir)? => Ok(()),
+            (None, None) => Ok(()),
+            _ => Err(Status::unavailable(format!(
+                "{} has just been mounted or unmounted",
+                dir.display()
+            ))),
+        }
+    }
+
     /// A symbolic link with an absolute target means a path on the node.
     pub(crate) fn follow(&self, path: Pinned) -> Pinned {
         let target = self.is_outside.then(|| fs::read_link(&path).ok()).flatten();
@@ -104,7 +132,7 @@ impl Host {
         Ok(Path::new("/").join(path.strip_prefix(root).unwrap_or(&path)))
     }
 
-    pub(crate) fn place(&self, dir: &Path) -> Result<Place, Status> {
+    pub(crate) fn resolve(&self, dir: &Path) -> Result<Resolved, Status> {
         let absolute = path::absolute(dir).at(dir)?;
         let (existing, rest) = self.nearest(&absolute).at(dir)?;
         let path = self.real_path(&existing).at(dir)?.join(rest);
@@ -112,28 +140,32 @@ impl Host {
         let no_mount =
             || Status::internal(format!("cannot find the mount that contains {}", path.display()));
         let mount = mounts.above(&path).ok_or_else(no_mount)?.clone();
-        let on_disk = mount.root.join(path.strip_prefix(&mount.point).map_err(|_| no_mount())?);
+        let path_on_disk =
+            mount.root.join(path.strip_prefix(&mount.point).map_err(|_| no_mount())?);
         let is_empty = existing.read_dir().at(dir)?.next().is_none();
         let may_be_mount_point = is_empty && !existing.is_mount_point().at(dir)?;
         let file_system = fstatvfs(existing.dir()).at(dir)?.f_fsid;
-        Ok(Place {
-            on_disk,
+        let plain_dirs = path.ancestors().take_while(|dir| *dir != mount.point).map(Path::to_owned);
+        let plain_dirs = self.is_outside.then(|| plain_dirs.collect());
+        Ok(Resolved {
+            location: Location { path_on_disk, file_system, plain_dirs },
             mount,
-            file_system,
             may_be_mount_point,
             existing: (existing, rest.to_owned()),
         })
     }
 
-    pub(crate) fn is_mounted(&self, point: &Path) -> bool {
-        self.open_dir(point).and_then(|dir| dir.is_mount_point()).unwrap_or(false)
-    }
-
-    /// A mount point at or above a directory that `/etc/fstab` lists, and that has no disk now.
+    /// A mount point that `/etc/fstab` lists for a directory, and that has no disk now. Lines above
+    /// the mount that holds the directory do not count.
     pub(crate) fn late_mount(&self, dir: &Path) -> Option<PathBuf> {
         let text = io::read_to_string(self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?);
-        let text = text.ok()?;
-        fstab::mount_points(&text).find(|point| dir.starts_with(point) && !self.is_mounted(point))
+        let points = Vec::from_iter(fstab::mount_points(&text.ok()?));
+        let is_plain =
+            |dir: &&Path| !self.open_dir(dir).and_then(|dir| dir.is_mount_point()).unwrap_or(false);
+        let target = self.open_dir(dir).and_then(|dir| self.real_path(&dir)).unwrap_or_default();
+        let mut candidates =
+            [dir, &target].into_iter().flat_map(|dir| dir.ancestors().take_while(is_plain));
+        candidates.find(|dir| points.iter().any(|point| point == dir)).map(Path::to_owned)
     }
 
     fn of(process: &Path, is_outside: bool) -> io::Result<Self> {
@@ -175,7 +207,7 @@ impl Host {
     }
 }
 
-impl Place {
+impl Resolved {
     /// Creates the directory as a private one, and its parents with the usual mode.
     pub(crate) fn create_dir(&self, shown: &Path) -> Result<Pinned, Status> {
         let (existing, rest) = &self.existing;

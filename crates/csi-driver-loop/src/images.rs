@@ -1,11 +1,13 @@
 //! Image files, and what is known about them.
 
 pub(crate) mod btrfs;
-pub(crate) mod facts;
+pub(crate) mod metadata;
+pub(crate) mod writers;
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, DirEntryExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +19,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use self::facts::Facts;
+use self::metadata::ImageMetadata;
 use crate::file_system::FileSystem;
 use crate::host::{Host, Pinned};
 use crate::id::{Id, is_file_name};
@@ -27,8 +29,8 @@ pub(crate) const SIZE_UNIT: u64 = 4096;
 
 pub(crate) const MIN_SIZE: u64 = 1 << 20;
 
-/// A longer description is damaged.
-const MAX_DESCRIPTION: u64 = 64 << 10;
+/// A longer metadata file is damaged.
+const MAX_METADATA: u64 = 64 << 10;
 
 /// How much is allocated at once on a disk that is nearly full.
 const PIECE: u64 = 8 << 20;
@@ -46,7 +48,7 @@ pub(crate) enum ImageKind {
 ///
 /// | file | what it is |
 /// |---|---|
-/// | `pvc-1.img` and `pvc-1.json` | an image and its description |
+/// | `pvc-1.img` and `pvc-1.json` | an image and its metadata file |
 /// | `.pvc-1.img.new` and `.pvc-1.json.new` | the same, not finished yet |
 /// | `.pvc-1.img.deleted` | an image that was deleted |
 ///
@@ -71,36 +73,45 @@ pub(crate) struct Image {
     pub(crate) holes: u64,
     /// Seconds since 1970.
     pub(crate) modified: i64,
-    pub(crate) facts: Facts,
+    pub(crate) metadata: ImageMetadata,
 }
 
 /// An image as far as it can be read.
 #[derive(Default, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) name: String,
+    pub(crate) inode: u64,
     pub(crate) size: u64,
     /// Bytes that it takes on the disk, with those that it shares.
     pub(crate) allocated: u64,
-    /// Bytes that its description takes on the disk.
-    pub(crate) description_bytes: u64,
+    /// Bytes that its metadata file takes on the disk.
+    pub(crate) metadata_bytes: u64,
     /// Seconds and nanoseconds since 1970.
     pub(crate) modified: (i64, i64),
     /// None if it is damaged.
-    pub(crate) facts: Option<Facts>,
+    pub(crate) metadata: Option<ImageMetadata>,
 }
 
 /// What a complete copy of an image looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Stamp {
+pub(crate) enum ImageState {
     /// The size in bytes, and the modification time in whole seconds, as `tar` keeps it.
     Idle(u64, i64),
     /// A pod may write to the volume at any time.
     Attached,
-    /// The volume was still attached to the previous disk when this copy took over.
-    Elsewhere,
+    /// The image file was moved or replaced while the volume was attached, so it may lack writes.
+    #[serde(rename = "elsewhere")]
+    Unconfirmed,
     /// The image is being created, or is damaged.
     Incomplete,
+}
+
+impl ImageState {
+    /// Whether no copy of the image is known to have its last writes.
+    pub(crate) fn may_lack_writes(self) -> bool {
+        matches!(self, Self::Attached | Self::Unconfirmed)
+    }
 }
 
 impl ImageKind {
@@ -113,7 +124,7 @@ impl ImageKind {
         }
     }
 
-    /// The name of an image in notes and messages, such as `volumes/pvc-1`.
+    /// The name of an image in records and messages, such as `volumes/pvc-1`.
     pub(crate) fn key(self, name: &str) -> String {
         format!("{}/{name}", self.dir())
     }
@@ -178,7 +189,7 @@ impl Images {
         self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.shown())
     }
 
-    /// Whether the crash of an earlier version may have interrupted a copy. These made the description
+    /// Whether the crash of an earlier version may have interrupted a copy. These made the metadata file
     /// last. [`recover`](Self::recover) removes the traces.
     pub(crate) fn was_copying(&self, is_first_start: bool) -> Result<bool, Status> {
         Ok(self.files()?.iter().any(|file| match (file.strip_suffix(".img"), hidden(file)) {
@@ -194,7 +205,7 @@ impl Images {
     pub(crate) fn recover(&self) -> Result<(), Status> {
         make_private(&self.dir);
         let mut files = self.files()?;
-        // An unfinished image goes before its description, as `was_copying` expects.
+        // An unfinished image goes before its metadata file, as `was_copying` expects.
         files.sort();
         for file in files {
             let Some((name, extension)) = hidden(&file) else { continue };
@@ -244,50 +255,62 @@ impl Images {
             return Ok(None);
         }
         let (json, path) = (self.file(name, "json"), self.path(name));
-        let missing = |missing: &Pinned, other: &Pinned| {
-            Status::failed_precondition(format!("{missing} is missing, but {other} exists"))
-        };
-        let facts = match self.description(name)? {
-            Some((facts, _)) => facts.map_err(|error| {
-                Status::failed_precondition(format!("{json} is damaged: {error}"))
+        let metadata = match self.read_metadata(name)? {
+            Some((metadata, _)) => metadata.map_err(|error| {
+                Status::failed_precondition(format!(
+                    "{json} is damaged: {error}; restore or rewrite it"
+                ))
             })?,
-            None if path.exists() => return Err(missing(&json, &path)),
+            None if path.exists() => {
+                let reason = format!("{json} is missing, but {path} exists; restore or rewrite it");
+                return Err(Status::failed_precondition(reason));
+            }
             None => return Ok(None),
         };
         let file = match fs::metadata(&path) {
             // It may have been deleted since.
             Err(error) if error.kind() == ErrorKind::NotFound && !json.exists() => return Ok(None),
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(missing(&path, &json)),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(self.missing(name)),
             file => file.at(path.shown())?,
         };
         Ok(Some(Image {
-            id: Id { disk: facts.disk.as_deref(), name }.on(&self.node),
+            id: Id { disk: metadata.disk.as_deref(), name }.on(&self.node),
             name: name.to_owned(),
             path,
             // Images of version 0.1 may end in the middle of a sector.
             size: file.len().next_multiple_of(SIZE_UNIT),
             holes: holes(&file),
             modified: file.mtime(),
-            facts,
+            metadata,
         }))
     }
 
-    /// The image with this name, also if its description is damaged or missing.
+    /// The error for an image whose file somebody has removed.
+    pub(crate) fn missing(&self, name: &str) -> Status {
+        let owner = if self.kind == ImageKind::Volume { "PVC" } else { "VolumeSnapshot" };
+        Status::failed_precondition(format!(
+            "{} is missing; restore the image, or delete the {owner}",
+            self.path(name)
+        ))
+    }
+
+    /// The image with this name, also if its metadata file is damaged or missing.
     pub(crate) fn entry(&self, name: &str) -> Result<Option<Entry>, Status> {
         let path = self.path(name);
         let file = match fs::metadata(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             file => file.at(path.shown())?,
         };
-        // One description that cannot be read must not stop the pool.
-        let (facts, description_bytes) = self.description(name).ok().flatten().unzip();
+        // One metadata file that cannot be read must not stop the pool.
+        let (metadata, metadata_bytes) = self.read_metadata(name).ok().flatten().unzip();
         Ok(Some(Entry {
             name: name.to_owned(),
             size: file.len().next_multiple_of(SIZE_UNIT),
+            inode: file.ino(),
             allocated: file.blocks() * 512,
-            description_bytes: description_bytes.unwrap_or(0),
+            metadata_bytes: metadata_bytes.unwrap_or(0),
             modified: (file.mtime(), file.mtime_nsec()),
-            facts: facts.and_then(Result::ok),
+            metadata: metadata.and_then(Result::ok),
         }))
     }
 
@@ -317,15 +340,15 @@ impl Images {
     pub(crate) fn create(
         &self,
         name: &str,
-        mut facts: Facts,
-        fill: impl FnOnce(&File, &Pinned, &mut Facts) -> Result<(), Status>,
+        mut metadata: ImageMetadata,
+        fill: impl FnOnce(&File, &Pinned, &mut ImageMetadata) -> Result<(), Status>,
     ) -> Result<Image, Status> {
         let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
         let write = || {
             let file = self.begin(name)?;
-            fill(&file, &new_image, &mut facts)?;
+            fill(&file, &new_image, &mut metadata)?;
             file.sync_all().at(new_image.shown())?;
-            self.write_facts(name, &facts)?;
+            self.write_metadata(name, &metadata)?;
             // A crash between the two is made good at the next start.
             let image = self.file(name, "img");
             rename_new(&new_image, &image)?;
@@ -354,10 +377,10 @@ impl Images {
         result
     }
 
-    /// Stores the changed facts of an image.
+    /// Stores the changed metadata of an image.
     pub(crate) fn update(&self, image: &Image) -> Result<(), Status> {
         let new_json = self.hidden(&image.name, "json.new");
-        self.write_facts(&image.name, &image.facts)?;
+        self.write_metadata(&image.name, &image.metadata).inspect_err(|_| _ = remove(&new_json))?;
         fs::rename(&new_json, self.file(&image.name, "json")).at(new_json.shown())?;
         self.sync()
     }
@@ -375,11 +398,18 @@ impl Images {
         remove(&deleted)
     }
 
-    /// The names of all images, also of those that are damaged.
-    pub(crate) fn names(&self) -> Result<Vec<String>, Status> {
-        let files = self.files()?.into_iter();
-        let names = files.filter_map(|file| Some(file.strip_suffix(".img")?.to_owned()));
-        Ok(names.filter(|name| is_file_name(name)).collect())
+    /// The name and inode number of each image, also of damaged images.
+    pub(crate) fn names(&self) -> Result<BTreeMap<String, u64>, Status> {
+        let mut names = BTreeMap::new();
+        for file in fs::read_dir(&self.dir).at(self.dir.shown())? {
+            let file = file.at(self.dir.shown())?;
+            if let Some(name) = file.file_name().to_string_lossy().strip_suffix(".img")
+                && is_file_name(name)
+            {
+                names.insert(name.to_owned(), file.ino());
+            }
+        }
+        Ok(names)
     }
 
     /// The file of an image. It may be missing.
@@ -392,14 +422,17 @@ impl Images {
         self.host.follow(self.dir.join(file))
     }
 
-    /// The description of an image and its bytes on the disk, if it has that file.
-    fn description(&self, name: &str) -> Result<Option<(serde_json::Result<Facts>, u64)>, Status> {
+    /// The metadata file of an image and its bytes on the disk, if it has that file.
+    fn read_metadata(
+        &self,
+        name: &str,
+    ) -> Result<Option<(serde_json::Result<ImageMetadata>, u64)>, Status> {
         let (path, mut text) = (self.follow(format!("{name}.json")), Vec::with_capacity(1024));
         let file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             file => file.at(path.shown())?,
         };
-        (&file).take(MAX_DESCRIPTION).read_to_end(&mut text).at(path.shown())?;
+        (&file).take(MAX_METADATA).read_to_end(&mut text).at(path.shown())?;
         Ok(Some((serde_json::from_slice(&text), file.metadata().at(path.shown())?.blocks() * 512)))
     }
 
@@ -412,16 +445,16 @@ impl Images {
 
     /// What cannot be removed now is removed at the next start.
     fn abandon(&self, name: &str) {
-        // An image that has its name already gets its description then.
+        // An image that has its name already gets its metadata file then.
         if remove(&self.hidden(name, "img.new")).is_ok() && !self.path(name).exists() {
             let _ = remove(&self.hidden(name, "json.new"));
         }
     }
 
-    fn write_facts(&self, name: &str, facts: &Facts) -> Result<(), Status> {
+    fn write_metadata(&self, name: &str, metadata: &ImageMetadata) -> Result<(), Status> {
         let path = self.hidden(name, "json.new");
         let file = create_private(&path)?;
-        (&file).write_all(&serde_json::to_vec(facts).at(path.shown())?).at(path.shown())?;
+        (&file).write_all(&serde_json::to_vec(metadata).at(path.shown())?).at(path.shown())?;
         file.sync_all().at(path.shown())
     }
 
@@ -449,12 +482,12 @@ impl Images {
 }
 
 impl Entry {
-    /// Its stamp while it is not attached.
-    pub(crate) fn stamp(&self) -> Stamp {
-        if self.facts.is_some() {
-            Stamp::Idle(self.size, self.modified.0)
+    /// Its state while it is not attached.
+    pub(crate) fn state(&self) -> ImageState {
+        if self.metadata.as_ref().is_some_and(|metadata| metadata.min_size <= Some(self.size)) {
+            ImageState::Idle(self.size, self.modified.0)
         } else {
-            Stamp::Incomplete
+            ImageState::Incomplete
         }
     }
 }
@@ -463,9 +496,9 @@ impl Image {
     /// Makes the image larger. A loop device does not see it yet.
     pub(crate) fn grow(&mut self, size: u64) -> Result<(), Status> {
         let file = File::options().write(true).open(&self.path).at(self.path.shown())?;
-        if let Err(error) = resize(&file, size, self.facts.thin) {
-            // The disk is full, and a part of the space may be taken.
-            file.set_len(self.size).at(self.path.shown())?;
+        if let Err(error) = extend(&file, size, self.metadata.thin) {
+            // Frees the blocks that were allocated beyond the end of the file.
+            file.metadata().and_then(|now| file.set_len(now.len())).at(self.path.shown())?;
             return Err(error).at(self.path.shown());
         }
         file.sync_all().at(self.path.shown())?;
@@ -476,16 +509,16 @@ impl Image {
     /// Gives an image that ends in the middle of a sector the size that is reported for it.
     pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
         let file = File::options().write(true).open(&self.path);
-        file.and_then(|file| file.set_len(self.size)).at(self.path.shown())
+        file.and_then(|file| extend(&file, self.size, true)).at(self.path.shown())
     }
 
     /// Takes the space again that a hole has freed or a restored backup has left out, and fills the
     /// last sector. If that is more than `available`, the space stays free for the rest of the node.
     pub(crate) fn take_space(&self, available: u64) -> Result<(), Status> {
-        let is_needed = !self.facts.thin && self.holes > 0;
+        let is_needed = !self.metadata.thin && self.holes > 0;
         let fits = self.holes <= available;
         let file = File::options().write(true).open(&self.path).at(self.path.shown())?;
-        resize(&file, self.size, !is_needed || !fits).at(self.path.shown())?;
+        extend(&file, self.size, !is_needed || !fits).at(self.path.shown())?;
         if is_needed && !fits {
             let Self { holes, id, .. } = self;
             let reason = format!("{id} needs {holes} more bytes, but only {available} are free");
@@ -500,13 +533,16 @@ pub(crate) fn holes(file: &Metadata) -> u64 {
     file.len().saturating_sub(file.blocks() * 512)
 }
 
-/// Takes the space for the holes of a file, up to this size.
-pub(crate) fn allocate(file: &File, flags: FallocateFlags, size: u64) -> io::Result<()> {
+/// Allocates the blocks of a file up to this offset, and keeps the file's size.
+pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
+    let flags = FallocateFlags::KEEP_SIZE;
     match fallocate(file, flags, 0, size) {
         // XFS wants as much free space as the range has, also where that is allocated.
         Err(Errno::NOSPC) => (0..size)
             .step_by(PIECE as usize)
             .try_for_each(|start| Ok(fallocate(file, flags, start, PIECE.min(size - start))?)),
+        // NFS can allocate only without that flag.
+        Err(Errno::OPNOTSUPP) => Ok(fallocate(file, FallocateFlags::empty(), 0, size)?),
         result => Ok(result?),
     }
 }
@@ -558,10 +594,10 @@ fn rename_new(from: &Pinned, to: &Pinned) -> Result<(), Status> {
     }
 }
 
-/// Sets the size. Without `thin`, all space is taken now, so that no other volume gets it.
-pub(crate) fn resize(file: &File, size: u64, thin: bool) -> io::Result<()> {
+/// Grows a file to at least this size, and never shrinks it. Without `thin`, all space is allocated.
+pub(crate) fn extend(file: &File, size: u64, thin: bool) -> io::Result<()> {
     if !thin {
-        allocate(file, FallocateFlags::empty(), size)?;
+        allocate(file, size)?;
     }
-    file.set_len(size)
+    if file.metadata()?.len() < size { file.set_len(size) } else { Ok(()) }
 }

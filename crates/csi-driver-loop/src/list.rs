@@ -13,13 +13,12 @@ use csi_controllers::{ClusterObject, find_cluster, inventory, log_in};
 use serde::Serialize;
 use tonic::Status;
 
-use crate::disk::evidence::Inspection;
-use crate::disk::notes::Noted;
+use crate::disk::observation::Observation;
 use crate::disk::probe::read_from_disk;
+use crate::disk::records::KnownDisk;
 use crate::disk::survey::{DriverArgs, Survey, TIME_LIMIT};
-use crate::disk::verdict::decide;
 use crate::file_system::FileSystem;
-use crate::host::Host;
+use crate::host::{Host, Pinned};
 use crate::id::{DEFAULT, Id, is_disk};
 use crate::images::{ImageKind, Images};
 use crate::loop_device::Devices;
@@ -78,6 +77,8 @@ struct Row {
     /// None for a raw block volume, and if the image is damaged.
     fs: Option<FileSystem>,
     thin: bool,
+    /// Whether the volume was created for ReadWriteOncePod.
+    single_pod: bool,
     /// Seconds since 1970. None if the image is damaged.
     created: Option<u64>,
     /// The ID of the volume or snapshot that it was copied from.
@@ -99,7 +100,7 @@ struct MissingDisk {
     pool: String,
     dir: PathBuf,
     reason: String,
-    /// None if an earlier version has written the note.
+    /// None if an earlier version has written the record.
     images: Option<Vec<String>>,
 }
 
@@ -126,15 +127,15 @@ enum Contents {
 impl List {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (survey, endpoint) = (self.driver.survey()?, &self.driver.endpoint);
-        let (node, mut noted) = survey.pools();
+        let (node, mut recorded) = survey.pools();
         let default =
             self.data_dir.map(|dir| PoolSetting { name: DEFAULT.to_owned(), dir: absolute(dir) });
         let mut pools = Vec::from_iter(default.into_iter().chain(self.pool));
         let is_complete = self.all || pools.is_empty();
-        noted.retain(|it| is_complete && pools.iter().all(|pool| pool.dir != it.dir));
-        pools.extend(noted);
+        recorded.retain(|it| is_complete && pools.iter().all(|pool| pool.dir != it.dir));
+        pools.extend(recorded);
         let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
-        // A driver without images may have no notes.
+        // A driver without images may have no records.
         let is_empty = pools.is_empty() && endpoint.path().exists();
         let node = self.node_id.or(node).filter(|_| !pools.is_empty());
         let node = node.or(is_empty.then(String::new)).with_context(no_driver)?;
@@ -161,16 +162,17 @@ impl Listing {
     /// `is_complete` says whether these are all pools of the node.
     fn read(survey: &Survey, node: String, pools: &[PoolSetting], is_complete: bool) -> Self {
         let mut listing = Self { node, ..Self::default() };
-        let (mut absent, mut reasons) = (survey.notes.all(), HashMap::new());
-        absent.retain(|(_, note)| note.has_images && is_complete);
+        let (mut absent, mut reasons) = (survey.records.all(), HashMap::new());
+        absent.retain(|(_, record)| record.has_images && is_complete);
         for pool in pools {
             let (host, node) = (Arc::clone(&survey.host), listing.node.clone());
-            let contents = survey.with_pool(pool, move |found| Contents::read(&host, found, &node));
+            let contents = survey
+                .with_pool(pool, move |observed, dir| Contents::read(&host, observed, dir, &node));
             match contents.unwrap_or_else(|error| Contents::Refused(error.message().into(), true)) {
                 Contents::Images(disk, rows) => {
-                    absent.retain(|(id, note)| match is_disk(id) {
+                    absent.retain(|(id, record)| match is_disk(id) {
                         true => disk.as_ref() != Some(id),
-                        false => note.dir != pool.dir,
+                        false => record.dir != pool.dir,
                     });
                     listing.images.extend(rows);
                 }
@@ -186,64 +188,72 @@ impl Listing {
                 }
             }
         }
-        for noted in &absent {
-            let reason = reasons.get(&noted.1.dir).cloned().unwrap_or_else(|| {
-                listing.problems.push(why_lost(noted));
-                why_lost(noted)
+        for recorded in &absent {
+            let reason = reasons.get(&recorded.1.dir).cloned().unwrap_or_else(|| {
+                listing.problems.push(why_lost(recorded));
+                why_lost(recorded)
             });
-            listing.missing_disks.push(MissingDisk::new(noted, reason, &listing.node));
+            listing.missing_disks.push(MissingDisk::new(recorded, reason, &listing.node));
         }
         listing
     }
 }
 
 impl MissingDisk {
-    /// A note does not say which form of ID each image has, so both forms are listed if it has both.
-    fn new((id, note): &Noted, reason: String, node: &str) -> Self {
-        let disks = [is_disk(id).then_some(Some(&**id)), note.has_plain_ids.then_some(None)];
+    /// A record does not say which form of ID each image has, so both forms are listed if it has both.
+    fn new((id, record): &KnownDisk, reason: String, node: &str) -> Self {
+        let disks = [is_disk(id).then_some(Some(&**id)), record.has_plain_ids.then_some(None)];
         let ids =
             |(_, name)| disks.into_iter().flatten().map(move |disk| Id { disk, name }.on(node));
-        let images = note.images.as_ref().map(|stamps| {
-            stamps.keys().filter_map(|key| ImageKind::of_key(key)).flat_map(ids).collect()
+        let images = record.images.as_ref().map(|_| {
+            record
+                .all_images()
+                .filter_map(|(key, _)| ImageKind::of_key(key))
+                .flat_map(ids)
+                .collect()
         });
-        Self { id: id.clone(), pool: note.pool.clone(), dir: note.dir.clone(), reason, images }
+        Self { id: id.clone(), pool: record.pool.clone(), dir: record.dir.clone(), reason, images }
     }
 }
 
 impl Contents {
-    fn read(host: &Arc<Host>, found: Inspection, node: &str) -> Result<Self, Status> {
-        let Inspection { evidence, dir, .. } = found;
-        if let Some(Health { state, reason }) = Health::of(decide(&evidence)) {
+    fn read(
+        host: &Arc<Host>,
+        observed: Observation,
+        dir: Option<Pinned>,
+        node: &str,
+    ) -> Result<Self, Status> {
+        if let Some(Health { state, reason, .. }) = Health::of(&observed) {
             if state == State::Absent {
                 return Ok(Self::Nothing(reason));
             }
-            let is_new = state == State::Missing && evidence.notes_of_dir().next().is_none();
-            return Ok(Self::Refused(reason, is_new || !evidence.is_empty));
+            let is_new = state == State::Missing && observed.records_of_dir().next().is_none();
+            return Ok(Self::Refused(reason, is_new || !observed.is_empty()));
         }
         let Some(dir) = dir else {
-            return Ok(Self::Nothing(format!("{} does not exist", evidence.dir.display())));
+            return Ok(Self::Nothing(format!("{} does not exist", observed.pool.dir.display())));
         };
         read_from_disk(&dir)?;
         let mut all = Vec::new();
         for kind in ImageKind::ALL {
             if let Some(images) = Images::open(host, &dir, kind, node)? {
-                all.extend(rows(&images, kind, &evidence.pool, node)?);
+                all.extend(rows(&images, kind, &observed.pool.name, node)?);
             }
         }
-        Ok(Self::Images(evidence.disk, all))
+        Ok(Self::Images(observed.disk, all))
     }
 }
 
 fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<Row>, Status> {
-    let (devices, mut rows, mut names) = (Devices::read(), Vec::new(), images.names()?);
+    let (devices, mut rows) = (Devices::read(), Vec::new());
     let kind = if kind == ImageKind::Volume { "volume" } else { "snapshot" };
-    names.sort();
-    for name in names {
+    for name in images.names()?.into_keys() {
         if let Some(entry) = images.entry_or_damaged(&name) {
-            let (path, damaged) = (images.path(&entry.name), entry.facts.is_none());
-            let facts = entry.facts.as_ref();
-            let disk = facts.and_then(|facts| facts.disk.as_deref());
-            let age = facts.and_then(|facts| facts.created?.duration_since(UNIX_EPOCH).ok());
+            let (path, damaged) = (images.path(&entry.name), entry.metadata.is_none());
+            let metadata = entry.metadata.as_ref();
+            let disk = metadata.and_then(|metadata| metadata.disk.as_deref());
+            let age =
+                metadata.and_then(|metadata| metadata.created?.duration_since(UNIX_EPOCH).ok());
             rows.push(Row {
                 id: Id { disk, name: &entry.name }.on(node),
                 pool: pool.to_owned(),
@@ -253,13 +263,15 @@ fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<
                 allocated: entry.allocated,
                 in_use: devices.of(&path).ok().map(|device| device.is_some()),
                 damaged,
-                fs: facts.and_then(|facts| facts.fs),
-                thin: facts.is_some_and(|facts| facts.thin),
+                fs: metadata.and_then(|metadata| metadata.fs),
+                thin: metadata.is_some_and(|metadata| metadata.thin),
+                single_pod: metadata.is_some_and(|metadata| metadata.single_pod),
                 created: age.map(|age| age.as_secs()),
-                source: facts.and_then(|facts| Some(facts.source.as_ref()?.id().to_owned())),
+                source: metadata
+                    .and_then(|metadata| Some(metadata.source.as_ref()?.id().to_owned())),
                 known: None,
                 object: None,
-                claim: facts.and_then(|facts| facts.claim.clone()),
+                claim: metadata.and_then(|metadata| metadata.claim.clone()),
                 known_as: None,
             });
         }

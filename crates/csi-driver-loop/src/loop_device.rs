@@ -18,6 +18,7 @@ use csi_identity::Mounts;
 use csi_node::{At, run};
 use parking_lot::Mutex;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use rustix::io::Errno;
 use tonic::Status;
 
 pub(crate) use self::control::Settings;
@@ -28,16 +29,10 @@ use crate::system::{mounts, read_direct};
 const LOOP_MAJOR: u32 = 7;
 
 /// Where each image was last seen, so that a call does not have to look at all devices.
-static SEEN: Mutex<BTreeMap<FileId, Seen>> = Mutex::new(BTreeMap::new());
+static SEEN: Mutex<BTreeMap<FileId, Attachment>> = Mutex::new(BTreeMap::new());
 
 /// Device and inode number. In a new container, an image has another path than when it was attached.
 type FileId = (u64, u64);
-
-struct Seen {
-    attachment: Attachment,
-    /// The counters of the device when this process attached the image.
-    first_writes: Option<String>,
-}
 
 /// One use of a device. The kernel makes a new directory in sysfs for each, with a new inode number.
 #[derive(Clone, Copy, PartialEq)]
@@ -54,7 +49,7 @@ pub(crate) struct Device(pub(crate) u32);
 pub(crate) struct Devices(Vec<(Attachment, Vec<u8>)>);
 
 impl Devices {
-    /// `losetup --list` would ask each file, and hang with one on a server that does not answer.
+    /// `losetup --list` would ask each file, and hang with one on a server that does not respond.
     pub(crate) fn read() -> Self {
         let read = |device: Device| {
             let attachment = device.attachment()?;
@@ -72,15 +67,10 @@ impl Devices {
         let Some(file) = file_id(image)? else { return Ok(None) };
         let name = real_name(image)?;
         for &(attachment, _) in self.0.iter().filter(|(_, other)| other == name.as_bytes()) {
-            let mut losetup = Command::new("losetup");
-            losetup.args(["--list", "--raw", "--noheadings", "--output=BACK-INO,BACK-MAJ:MIN"]);
-            let listed = run(losetup.arg(attachment.device.path()));
+            let backing_file = attachment.device.backing_file();
             // It may have been detached meanwhile.
-            if attachment.is_current() && parse(&listed?) == Some(file) {
-                let mut seen = SEEN.lock();
-                if seen.get(&file).is_none_or(|seen| seen.attachment != attachment) {
-                    seen.insert(file, Seen { attachment, first_writes: None });
-                }
+            if attachment.is_current() && backing_file.at(attachment.device.path())? == Some(file) {
+                SEEN.lock().insert(file, attachment);
                 return Ok(Some(attachment));
             }
         }
@@ -94,7 +84,7 @@ impl Devices {
         let is_unique = volume.starts_with("pvc-") && volume.len() == "pvc-".len() + 36;
         let file = format!("{volume}.img");
         let named = self.0.iter().filter(move |(_, name)| name == file.as_bytes()).map(|it| it.0);
-        named.filter(move |it| is_unique || SEEN.lock().values().any(|seen| seen.attachment == *it))
+        named.filter(move |it| is_unique || SEEN.lock().values().any(|seen| seen == it))
     }
 }
 
@@ -123,17 +113,7 @@ impl Attachment {
     /// Whether it is read-only, and this process has not seen it. It may show a backup of an image.
     pub(crate) fn is_foreign_reader(self) -> bool {
         self.device.read("ro").as_deref() == Some("1")
-            && SEEN.lock().values().all(|seen| seen.attachment != self)
-    }
-
-    /// Whether the image is surely as it was when it was attached.
-    pub(crate) fn is_unwritten(self) -> bool {
-        let own = |seen: &Seen| seen.first_writes.clone().filter(|_| seen.attachment == self);
-        let first = SEEN.lock().values().find_map(own);
-        first.is_some()
-            && File::open(self.device.path()).and_then(|cache| cache.sync_all()).is_ok()
-            && self.device.writes() == first
-            && self.is_current()
+            && SEEN.lock().values().all(|seen| *seen != self)
     }
 }
 
@@ -181,8 +161,7 @@ impl Device {
         let failed = |error: io::Error| Status::internal(format!("cannot attach {image}: {error}"));
         let (device, opened) = control::attach(&file, image.shown(), settings).map_err(failed)?;
         if let Some((file, attachment)) = file.metadata().ok().zip(device.attachment()) {
-            let seen = Seen { attachment, first_writes: device.writes() };
-            SEEN.lock().insert((file.dev(), file.ino()), seen);
+            SEEN.lock().insert((file.dev(), file.ino()), attachment);
         }
         Ok((device, opened))
     }
@@ -250,12 +229,20 @@ impl Device {
         Some(Attachment { device: self, inode: fs::metadata(self.sysfs("loop")).ok()?.ino() })
     }
 
-    /// The sectors that were written and discarded. None if the kernel does not count them.
-    fn writes(self) -> Option<String> {
-        let counts =
-            self.read("stat").filter(|_| self.read("queue/iostats").as_deref() != Some("0"))?;
-        let counts = Vec::from_iter(counts.split_whitespace());
-        Some(format!("{} {}", counts.get(6)?, counts.get(13)?))
+    /// None if the device was detached, or if the disk of its file returns errors.
+    fn backing_file(self) -> io::Result<Option<FileId>> {
+        match File::open(self.path()) {
+            Ok(device) => Ok(control::backing_file(&device).ok()),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => Ok(None),
+            // Without root, only the path is known.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) =>
+            {
+                let file = self.read("loop/backing_file").and_then(|path| fs::metadata(path).ok());
+                Ok(file.map(|file| (file.dev(), file.ino())))
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -282,7 +269,7 @@ pub(crate) fn create_device_files() {
 }
 
 fn last_seen(image: &Pinned) -> Result<Option<Attachment>, Status> {
-    Ok(file_id(image)?.and_then(|file| SEEN.lock().get(&file).map(|seen| seen.attachment)))
+    Ok(file_id(image)?.and_then(|file| SEEN.lock().get(&file).copied()))
 }
 
 fn file_id(image: &Pinned) -> Result<Option<FileId>, Status> {
@@ -290,14 +277,6 @@ fn file_id(image: &Pinned) -> Result<Option<FileId>, Status> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         file => file.map(|file| Some((file.dev(), file.ino()))).at(image.shown()),
     }
-}
-
-/// Reads a line such as `5318390 \x20\x20254:0\x20`.
-fn parse(line: &str) -> Option<FileId> {
-    let line = line.replace("\\x20", "");
-    let (inode, device) = line.split_once(' ')?;
-    let (major, minor) = device.split_once(':')?;
-    Some((makedev(major.parse().ok()?, minor.parse().ok()?), inode.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -314,14 +293,6 @@ mod tests {
     fn attach(image: &Pinned) -> Device {
         let settings = Settings { sector_size: 512, is_read_only: false, is_temporary: false };
         Device::attach(image, settings).unwrap().0
-    }
-
-    #[test]
-    fn the_list_of_losetup_is_read() {
-        let line = r"5318390 \x20\x20\x20\x20\x20254:0\x20\x20";
-        assert_eq!(parse(line), Some((makedev(254, 0), 5_318_390)));
-        // Nothing is attached, or another program has just detached it.
-        assert!(parse("  ").is_none() && parse("").is_none());
     }
 
     #[test]

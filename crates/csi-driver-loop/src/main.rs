@@ -11,7 +11,7 @@
 //! | `disk.rs` | whether a pool has the right disk |
 //! | `space.rs` | how much of a file system new volumes may take |
 //! | `store.rs` | an open pool: creates, attaches and deletes its images |
-//! | `images.rs` | the image files and their descriptions |
+//! | `images.rs` | the image files and their metadata files |
 //! | `mount_options.rs` | whether the mount options of a PVC work |
 //! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
 //! | `report.rs`, `metrics.rs`, `list.rs` | what operators see |
@@ -60,7 +60,7 @@ use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
 
 use crate::disk::commands::DiskCommand;
-use crate::disk::notes::Notes;
+use crate::disk::records::Records;
 use crate::file_system::FileSystem;
 use crate::host::HostArgs;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
@@ -136,9 +136,12 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     check_kernel(&uname().release().to_string_lossy())?;
     let socket_dir = options.endpoint.path().parent().unwrap_or(Path::new("/")).to_owned();
     create_device_files();
-    let (notes, keep_free) = (Notes::at(&socket_dir), args.keep_free);
+    let (records, keep_free) = (Records::at(&socket_dir), args.keep_free);
     let (host, ledgers) = (Arc::new(args.host.find()?), Ledgers::default());
-    let setup = Setup { node, socket_dir: socket_dir.clone(), host, notes, ledgers, keep_free };
+    if host.is_outside || options.agent.register {
+        records.enable_files();
+    }
+    let setup = Setup { node, socket_dir: socket_dir.clone(), host, records, ledgers, keep_free };
     let pools = Pools::start(args.data_dir, args.pool, setup)?;
     if !start::wait(&pools, &args.name, options).await? {
         return Ok(());

@@ -2,7 +2,7 @@
 
 use csi_identity::Fault;
 use csi_identity::proto::csi::v1::CapacityRange;
-use csi_node::{At, Disk, Source, Storage, Volume, sector_size};
+use csi_node::{Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
 
 use crate::Driver;
@@ -25,11 +25,10 @@ impl Storage for Driver {
             Err(_) => return Ok(last_device(id).map(unreachable)),
         };
         let image = store.images(ImageKind::Volume).path(name);
-        if !image.try_exists().at(image.shown())? {
-            return Err(not_found(id));
+        match (Device::of(&image)?, store.previous_device(name)) {
+            (Some(device), _) => Ok(Some(Disk::at(device.path()).serial(serial(&image)?).into())),
+            (None, previous) => Ok(previous.map(unreachable)),
         }
-        let Some(device) = store.device(name)? else { return Ok(None) };
-        Ok(Some(Disk::at(device.path()).serial(serial(&image)?).into()))
     }
 
     async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
@@ -37,7 +36,7 @@ impl Storage for Driver {
         if !volume.is_read_only && store.space.is_read_only()? {
             return Err(Status::unavailable(format!("pool {} is read-only", store.pool)));
         }
-        if volume.is_block != image.facts.fs.is_none() {
+        if volume.is_block != image.metadata.fs.is_none() {
             change_access_type(&store, &mut image)?;
         }
         let serial = serial(&image.path)?;
@@ -53,7 +52,8 @@ impl Storage for Driver {
             let settings = Settings { sector_size, is_read_only: false, is_temporary: true };
             store.attach(&image, settings)?.1.into()
         };
-        Ok(Source::from(disk.serial(serial).local()).options(image.facts.thin.then_some("discard")))
+        Ok(Source::from(disk.serial(serial).local())
+            .options(image.metadata.thin.then_some("discard")))
     }
 
     async fn release(&self, id: &str) -> Result<(), Status> {
@@ -85,22 +85,23 @@ impl Storage for Driver {
 
 impl Driver {
     fn volume(&self, id: &str) -> Result<Found, Status> {
-        self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))
+        self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))?.complete()
     }
 }
 
 /// Backup tools fill a raw block volume, and then use it as a file system.
 fn change_access_type(store: &Store, image: &mut Image) -> Result<(), Status> {
     let refuse = |reason| Err(Status::failed_precondition(format!("{} {reason}", image.id)));
-    if image.facts.fs.is_some() && !image.facts.was_raw {
+    if image.metadata.fs.is_some() && !image.metadata.was_raw {
         return refuse("was created for another access type");
     }
     if Device::of(&image.path)?.is_some() {
         return refuse("is still in use with another access type");
     }
-    image.facts.was_raw = image.facts.fs.is_none();
-    image.facts.fs = image.facts.was_raw.then(|| FileSystem::of_image(&image.path)).transpose()?;
-    tracing::info!(volume = image.id, is_raw = image.facts.fs.is_none(), "access type changed");
+    image.metadata.was_raw = image.metadata.fs.is_none();
+    image.metadata.fs =
+        image.metadata.was_raw.then(|| FileSystem::of_image(&image.path)).transpose()?;
+    tracing::info!(volume = image.id, is_raw = image.metadata.fs.is_none(), "access type changed");
     store.images(ImageKind::Volume).update(image)
 }
 

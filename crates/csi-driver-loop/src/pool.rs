@@ -18,7 +18,8 @@ use tonic::Status;
 
 use self::peers::Peers;
 use self::watcher::Watcher;
-use crate::disk::verdict::Verdict;
+use crate::disk::observation::Observation;
+use crate::disk::verdict::{Verdict, decide};
 use crate::setting::PoolSetting;
 use crate::space::FreeSpace;
 use crate::store::usage::Usage;
@@ -54,6 +55,8 @@ pub(crate) struct Health {
     pub(crate) state: State,
     /// Empty if it is ready.
     pub(crate) reason: String,
+    /// The disk ID in a directory that the pool refuses.
+    pub(crate) refused_disk: Option<String>,
 }
 
 /// What the thread has found.
@@ -87,19 +90,20 @@ impl State {
     }
 
     pub(crate) fn because(self, reason: impl Into<String>) -> Health {
-        Health { state: self, reason: reason.into() }
+        Health { state: self, reason: reason.into(), refused_disk: None }
     }
 }
 
 impl Health {
     /// None if the pool may use its directory.
-    pub(crate) fn of(verdict: Verdict) -> Option<Self> {
-        Some(match verdict {
-            Verdict::Here => return None,
+    pub(crate) fn of(observed: &Observation) -> Option<Self> {
+        let health = match decide(observed) {
+            Verdict::Accepted | Verdict::Cloned => return None,
             Verdict::Absent(reason) => State::Absent.because(reason),
             Verdict::Missing(reason) => State::Missing.because(reason),
-            Verdict::Stale(reason) | Verdict::Unknown(reason) => State::Stale.because(reason),
-        })
+            Verdict::Stale(reason) => State::Stale.because(reason),
+        };
+        Some(Self { refused_disk: observed.disk.clone(), ..health })
     }
 
     pub(crate) fn fault(&self) -> Option<Fault> {

@@ -12,7 +12,7 @@ use csi_identity::{Fault, run_with_timeout};
 use tonic::{Code, Status};
 
 use self::lookup::{Home, Outcome, Search};
-use crate::disk::notes::{Note, Noted, Troubled};
+use crate::disk::records::{DiskRecord, KnownDisk, Troubled};
 use crate::id::{DEFAULT, Id};
 use crate::images::{Image, ImageKind, check_name};
 use crate::pool::peers::Peers;
@@ -36,7 +36,7 @@ pub(crate) struct Pools {
 type Located<'a> = Option<(Arc<Store>, &'a str)>;
 
 /// What a pool says about a name.
-enum Answer {
+enum Response {
     Whole(Box<Image>),
     /// With the error for calls that need the whole image.
     Damaged(Status),
@@ -71,7 +71,7 @@ impl Pools {
                 );
             }
         }
-        setup.notes.tidy(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
+        setup.records.tidy(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
         let (setup, peers) =
             (Arc::new(setup), Arc::new(Peers::new(all.iter().map(|it| &*it.name))));
         let pools = all.into_iter().map(|setting| Pool::start(setting, &setup, &peers));
@@ -113,11 +113,12 @@ impl Pools {
     }
 
     /// Whether a pool that is down may have an image under any name: it is about to be opened, or an
-    /// earlier version has noted no names.
+    /// earlier version has recorded no names.
     pub(crate) fn may_have_image(&self, name: &str) -> bool {
         let is_coming = |pool: &Pool| matches!(pool.health().state, State::Starting | State::Busy);
-        let is_nameless =
-            |(_, note): &Noted| note.pool == name && note.has_images && note.images.is_none();
+        let is_nameless = |(_, record): &KnownDisk| {
+            record.pool == name && record.has_images && record.images.is_none()
+        };
         self.all().any(|pool| pool.name == name && is_coming(pool))
             || self.absent_disks(&Vec::from_iter(self.stores())).iter().any(is_nameless)
     }
@@ -130,17 +131,25 @@ impl Pools {
             let mut silent = Vec::new();
             for store in &stores {
                 match ask(store, kind, name, self.is_single()) {
-                    Answer::Whole(image) => return Ok(Some(image.id)),
-                    Answer::Damaged(error) => return Err(error),
-                    Answer::Nothing => {}
-                    Answer::Silent(_) => silent.push(store.pool.clone()),
+                    Response::Whole(image) => return Ok(Some(image.id)),
+                    Response::Damaged(error) => return Err(error),
+                    Response::Nothing => {}
+                    Response::Silent(_) => silent.push(store.pool.clone()),
                 }
             }
-            // A disk that has just failed must not stop the other pools. Its note speaks for it.
+            let is_missing = |store: &Store| {
+                !silent.contains(&store.pool) && store.index.has(kind, name) && {
+                    store.index.refresh(kind, name);
+                    store.index.missing(kind, name).is_some()
+                }
+            };
+            if let Some(store) = stores.iter().find(|store| is_missing(store)) {
+                return Err(store.images(kind).missing(name));
+            }
+            // A disk that has just failed must not stop the other pools. Its record speaks for it.
             stores.retain(|store| !silent.contains(&store.pool));
             let key = kind.key(name);
-            let has_it =
-                |(_, note): &Noted| note.images.as_ref().is_some_and(|it| it.contains_key(&key));
+            let has_it = |(_, record): &KnownDisk| record.state(&key).is_some();
             match self.absent_disks(&stores).into_iter().find(has_it) {
                 Some(absent) => Err(Status::unavailable(self.why_absent(&absent))),
                 None => Ok(None),
@@ -151,19 +160,25 @@ impl Pools {
     /// None only if the image surely does not exist.
     pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<Found>, Status> {
         let Some((store, name)) = self.locate(kind, id)? else { return Ok(None) };
+        let Some(image) = store.images(kind).get(name)? else {
+            return if store.index.has(kind, name) {
+                Err(store.images(kind).missing(name))
+            } else {
+                Ok(None)
+            };
+        };
         if kind == ImageKind::Volume {
             store.check_current(name)?;
         }
-        // A description that was written by hand does not name the disk.
-        let image = store.images(kind).get(name)?.map(|image| Image { id: id.to_owned(), ..image });
-        Ok(image.map(|image| Found { store, kind, image }))
+        // A metadata file that was written by hand does not name the disk.
+        Ok(Some(Found { store, kind, image: Image { id: id.to_owned(), ..image } }))
     }
 
     pub(crate) fn existing(&self, kind: ImageKind, id: &str) -> Result<Found, Status> {
-        self.find(kind, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))
+        self.find(kind, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))?.complete()
     }
 
-    /// The same, also for an image that is damaged.
+    /// Finds the pool of an image, also if the image is damaged or missing.
     pub(crate) fn locate<'a>(&self, kind: ImageKind, id: &'a str) -> Result<Located<'a>, Status> {
         let Some(id) = Id::parse(id, &self.setup.node)? else { return Ok(None) };
         self.with_retry(|| self.search(kind, id))
@@ -210,31 +225,27 @@ impl Pools {
     /// The ID and the reason for each disk with images that was replaced, or whose pool was removed.
     /// A pool that is down reports its disk itself.
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
-        self.setup.notes.reload();
-        let is_explained = |note: &Note| {
+        self.setup.records.reload();
+        let is_explained = |record: &DiskRecord| {
             self.all().any(|pool| match pool.health().state {
                 State::Starting => true,
-                _ => pool.dir == note.dir && pool.store().is_err(),
+                _ => pool.dir == record.dir && pool.store().is_err(),
             })
         };
         let mut lost = self.absent_disks(&Vec::from_iter(self.stores()));
-        lost.retain(|(_, note)| note.has_images && !is_explained(note));
+        lost.retain(|(_, record)| record.has_images && !is_explained(record));
         lost.iter().map(|it| (it.0.clone(), self.why_absent(it))).collect()
     }
 
-    /// Lets commands find the pools that have no note. `before` is the result of the last call.
-    pub(crate) fn note_troubled(&self, before: Option<Troubled>) -> Troubled {
+    /// Lets commands find the pools that have no record.
+    pub(crate) fn record_troubled(&self) {
         let is_troubled = |pool: &&Pool| match pool.seen() {
-            Seen { store: Some(store), .. } => store.record.is_tentative(),
+            Seen { store: Some(store), .. } => store.identity.is_tentative(),
             Seen { health, .. } => health.state != State::Absent,
         };
         let named = |pool: &Pool| PoolSetting { name: pool.name.clone(), dir: pool.dir.clone() };
         let pools = self.all().filter(is_troubled).map(named).collect();
-        let troubled = Troubled { node: self.setup.node.clone(), pools };
-        if before.as_ref() != Some(&troubled) {
-            self.setup.notes.set_troubled(&troubled);
-        }
-        troubled
+        self.setup.records.set_troubled(&Troubled { node: self.setup.node.clone(), pools });
     }
 
     /// Ends the freezes of copies that still run.
@@ -259,7 +270,7 @@ impl Pools {
     }
 
     fn look_again(&self) {
-        self.setup.notes.reload();
+        self.setup.records.reload();
         self.peers.wake();
         self.peers.wait();
     }
@@ -267,7 +278,7 @@ impl Pools {
     fn search<'a>(&self, kind: ImageKind, id: Id<'a>) -> Result<Located<'a>, Status> {
         let mut stores = Vec::from_iter(self.stores());
         let is_home = |store: &Store| match id.disk {
-            Some(disk) => store.record.disk_id() == Some(disk),
+            Some(disk) => store.identity.disk_id() == Some(disk),
             None => store.pool == DEFAULT,
         };
         stores.sort_by_key(|store| !is_home(store));
@@ -281,48 +292,81 @@ impl Pools {
             if holder.is_some() && !is_likely {
                 continue;
             }
-            let state = match ask(store, kind, id.name, is_home(store)) {
-                Answer::Whole(it) if it.facts.disk.as_deref() == id.disk => {
+            let response = ask(store, kind, id.name, is_home(store));
+            if is_indexed && matches!(response, Response::Nothing | Response::Damaged(_)) {
+                store.index.refresh(kind, id.name);
+            }
+            let missing = store.index.missing(kind, id.name);
+            let state = match response {
+                Response::Whole(it) if it.metadata.disk.as_deref() == id.disk => {
                     Some((it.size, it.modified))
                 }
-                Answer::Whole(it) if it.facts.disk.is_none() && is_home(store) => {
+                Response::Whole(it) if it.metadata.disk.is_none() && is_home(store) => {
                     Some((it.size, it.modified))
                 }
-                Answer::Damaged(_) if is_home(store) => None,
-                Answer::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
-                    search.doubts.push(error.message().to_owned());
+                Response::Damaged(_) if is_home(store) || missing.is_some() => None,
+                Response::Nothing => {
+                    search.removed.extend(missing.map(|state| (&*store.pool, state)));
                     continue;
                 }
-                Answer::Silent(error) if is_likely => return Err(error),
+                Response::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
+                    search.uncertain.push(error.message().to_owned());
+                    continue;
+                }
+                Response::Silent(error) if is_likely => return Err(error),
                 _ => continue,
             };
-            if !is_indexed {
+            if !is_indexed || missing.is_some() {
                 store.index.refresh(kind, id.name);
             }
             search.holders.push((&store.pool, state));
             holder = Some(Arc::clone(store));
         }
-        let starting = self.all().filter(|pool| pool.health().state == State::Starting);
-        search.doubts.extend(starting.map(|pool| pool.describe(&pool.health())));
         let absent = self.absent_disks(&stores);
+        for pool in self.all() {
+            let health = pool.health();
+            let may_have_image = match health.state {
+                State::Starting => true,
+                State::Stale | State::Failed => !search.removed.is_empty(),
+                // Only `/etc/fstab` knows of its disk.
+                State::Missing => {
+                    id.disk.is_none() && absent.iter().all(|(_, record)| record.dir != pool.dir)
+                }
+                _ => false,
+            };
+            search.uncertain.extend(may_have_image.then(|| pool.describe(&health)));
+        }
         search.absent = absent.iter().map(|it| (&*it.0, &*it.1, self.why_absent(it))).collect();
+        let mut sources = stores
+            .iter()
+            .filter(|store| search.removed.iter().any(|(pool, _)| *pool == store.pool));
         match lookup::decide(id, &kind.key(id.name), &search) {
-            Outcome::Found => Ok(holder.map(|store| (store, id.name))),
-            Outcome::Gone => Ok(None),
+            Outcome::Found => {
+                // A moved image enters the record of its new pool before it leaves the old record.
+                for source in sources.filter(|_| search.holders[0].1.is_some()) {
+                    holder.iter().try_for_each(|store| store.commit())?;
+                    source.forget(kind, id.name)?;
+                }
+                Ok(holder.map(|store| (store, id.name)))
+            }
+            Outcome::Gone => Ok(sources.next().map(|store| (Arc::clone(store), id.name))),
             Outcome::Unknown(reason) => Err(Status::unavailable(reason)),
         }
     }
 
     fn home(&self, id: Id, store: Option<&Arc<Store>>) -> Home {
         Home::Unavailable(match (store, id.disk) {
-            (Some(store), None) if store.record.is_tentative() => format!(
-                "pool {DEFAULT} has never had a volume, so the disk for {} may not be mounted; mount \
+            (Some(store), None) if store.identity.is_tentative() => {
+                self.setup.records.enable_files();
+                format!(
+                    "pool {DEFAULT} has never had a volume, so the disk for {} may not be mounted; mount \
                  it, or run `csi-driver-loop confirm-disk {DEFAULT}`",
-                store.dir
-            ),
+                    store.dir
+                )
+            }
             (Some(_), _) => return Home::Open,
             (None, None) => self.default_pool().describe(&self.default_pool().health()),
-            (None, Some(disk)) if self.setup.notes.is_forgotten(disk) => return Home::Forgotten,
+            (None, Some(disk)) if self.setup.records.is_forgotten(disk) => return Home::Forgotten,
             (None, Some(disk)) => format!(
                 "no pool of this node has the disk {disk}; mount it as a pool, or run \
                  `csi-driver-loop forget-disk {disk}` if its volumes are lost"
@@ -331,23 +375,28 @@ impl Pools {
     }
 
     /// The disks that the node remembers, and that none of these pools has open.
-    fn absent_disks(&self, stores: &[Arc<Store>]) -> Vec<Noted> {
-        let mut notes = self.setup.notes.all();
-        notes.retain(|note| !stores.iter().any(|store| store.is_noted(note)));
-        notes
+    fn absent_disks(&self, stores: &[Arc<Store>]) -> Vec<KnownDisk> {
+        let mut records = self.setup.records.all();
+        records.retain(|record| !stores.iter().any(|store| store.has_record(record)));
+        records
     }
 
-    fn why_absent(&self, noted: &Noted) -> String {
-        match self.all().find(|pool| pool.dir == noted.1.dir).map(Pool::store) {
+    fn why_absent(&self, recorded: &KnownDisk) -> String {
+        let with_copy =
+            self.all().find(|pool| pool.health().refused_disk.as_ref() == Some(&recorded.0));
+        match with_copy
+            .or_else(|| self.all().find(|pool| pool.dir == recorded.1.dir))
+            .map(Pool::store)
+        {
             Some(Err(reason)) => reason,
-            _ => why_lost(noted),
+            _ => why_lost(recorded),
         }
     }
 }
 
 /// The reason for a disk that was replaced, or whose pool was removed.
-pub(crate) fn why_lost((disk, note): &Noted) -> String {
-    let (pool, dir) = (&note.pool, note.dir.display());
+pub(crate) fn why_lost((disk, record): &KnownDisk) -> String {
+    let (pool, dir) = (&record.pool, record.dir.display());
     format!(
         "the disk that pool {pool} had in {dir} is missing; add the disk as a pool, or run \
          `csi-driver-loop forget-disk {disk}` if its volumes are lost or elsewhere"
@@ -355,17 +404,17 @@ pub(crate) fn why_lost((disk, note): &Noted) -> String {
 }
 
 /// A call waits without a limit only for the pool that it is about.
-fn ask(store: &Arc<Store>, kind: ImageKind, name: &str, is_patient: bool) -> Answer {
+fn ask(store: &Arc<Store>, kind: ImageKind, name: &str, is_patient: bool) -> Response {
     let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
     let read = move || match (store.images(kind).get(&name), store.check_there()) {
-        (_, Err(error)) => Answer::Silent(Status::unavailable(error.message())),
-        (Ok(image), _) => image.map(Box::new).map_or(Answer::Nothing, Answer::Whole),
-        (Err(error), _) if error.code() == Code::FailedPrecondition => Answer::Damaged(error),
-        (Err(error), _) => Answer::Silent(error),
+        (_, Err(error)) => Response::Silent(Status::unavailable(error.message())),
+        (Ok(image), _) => image.map(Box::new).map_or(Response::Nothing, Response::Whole),
+        (Err(error), _) if error.code() == Code::FailedPrecondition => Response::Damaged(error),
+        (Err(error), _) => Response::Silent(error),
     };
     if is_patient {
         return read();
     }
-    let silent = |_| Answer::Silent(Status::unavailable(format!("pool {pool} does not respond")));
+    let silent = |_| Response::Silent(Status::unavailable(format!("pool {pool} does not respond")));
     run_with_timeout("ask-disk", PATIENCE, read).unwrap_or_else(silent)
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use csi_identity::{Plugin, Readiness, ReadinessHandle};
 use parking_lot::Mutex;
 
-use crate::disk::notes::Troubled;
 use crate::metrics;
 use crate::pool::{Health, Seen, State};
 use crate::pools::Pools;
@@ -22,20 +21,19 @@ struct Report {
     readiness: ReadinessHandle,
     /// By the name of each pool, or the ID of a lost disk.
     last: Mutex<BTreeMap<String, Health>>,
-    troubled: Mutex<Option<Troubled>>,
 }
 
 /// Reports now. The future keeps it up to date.
 pub(crate) fn start(pools: Pools, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
-    let (last, troubled) = Default::default();
-    let report = Arc::new(Report { pools, readiness: plugin.readiness(), last, troubled });
+    let last = Mutex::default();
+    let report = Arc::new(Report { pools, readiness: plugin.readiness(), last });
     report.update();
     let shown = Arc::clone(&report);
     plugin.metrics().add_text(move |text| metrics::write(text, shown.all()));
     async move {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            // It reads the notes, and has to wait while a call writes one.
+            // It reads the records, and has to wait while a call writes one.
             let report = Arc::clone(&report);
             _ = tokio::task::spawn_blocking(move || report.update()).await;
         }
@@ -53,8 +51,7 @@ impl Report {
     }
 
     fn update(&self) {
-        let mut troubled = self.troubled.lock();
-        *troubled = Some(self.pools.note_troubled(troubled.take()));
+        self.pools.record_troubled();
         let lost = self.pools.lost_disks().into_iter();
         let lost = lost.map(|(disk, reason)| (disk, State::Missing.because(reason)));
         let pools = self.pools.all().map(|pool| (pool.name.clone(), pool.health()));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{DEFAULT, is_label};
 
 /// The value of `--pool`.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PoolSetting {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,

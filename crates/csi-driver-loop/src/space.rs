@@ -47,8 +47,6 @@ pub(crate) struct Space {
     ledger: Arc<Ledger>,
     /// Percentage that volumes leave free.
     keep_free: u8,
-    /// Whether the kubelet uses the file system too.
-    pub(crate) is_kubelets: bool,
     fs_type: String,
 }
 
@@ -71,6 +69,7 @@ pub(crate) struct FreeSpace {
 pub(crate) struct Reservation<'a> {
     space: &'a Space,
     bytes: u64,
+    family: Option<u64>,
 }
 
 /// What has the free space: a file system, or the zpool of a ZFS dataset.
@@ -86,13 +85,13 @@ struct Ledger {
     released: Condvar,
     /// The last needs of the pools that are down. Their pods may still write.
     absent: Mutex<HashMap<String, u64>>,
-    /// When an image was last deleted or written, which can end the sharing of blocks.
-    last_change: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Books {
     pools: Vec<Weak<dyn Account>>,
+    /// The family of each reflink copy that is being made.
+    new_members: Vec<u64>,
     reserved: u64,
 }
 
@@ -132,7 +131,7 @@ impl Ledgers {
         drop(books);
         let (keep_free, fs_type) = (if is_kubelets { keep_free } else { 0 }, mount.fs_type.clone());
         tracing::info!(%dir, keep_free, "storing volumes");
-        Ok(Space { dir: dir.clone(), ledger, keep_free, is_kubelets, fs_type })
+        Ok(Space { dir: dir.clone(), ledger, keep_free, fs_type })
     }
 }
 
@@ -154,25 +153,37 @@ impl Space {
 
     /// Fails with RESOURCE_EXHAUSTED if there is no space for so many more bytes.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<Reservation<'_>, Status> {
+        self.reserve_in_family(bytes, None)
+    }
+
+    /// Also reserves what the volumes of a family need once a new image shares their blocks.
+    pub(crate) fn reserve_in_family(
+        &self,
+        bytes: u64,
+        family: Option<u64>,
+    ) -> Result<Reservation<'_>, Status> {
         let bytes = bytes.max(1);
         let (deadline, mut books) = (Instant::now() + PATIENCE, self.ledger.books.lock());
         loop {
             let free_space = self.free_space_with(&books)?;
-            if bytes <= free_space.available() {
+            let total =
+                bytes.saturating_add(family.map_or(0, |family| books.cost_of_member(family)));
+            if total <= free_space.available() {
+                books.new_members.extend(family);
                 books.reserved += bytes;
-                return Ok(Reservation { space: self, bytes });
+                return Ok(Reservation { space: self, bytes, family });
             }
             // What a running operation has just allocated counts twice until it ends.
-            let may_fit = bytes <= FreeSpace { reserved: 0, ..free_space }.available();
+            let may_fit = total <= FreeSpace { reserved: 0, ..free_space }.available();
             if !may_fit || self.ledger.released.wait_until(&mut books, deadline).timed_out() {
-                return Err(self.too_little(bytes, free_space));
+                return Err(self.too_little(total, free_space));
             }
         }
     }
 
     /// Whether an image here may be able to share the blocks of an image there.
     pub(crate) fn may_share_with(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.ledger, &other.ledger) && !matches!(&*self.fs_type, "ext4" | "tmpfs")
+        Arc::ptr_eq(&self.ledger, &other.ledger) && may_have_reflinks(&self.fs_type)
     }
 
     pub(crate) fn largest_file(&self) -> u64 {
@@ -184,14 +195,6 @@ impl Space {
         if self.reports_late() {
             _ = syncfs(self.dir.dir());
         }
-    }
-
-    pub(crate) fn mark_change(&self) {
-        *self.ledger.last_change.lock() = Some(Instant::now());
-    }
-
-    pub(crate) fn last_change(&self) -> Option<Instant> {
-        *self.ledger.last_change.lock()
     }
 
     pub(crate) fn is_read_only(&self) -> Result<bool, Status> {
@@ -247,7 +250,7 @@ impl FreeSpace {
         (self.size / 100).min(16 << 20)
     }
 
-    /// The part of the free space that new volumes do not get. Extent trees and descriptions need a
+    /// The part of the free space that new volumes do not get. Extent trees and metadata files need a
     /// margin.
     fn taken(&self) -> u64 {
         let margin = self.last_blocks() + (1 << 20) + self.size / 4096;
@@ -293,13 +296,30 @@ impl Reservation<'_> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.space.settle();
+        let mut books = self.space.ledger.books.lock();
+        if let Some(own) = books.new_members.iter().position(|family| Some(*family) == self.family)
+        {
+            books.new_members.swap_remove(own);
+        }
+        drop(books);
         self.release(self.bytes);
     }
 }
 
 impl Books {
     fn footprints(&self) -> Vec<Footprint> {
-        self.pools.iter().filter_map(Weak::upgrade).flat_map(|pool| pool.footprints()).collect()
+        let existing =
+            self.pools.iter().filter_map(Weak::upgrade).flat_map(|pool| pool.footprints());
+        let new =
+            self.new_members.iter().map(|&family| Footprint { family, ..Footprint::default() });
+        existing.chain(new).collect()
+    }
+
+    fn cost_of_member(&self, family: u64) -> u64 {
+        let mut images = self.footprints();
+        let before = needed(&images);
+        images.push(Footprint { family, ..Footprint::default() });
+        needed(&images) - before
     }
 }
 
@@ -311,6 +331,10 @@ impl Owner {
             _ => Self::Device(mount.device),
         }
     }
+}
+
+pub(crate) fn may_have_reflinks(fs_type: &str) -> bool {
+    !matches!(fs_type, "ext4" | "tmpfs")
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `index.rs`, `sharing.rs`, `usage.rs` | what is known about all images, in memory |
-//! | `record.rs` | keeps the disk's generation and the node's note up to date |
+//! | `index.rs`, `usage.rs` | what is known about all images, in memory |
+//! | `record.rs` | keeps the disk's generation and the node's record up to date |
 //! | `creation.rs`, `copy.rs`, `freeze.rs` | new images, also copies of volumes that are in use |
 //! | `devices.rs`, `thick.rs` | attached volumes |
 
@@ -13,41 +13,41 @@ mod devices;
 mod freeze;
 pub(crate) mod index;
 mod record;
-mod sharing;
 mod thick;
 pub(crate) mod usage;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::thread::sleep;
+use std::time::Duration;
 
 use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
 use self::freeze::Freezes;
-use self::index::Index;
-use self::record::Record;
+use self::index::{Index, Use};
+use self::record::Identity;
 use self::thick::Thick;
-use crate::disk::evidence::Inspection;
 use crate::disk::generation::DISK_ID;
-use crate::disk::notes::{Note, Notes};
+use crate::disk::observation::Observation;
 use crate::disk::probe::Probe;
-use crate::host::{Host, Pinned, Place};
-use crate::id::DEFAULT;
+use crate::disk::records::Records;
+use crate::host::{Host, Pinned, Resolved};
+use crate::images::writers::has_writer;
 use crate::images::{Image, ImageKind, Images, btrfs};
-use crate::loop_device::Attachment;
-use crate::space::{Ledgers, MAX_FILE_SIZE, Space};
+use crate::loop_device::Device;
+use crate::space::needs::CopyOnWrite;
+use crate::space::{Ledgers, MAX_FILE_SIZE, Space, may_have_reflinks};
 
 /// What all pools have in common.
 pub(crate) struct Setup {
     pub(crate) node: String,
     pub(crate) socket_dir: PathBuf,
     pub(crate) host: Arc<Host>,
-    pub(crate) notes: Notes,
+    pub(crate) records: Records,
     pub(crate) ledgers: Ledgers,
     pub(crate) keep_free: u8,
 }
@@ -58,16 +58,11 @@ pub(crate) struct Store {
     pub(crate) dir: Pinned,
     pub(crate) index: Arc<Index>,
     pub(crate) space: Space,
-    pub(crate) record: Record,
+    pub(crate) identity: Identity,
     setup: Arc<Setup>,
-    mount_id: u64,
     freezes: Freezes,
     thick: Thick,
-    /// The loop devices that volumes still have on the disk that the pool had before.
-    previous: Mutex<BTreeMap<String, Attachment>>,
     probe: Mutex<Probe>,
-    /// When shared blocks were last measured, and when they may be measured again.
-    measured: Mutex<(Instant, Instant)>,
     _lock: File,
 }
 
@@ -78,8 +73,28 @@ pub(crate) struct Found {
 }
 
 impl Found {
+    /// Fails for an image that another process is writing, or whose file is too short. Every call that
+    /// reads or changes the data checks this first.
+    pub(crate) fn complete(self) -> Result<Self, Status> {
+        let Image { path, name, size, .. } = &self.image;
+        // A loop device that was just detached closes the image a moment later.
+        let mut pauses = [10, 40, 200].map(Duration::from_millis).into_iter();
+        while has_writer(path).at(path.shown())? && Device::of(path)?.is_none() {
+            let reason = format!("another process is writing {path}; wait for it, or stop it");
+            sleep(pauses.next().ok_or_else(|| Status::unavailable(reason))?);
+        }
+        let expected = self.image.metadata.min_size.or(self.store.index.last_size(self.kind, name));
+        if let Some(expected) = expected.filter(|expected| expected > size) {
+            return Err(Status::failed_precondition(format!(
+                "{path} is incomplete: expected {expected} bytes, got {size}; restore the image again, \
+                 or run `truncate --size={expected} {path}` if it is a backup from before an expansion"
+            )));
+        }
+        Ok(self)
+    }
+
     pub(crate) fn is_raw_and_attached(&self) -> Result<bool, Status> {
-        let is_raw_volume = self.kind == ImageKind::Volume && self.image.facts.fs.is_none();
+        let is_raw_volume = self.kind == ImageKind::Volume && self.image.metadata.fs.is_none();
         Ok(is_raw_volume && self.store.device(&self.image.name)?.is_some())
     }
 }
@@ -89,50 +104,34 @@ impl Store {
     pub(crate) fn open(
         setup: &Arc<Setup>,
         dir: Pinned,
-        place: Place,
-        found: Inspection,
+        resolved: &Resolved,
+        observed: &Observation,
         lock: File,
     ) -> Result<Self, Status> {
-        let Inspection { evidence, previous, .. } = found;
-        let mut note = Note {
-            node: setup.node.clone(),
-            pool: evidence.pool.clone(),
-            dir: evidence.dir.clone(),
-            place: place.on_disk,
-            file_system: Some(place.file_system),
-            mount_point: Some(place.mount.point.clone()),
-            ..Note::default()
-        };
-        if let Some((_, own)) = evidence.own_note() {
-            note.generation = own.generation;
-        }
+        let mount = &resolved.mount;
         let prepare = |kind| Images::prepare(&setup.host, &dir, kind, &setup.node);
         let images = [prepare(ImageKind::Volume)?, prepare(ImageKind::Snapshot)?];
-        if place.mount.fs_type == "btrfs" {
-            btrfs::keep_blocks(&images)?;
-        }
-        let is_tentative = evidence.pool == DEFAULT
-            && place.may_be_mount_point
-            && evidence.notes_of_dir().next().is_none();
-        let index = Arc::new(Index::new(images));
+        let copy_on_write = match &*mount.fs_type {
+            "btrfs" if !btrfs::keep_blocks(&images)? => CopyOnWrite::Always,
+            fs_type if may_have_reflinks(fs_type) => CopyOnWrite::WhileShared,
+            _ => CopyOnWrite::Never,
+        };
+        let index = Arc::new(Index::new(images, copy_on_write));
         let Setup { ledgers, socket_dir, keep_free, .. } = &**setup;
         let store = Self {
             space: ledgers.join(
                 &dir,
-                &place.mount,
+                mount,
                 Arc::downgrade(&index) as _,
                 socket_dir,
                 *keep_free,
             )?,
-            record: Record::new(note, &evidence, is_tentative),
+            identity: Identity::new(&setup.node, resolved, observed),
             freezes: Freezes::new(dir.join("freezes")),
             thick: Thick::default(),
-            previous: Mutex::new(previous),
-            probe: Mutex::new(Probe::new(&place.mount)),
-            measured: Mutex::new((Instant::now(), Instant::now())),
-            pool: evidence.pool.clone(),
+            probe: Mutex::new(Probe::new(mount)),
+            pool: observed.pool.name.clone(),
             setup: Arc::clone(setup),
-            mount_id: place.mount.id,
             _lock: lock,
             index,
             dir,
@@ -141,10 +140,12 @@ impl Store {
         for kind in ImageKind::ALL {
             store.images(kind).recover()?;
         }
+        if let Some(record) = observed.own_record().filter(|_| !observed.is_confirmed) {
+            store.index.expect(record);
+        }
         store.index.update()?;
-        store.recover_devices(&evidence, was_copying)?;
-        store.measure_sharing(|_| true);
-        store.take_over()?;
+        store.recover_devices(observed, was_copying)?;
+        store.take_over(observed)?;
         ledgers.end_absence(&store.pool);
         Ok(store)
     }
@@ -156,15 +157,12 @@ impl Store {
     /// What the pool's thread does regularly. It touches an idle disk only through the kernel's cache.
     pub(crate) fn maintain(&self, is_up: bool) -> Result<(), Status> {
         self.probe.lock().check(&self.dir, self.index.has_attached())?;
+        let has_writes = self.index.update()?;
         if is_up {
-            self.thick.refill(&self.space);
+            self.thick
+                .refill(&self.space, |volume| matches!(self.index.used(volume), Use::Attached(_)));
         }
-        let changes = self.index.update()?;
-        if changes.may_end_sharing {
-            self.space.mark_change();
-        }
-        self.follow_sharing();
-        self.checkpoint(changes.has_writes)
+        self.checkpoint(has_writes)
     }
 
     /// Writes nothing, so that an idle disk can sleep. After an error, newer kernels refuse writes
@@ -174,10 +172,10 @@ impl Store {
         match File::options().write(true).open(&file) {
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(false),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(file.shown()),
-            Ok(_) if self.record.disk_id().is_some() => Ok(true),
+            Ok(_) if self.identity.disk_id().is_some() => Ok(true),
             _ => {
                 let is_writable = !self.space.is_read_only()?;
-                if is_writable {
+                if is_writable && self.identity.disk_id().is_none() {
                     self.write_disk_id();
                 }
                 Ok(is_writable)
@@ -187,10 +185,14 @@ impl Store {
 
     /// Makes a volume larger. Its loop device does not see that yet.
     pub(crate) fn grow(&self, image: &mut Image, size: u64) -> Result<(), Status> {
-        check_size(size, image.facts.thin)?;
+        check_size(size, image.metadata.thin)?;
         let reservation =
-            self.space.reserve(if image.facts.thin { 0 } else { size - image.size })?;
-        let grown = image.grow(size);
+            self.space.reserve(if image.metadata.thin { 0 } else { size - image.size })?;
+        let grown = image.grow(size).and_then(|()| {
+            self.index.count_change();
+            image.metadata.min_size = Some(size);
+            self.images(ImageKind::Volume).update(image)
+        });
         self.index.refresh(ImageKind::Volume, &image.name);
         drop(reservation);
         self.commit().and(grown)
@@ -198,12 +200,14 @@ impl Store {
 
     /// Deletes an image, also a damaged image.
     pub(crate) fn delete(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
-        let family = self.index.footprint(kind, name).map(|image| image.family);
         self.images(kind).delete(name)?;
-        self.index.refresh(kind, name);
         self.space.settle();
-        self.space.mark_change();
-        self.measure_sharing(|image| Some(image.family) == family);
+        self.forget(kind, name)
+    }
+
+    /// Removes an image from the node's record, because it was deleted or another pool has it now.
+    pub(crate) fn forget(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
+        self.index.forget(kind, name);
         self.commit()
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn read_direct(path: &Path) -> rustix::io::Result<usize> {
     rustix::io::read(file, &mut buffer[start..start + BLOCK])
 }
 
-/// Commands in another working directory read the notes too.
+/// Commands in another working directory read the records too.
 pub(crate) fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }

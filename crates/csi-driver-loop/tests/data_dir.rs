@@ -180,7 +180,6 @@ async fn many_volumes_do_not_delay_the_start() {
     node.replace_tool("losetup", &format!("echo >>{}", node.path("calls")));
     node.restart();
     node.until_ready().await;
-    // Other tests may have attached an image with one of these names.
-    assert!(fs::read(node.path("calls")).unwrap_or_default().len() < 50);
+    assert!(!Path::new(&node.path("calls")).exists());
     assert_eq!(ids(&mut node).await.len(), 1000);
 }

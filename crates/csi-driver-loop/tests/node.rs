@@ -124,9 +124,9 @@ async fn volumes_grow_and_are_copied_while_they_are_used() {
         fs::write(format!("{target}/file"), "text").unwrap();
         let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
         if disk == "xfs" {
-            // The snapshot has taken no space, but overwriting the blocks that it shares will.
+            // The snapshot has taken no space, but the volume now reserves its size.
             let reserved = before - capacity(&mut node).await;
-            assert!((32 * MIB..200 * MIB).contains(&reserved), "{reserved}");
+            assert!((490 * MIB..540 * MIB).contains(&reserved), "{reserved}");
         }
 
         fs::write(format!("{target}/file"), "changed").unwrap();

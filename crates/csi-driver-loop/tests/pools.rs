@@ -34,6 +34,12 @@ impl Pools {
         run("sh", &["-ec", &format!("cd {}; {script}", path(self.node.folder.path()))])
     }
 
+    fn command(&self, arguments: &str) -> String {
+        let endpoint = format!("--endpoint={}", self.node.endpoint());
+        let arguments = Vec::from_iter(arguments.split_whitespace().chain(["--yes", &endpoint]));
+        run(env!("CARGO_BIN_EXE_csi-driver-loop"), &arguments)
+    }
+
     async fn create(&mut self, name: &str, pool: &str) -> Result<Volume, Status> {
         self.node.create(in_pool(pool, request(name, MIB, raw()))).await
     }
@@ -198,15 +204,64 @@ async fn a_volume_whose_files_were_moved_to_another_pool_is_found() {
 }
 
 #[tokio::test]
-async fn a_new_installation_in_an_emptied_directory_has_no_fault() {
-    let mut pools = Pools::start("true", &[]).await;
+async fn only_forget_disk_gives_up_a_deleted_directory() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.node.kill();
-    pools.sh("rm -r data");
-    pools.restart(&[]).await;
+    let disk = pools.sh("cat data/disk-id; rm -r data");
+    pools.restart(&TWO).await;
+    pools.assert_not_deleted(&volume, &format!("forget-disk {}", disk.trim())).await;
+    pools.command(&format!("forget-disk {disk}"));
     pools.node.delete(&volume).await.unwrap();
-    assert_eq!(pools.metrics().matches("\ncsi_loop_pool_up").count(), 1);
-    assert_eq!(pools.sh("ls"), "csi.log\ncsi.sock\ndata\n");
+}
+
+#[tokio::test]
+async fn a_removed_image_is_missing_until_it_is_deleted_or_confirmed() {
+    let mut pools = Pools::start("true", &[]).await;
+    let volumes = [pools.create("one", "").await.unwrap(), pools.create("two", "").await.unwrap()];
+    pools.sh("rm data/volumes/*");
+    for _ in 0..2 {
+        let error = pools.node.snapshot(&volumes[0], "monday").await.unwrap_err();
+        assert!(error.message().contains("one.img is missing; restore"), "{error}");
+        let error = pools.create("two", "").await.unwrap_err();
+        assert!(error.message().contains("two.img is missing"), "{error}");
+        pools.restart(&[]).await;
+    }
+    pools.node.delete(&volumes[0]).await.unwrap();
+    assert!(pools.command("confirm-disk default").contains(".\n  volumes/two is missing\nV"));
+    for volume in &volumes {
+        assert_eq!(code(pools.node.snapshot(volume, "monday").await), Code::NotFound);
+    }
+}
+
+#[tokio::test]
+async fn an_image_that_is_being_written_or_is_incomplete_is_refused() {
+    // Earlier versions did not store the size in the metadata file.
+    for change in ["true", r#"echo '{"fs": null}' >data/volumes/one.json"#] {
+        let mut pools = Pools::start("true", &[]).await;
+        let volume = pools.create("one", "").await.unwrap();
+        pools.sh(change);
+        let mut restore = File::create(pools.node.image(&volume)).unwrap();
+        restore.write_all(b"start").unwrap();
+        let error = pools.node.snapshot(&volume, "monday").await.unwrap_err();
+        assert!(error.message().contains("another process is writing"), "{error}");
+        drop(restore);
+        pools.restart(&[]).await;
+        let error = pools.node.snapshot(&volume, "monday").await.unwrap_err();
+        assert!(error.message().contains("is incomplete"), "{error}");
+        assert_eq!(pools.sh("cat data/volumes/one.img"), "start");
+        pools.sh(error.message().split('`').nth(1).unwrap());
+        pools.node.snapshot(&volume, "monday").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_new_driver_creates_no_files_next_to_its_socket() {
+    let folder = tempfile::tempdir().unwrap();
+    let empty = tempfile::tempdir().unwrap();
+    let node = Node::start_in(folder, empty.path().to_owned()).await;
+    csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
+    assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\n");
 }
 
 #[tokio::test]
@@ -288,7 +343,23 @@ async fn blocks_that_a_snapshot_shares_are_promised_again() {
 }
 
 #[tokio::test]
-async fn a_disk_and_its_copy_are_both_refused() {
+async fn a_disk_with_the_same_id_closes_no_pool() {
+    let mut pools = Pools::start("mkdir -p a/volumes", &TWO).await;
+    pools.sh("cp -a a copy; mv copy b");
+    for _ in 0..2 {
+        let error = pools.create("two", "slow").await.unwrap_err();
+        assert!(error.message().contains("confirm-disk slow"), "{error}");
+        assert!(pools.room("fast").await > 0);
+        pools.restart(&TWO).await;
+    }
+    pools.command("confirm-disk slow");
+    pools.create("two", "slow").await.unwrap();
+    pools.create("one", "fast").await.unwrap();
+    assert_ne!(pools.sh("cat a/disk-id"), pools.sh("cat b/disk-id"));
+}
+
+#[tokio::test]
+async fn a_volume_that_only_a_refused_copy_has_is_not_deleted() {
     let mut pools = Pools::start("mkdir -p a/volumes b", &["fast=a"]).await;
     let volume = pools.create("one", "fast").await.unwrap();
     pools.sh("cp -a a/. b; rm a/volumes/*");
@@ -309,6 +380,18 @@ async fn a_directory_under_the_disk_gets_no_volume() {
     pools.restart(&["fast=a"]).await;
     pools.until_fast_is("missing").await;
     assert_eq!(pools.sh("find a"), "a\na/volumes\n");
+}
+
+#[tokio::test]
+async fn a_kill_between_the_two_records_of_the_first_volume_leaves_no_fault() {
+    let mut pools = Pools::start(PREPARE, &TWO).await;
+    let volume = pools.create("one", "").await.unwrap();
+    pools.sh("cp place-of-volumes saved");
+    pools.node.delete(&volume).await.unwrap();
+    pools.node.kill();
+    pools.sh("mv saved place-of-volumes");
+    pools.restart(&TWO).await;
+    pools.create("one", "").await.unwrap();
 }
 
 #[tokio::test]

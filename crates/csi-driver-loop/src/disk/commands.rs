@@ -1,6 +1,6 @@
 //! `confirm-disk` and `forget-disk`: the operator decides what the driver cannot know.
 //!
-//! Both only write a file next to the notes. The driver acts on it within seconds, or when it starts.
+//! Both only write a file next to the records. The driver acts on it within seconds, or when it starts.
 
 use std::fs::File;
 use std::thread::sleep;
@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
 
-use super::evidence::{Evidence, Inspection};
+use super::observation::Observation;
 use super::survey::{DriverArgs, Survey};
 use super::verdict::{Verdict, decide};
+use crate::host::Pinned;
 use crate::id::{is_disk, is_label};
-use crate::images::Stamp;
+use crate::images::ImageState;
 use crate::prompt::{Consent, printable};
 
 /// How long `confirm-disk` waits for the driver.
@@ -21,11 +22,11 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Make a pool accept the disk copy that is now in the pool's directory
+    /// Make a pool accept what is now in the pool's directory
     ///
-    /// Run this command in the driver's container if a pool is `stale` and you want to keep the copy,
-    /// for example a restored backup. From then on, the driver rejects the previous disk. The command
-    /// changes no image.
+    /// Run this command in the driver's container to keep a copy that the driver refuses, for example
+    /// a restored backup. From then on, the driver rejects the previous disk, and treats missing
+    /// images as deleted. The command changes no image.
     ConfirmDisk {
         /// Name of the pool, such as `default`
         pool: String,
@@ -63,33 +64,39 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
     let (_, mut pools) = survey.pools();
     let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone())).join(", ");
     pools.retain(|pool| pool.name == name);
-    // A note may remember another directory under the same name.
-    let troubled = survey.notes.troubled().map(|it| it.pools).unwrap_or_default();
+    // A record may remember another directory under the same name.
+    let troubled = survey.records.troubled().map(|it| it.pools).unwrap_or_default();
     let pool = troubled.iter().find(|pool| pool.name == name).or(pools.first());
     let pool = pool.with_context(|| {
         format!("pool {name:?} is unknown or needs no confirmation; known pools: {names}")
     })?;
-    let evidence = survey.with_pool(pool, |found| Ok(found.evidence));
-    let evidence = evidence.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
+    let observed = survey.with_pool(pool, |observed, _| Ok(observed));
+    let observed = observed.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
     if let Verdict::Missing(reason) | Verdict::Absent(reason) =
-        decide(&Evidence { is_confirmed: true, ..evidence.clone() })
+        decide(&Observation { is_confirmed: true, ..observed.clone() })
     {
         bail!("pool {name} has no copy of its disk: {reason}");
     }
-    let is_refused = decide(&Evidence { is_confirmed: false, ..evidence.clone() }) != Verdict::Here;
-    let is_tentative = evidence.generation.as_ref().is_some_and(|it| it.is_tentative);
-    let effects = effects(&evidence, is_refused);
-    if !is_refused && !is_tentative && effects.is_empty() {
+    let is_refused =
+        decide(&Observation { is_confirmed: false, ..observed.clone() }) != Verdict::Accepted;
+    let effects = effects(&observed, is_refused);
+    if !is_refused && !troubled.contains(pool) && effects.is_empty() {
         println!("Pool {name} already uses {}.", pool.dir.display());
         return Ok(());
     }
     println!("Pool {name} will use the current contents of {}.", pool.dir.display());
     effects.iter().for_each(|effect| println!("  {}", printable(effect)));
+    if observed.own_record().is_none_or(|record| record.dir != pool.dir) {
+        println!("If another pool has a disk with the same ID, this disk will get a new ID.");
+    }
     println!("Volumes that are not in this directory will be treated as deleted.");
     consent.ask()?;
-    survey.notes.confirm(name, &evidence.confirmation()).context("cannot save the confirmation")?;
+    survey
+        .records
+        .confirm(name, &observed.confirmation())
+        .context("cannot save the confirmation")?;
     let start = Instant::now();
-    while survey.notes.confirmation(name).is_some() {
+    while survey.records.confirmation(name).is_some() {
         if start.elapsed() > PATIENCE {
             println!("The confirmation is saved. The driver has not applied it yet; see its log.");
             return Ok(());
@@ -100,17 +107,17 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
     Ok(())
 }
 
-/// How the images in the directory differ from those that the node has noted.
-fn effects(evidence: &Evidence, is_refused: bool) -> Vec<String> {
-    let noted = evidence.own_note().into_iter().flat_map(|(_, note)| note.images.iter().flatten());
-    let effect = |(key, noted): (&String, &Stamp)| match (noted, evidence.images.get(key)) {
-        (Stamp::Elsewhere, Some(_)) => Some(format!("{key} may have older data")),
-        (Stamp::Incomplete, _) => None,
-        _ if !is_refused => None,
+/// How the images in the directory differ from those that the node has recorded.
+fn effects(observed: &Observation, is_refused: bool) -> Vec<String> {
+    let images = observed.images.clone().unwrap_or_default();
+    let effect = |(key, recorded): (&String, &ImageState)| match (recorded, images.get(key)) {
+        (ImageState::Incomplete, _) => None,
         (_, None) => Some(format!("{key} is missing")),
-        (_, Some(found)) => (found != noted).then(|| format!("{key} may have older data")),
+        (_, Some(found)) if found == recorded => None,
+        (ImageState::Attached, _) if !is_refused => None,
+        _ => Some(format!("{key} may have older data")),
     };
-    noted.filter_map(effect).collect()
+    observed.own_record().iter().flat_map(|record| record.all_images()).filter_map(effect).collect()
 }
 
 fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> {
@@ -118,23 +125,25 @@ fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> 
     ensure!(is_id, "expected the ID of a disk, such as fast-95421917, got {disk:?}");
     for pool in survey.pools().1 {
         let wanted = disk.to_owned();
-        let is_in_use = move |Inspection { evidence, dir, .. }| {
+        let is_in_use = move |observed: Observation, dir: Option<Pinned>| {
             let is_locked =
                 || dir.is_some_and(|dir| File::open(dir).is_ok_and(|it| it.try_lock().is_err()));
-            Ok(evidence.disk == Some(wanted) && decide(&evidence) == Verdict::Here && is_locked())
+            Ok(observed.disk == Some(wanted)
+                && decide(&observed) == Verdict::Accepted
+                && is_locked())
         };
         let is_in_use = survey.with_pool(&pool, is_in_use).unwrap_or(false);
         ensure!(!is_in_use, "pool {} uses the disk {disk}; unmount it first", pool.name);
     }
-    match survey.notes.all().into_iter().find(|(id, _)| id == disk) {
-        None if survey.notes.is_forgotten(disk) || !is_disk(disk) => {
+    match survey.records.all().into_iter().find(|(id, _)| id == disk) {
+        None if survey.records.is_forgotten(disk) || !is_disk(disk) => {
             println!("The node has already forgotten the disk {disk}.");
             return Ok(());
         }
         None => println!("The node has no record of the disk {disk}."),
-        Some((_, note)) => {
-            println!("The node will forget the disk {disk} of pool {}.", note.pool);
-            note.images.iter().flatten().for_each(|(key, _)| println!("  {}", printable(key)));
+        Some((_, record)) => {
+            println!("The node will forget the disk {disk} of pool {}.", record.pool);
+            record.all_images().for_each(|(key, _)| println!("  {}", printable(key)));
         }
     }
     println!(
@@ -142,6 +151,6 @@ fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> 
     );
     println!("The driver will no longer reject an old copy of the disk.");
     consent.ask()?;
-    survey.notes.forget(disk).context("cannot remove the node's record of the disk")?;
+    survey.records.forget(disk).context("cannot remove the node's record of the disk")?;
     Ok(())
 }

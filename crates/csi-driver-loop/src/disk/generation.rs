@@ -1,7 +1,7 @@
 //! The two files by which a disk identifies itself: `disk-id` and `generation`.
 //!
 //! A copy of a disk has the same ID. As in mdadm, a counter tells an old copy from the disk: the
-//! driver advances it whenever the images change, first on the disk and then in the node's note.
+//! driver advances it whenever the images change, first on the disk and then in the node's record.
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
@@ -16,6 +16,7 @@ use tonic::Status;
 
 use crate::host::Pinned;
 use crate::id::is_disk;
+use crate::system::replace_file;
 
 pub(crate) const DISK_ID: &str = "disk-id";
 pub(crate) const GENERATION: &str = "generation";
@@ -32,18 +33,18 @@ pub(crate) struct Generation {
     #[serde(default)]
     pub(crate) is_tentative: bool,
     #[serde(skip)]
-    pub(crate) birth: Birth,
+    pub(crate) file: FileIdentity,
 }
 
 /// Tells a file from its copies: `cp`, `tar` and `rsync` keep neither value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Birth {
-    /// Nanoseconds since 1970. Some file systems report it only on newer kernels.
+pub(crate) struct FileIdentity {
+    /// The creation time, in nanoseconds since 1970. Some file systems report it only on newer kernels.
     pub(crate) time: Option<u64>,
     pub(crate) inode: u64,
 }
 
-impl Birth {
+impl FileIdentity {
     /// Some file systems give a file another inode number with each mount.
     pub(crate) fn is_same(self, other: Self) -> bool {
         self.time.zip(other.time).map_or(self.inode == other.inode, |(own, other)| own == other)
@@ -54,7 +55,7 @@ impl Generation {
     /// None if the file is missing or damaged.
     pub(crate) fn read(pool: &Pinned) -> Result<Option<Self>, Status> {
         let parse = |(text, file): (Vec<u8>, Metadata)| {
-            Some(Self { birth: birth(&file), ..serde_json::from_slice(&text).ok()? })
+            Some(Self { file: identity(&file), ..serde_json::from_slice(&text).ok()? })
         };
         Ok(read(&pool.join(GENERATION))?.and_then(parse))
     }
@@ -78,7 +79,7 @@ impl Generation {
             file.sync_all()?;
             pool.dir().sync_all()?;
         }
-        self.birth = birth(&before);
+        self.file = identity(&before);
         Ok(())
     }
 }
@@ -87,6 +88,10 @@ impl Generation {
 pub(crate) fn read_disk_id(pool: &Pinned) -> Result<Option<String>, Status> {
     let text = read(&pool.join(DISK_ID))?.map(|(text, _)| text).unwrap_or_default();
     Ok(Some(String::from_utf8_lossy(&text).trim().to_owned()).filter(|id| is_disk(id)))
+}
+
+pub(crate) fn write_disk_id(pool: &Pinned, id: &str) -> io::Result<()> {
+    replace_file(&pool.join(DISK_ID), format!("{id}\n").as_bytes())
 }
 
 /// A new access time would wake an idle disk.
@@ -107,8 +112,8 @@ fn read(path: &Pinned) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
     }
 }
 
-fn birth(file: &Metadata) -> Birth {
+fn identity(file: &Metadata) -> FileIdentity {
     let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let time = created.map(|time| time.as_nanos() as u64).filter(|time| *time > 0);
-    Birth { time, inode: file.ino() }
+    FileIdentity { time, inode: file.ino() }
 }

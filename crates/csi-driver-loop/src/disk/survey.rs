@@ -7,9 +7,9 @@ use std::time::Duration;
 use csi_identity::{Endpoint, run_with_timeout};
 use tonic::Status;
 
-use super::evidence::{Inspection, inspect, open_dir};
-use super::notes::Notes;
-use crate::host::{Host, HostArgs};
+use super::observation::Observation;
+use super::records::Records;
+use crate::host::{Host, HostArgs, Pinned};
 use crate::setting::PoolSetting;
 
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -28,25 +28,27 @@ pub(crate) struct DriverArgs {
 #[derive(Clone)]
 pub(crate) struct Survey {
     pub(crate) host: Arc<Host>,
-    pub(crate) notes: Arc<Notes>,
+    pub(crate) records: Arc<Records>,
 }
 
 impl DriverArgs {
     pub(crate) fn survey(&self) -> anyhow::Result<Survey> {
-        let notes = Notes::at(self.endpoint.path().parent().unwrap_or(Path::new("/")));
-        Ok(Survey { host: Arc::new(self.host.find()?), notes: Arc::new(notes) })
+        let records = Records::at(self.endpoint.path().parent().unwrap_or(Path::new("/")));
+        Ok(Survey { host: Arc::new(self.host.find()?), records: Arc::new(records) })
     }
 }
 
 impl Survey {
-    /// The name of the node, and the pools that have a note or a fault. Other pools have no images.
+    /// The name of the node, and the pools that have a record or a fault. Other pools have no images.
     pub(crate) fn pools(&self) -> (Option<String>, Vec<PoolSetting>) {
-        let (troubled, notes) = (self.notes.troubled(), self.notes.all());
+        let (troubled, records) = (self.records.troubled(), self.records.all());
         let node =
-            troubled.as_ref().map(|it| &it.node).or(notes.first().map(|it| &it.1.node)).cloned();
+            troubled.as_ref().map(|it| &it.node).or(records.first().map(|it| &it.1.node)).cloned();
         let mut pools = troubled.map(|it| it.pools).unwrap_or_default();
         pools.extend(
-            notes.iter().map(|(_, it)| PoolSetting { name: it.pool.clone(), dir: it.dir.clone() }),
+            records
+                .iter()
+                .map(|(_, it)| PoolSetting { name: it.pool.clone(), dir: it.dir.clone() }),
         );
         pools.sort_by(|a, b| a.dir.cmp(&b.dir));
         pools.dedup_by(|a, b| a.dir == b.dir);
@@ -58,10 +60,13 @@ impl Survey {
     pub(crate) fn with_pool<T: Send + 'static>(
         &self,
         pool: &PoolSetting,
-        function: impl FnOnce(Inspection) -> Result<T, Status> + Send + 'static,
+        function: impl FnOnce(Observation, Option<Pinned>) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let (Self { host, notes }, pool) = (self.clone(), pool.clone());
-        let read = move || function(inspect(&host, &notes, &pool, open_dir(&host, &pool.dir)?)?);
+        let (Self { host, records }, pool) = (self.clone(), pool.clone());
+        let read = move || {
+            let dir = host.find_dir(&pool.dir)?;
+            function(Observation::read(&host, &records, &pool, dir.as_ref())?, dir)
+        };
         run_with_timeout("ask-disk", TIME_LIMIT, read)
             .unwrap_or(Err(Status::unavailable("its disk does not respond")))
     }

@@ -1,179 +1,148 @@
-//! The one decision whether a pool may use what is in its directory. It does no I/O.
+//! Decides whether a pool may use what is in its directory. It does no I/O.
+//!
+//! 1. A pool waits for the disk that the node's records or `/etc/fstab` expect.
+//! 2. A copy of a disk needs the recorded generation and images, none of which was in use.
+//!
+//! Each refusal names the step that resolves it.
 
 use std::path::Path;
 
-use super::evidence::{Evidence, Previous};
-use super::generation::Generation;
-use super::notes::{Note, Noted};
+use super::observation::Observation;
+use super::records::{DiskRecord, KnownDisk};
 use crate::id::is_disk;
-use crate::images::{ImageKind, Stamp};
+use crate::images::ImageState;
 
-/// Each refusal has its reason, and says what the operator can do.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Verdict {
     /// The right disk, a complete and current copy of it, or a disk that is new to this node.
-    Here,
+    Accepted,
+    /// Another disk with the ID of a known disk, as from a cloned VM. It needs a new ID.
+    Cloned,
     /// This node never had the pool, which is not a fault.
     Absent(String),
-    /// The disk is not mounted. The directory is what lies under its mount point.
+    /// The disk is not mounted, or the directory was moved.
     Missing(String),
-    /// An older state of the disk.
+    /// A copy of the disk that is outdated, or may be.
     Stale(String),
-    /// A copy of the disk that may lack something.
-    Unknown(String),
 }
 
-pub(crate) fn decide(evidence: &Evidence) -> Verdict {
-    if let Some(verdict) = without_disk(evidence) {
-        return verdict;
-    }
-    if evidence.is_confirmed {
-        return Verdict::Here;
-    }
-    if evidence.generation.as_ref().is_some_and(|it| Some(&it.disk) != evidence.disk.as_ref()) {
-        return Verdict::Unknown(refusal(
-            evidence,
-            "has a generation file that belongs to another disk",
-        ));
-    }
-    // Without a birth, the note is from an earlier version, or the disk was full.
-    match evidence.own_note().filter(|(_, note)| note.birth.is_some()) {
-        Some((_, note)) => compare(evidence, note),
-        None => Verdict::Here,
-    }
-}
-
-/// Whether the note of an earlier disk in the same directory is obsolete, now that `new` is there.
-///
-/// A directory on the kubelet's disk that was emptied or renamed while no driver ran makes its note
-/// obsolete, so its volumes are treated as deleted.
-pub(crate) fn is_superseded((disk, old): &Noted, new: &Note, is_kubelets_disk: bool) -> bool {
-    let is_same_place = (&old.place, old.file_system) == (&new.place, new.file_system);
-    // Another disk can get the same file system ID, but the kubelet's disk has the notes too.
-    let was_emptied =
-        !new.has_images && !old.was_renamed && is_kubelets_disk && new.place != Path::new("/");
-    // A backup was unpacked over a new disk, and has replaced the disk's ID.
-    let has_all = match (&old.images, &new.images) {
-        (Some(old), Some(new)) => old.keys().all(|key| new.contains_key(key)),
-        _ => false,
-    };
-    !is_disk(disk) || !old.has_images || (is_same_place && (was_emptied || has_all))
-}
-
-/// The verdict if the directory only stands in for a disk that is not mounted.
-fn without_disk(evidence: &Evidence) -> Option<Verdict> {
-    let (dir, pool) = (evidence.dir.display(), &evidence.pool);
-    // A directory that was never used does not outweigh a disk that was used.
-    let has_used = evidence.notes_of_dir().any(|(_, note)| note.has_images);
-    let relevant = evidence.notes_of_dir().filter(|(_, note)| note.has_images == has_used);
-    let is_known = evidence.own_note().is_some_and(|(_, note)| {
-        note.has_images && (note.dir != evidence.dir || is_original(evidence, note))
-    });
-    let is_missed = |(disk, note): &Noted| {
-        let is_confirmed = evidence.is_confirmed && evidence.disk.as_ref() == Some(disk);
-        let is_renamed = note.was_renamed && evidence.is_empty;
-        !evidence.is_prepared
-            || (!is_confirmed && (is_renamed || (!is_known && is_missed(note, evidence))))
-    };
-    if let Some((disk, note)) = relevant.clone().next().filter(|_| relevant.clone().all(is_missed))
-    {
-        let problem = match note.was_renamed {
-            true => format!("the images in {dir} were moved; move them back"),
+pub(crate) fn decide(observed: &Observation) -> Verdict {
+    let dir = observed.pool.dir.display();
+    let confirm = format!("run `csi-driver-loop confirm-disk {}`", observed.pool.name);
+    if let Some((problem, disk)) = awaited_disk(observed) {
+        return Verdict::Missing(match observed.disk.as_ref() == Some(disk) {
+            true => format!("{problem}, or {confirm} to use the directory as it is now"),
             false => format!(
-                "the disk for {dir} is not mounted, or another mount hides it; mount the disk"
+                "{problem}, or run `csi-driver-loop forget-disk {disk}` to continue without its volumes"
             ),
-        };
-        let choice = match relevant.clone().any(|it| evidence.disk.as_ref() == Some(&it.0)) {
-            true => format!("confirm-disk {pool}` to use the directory as it is now"),
-            false => format!("forget-disk {disk}` to continue without its volumes"),
-        };
-        return Some(Verdict::Missing(format!("{problem}, or run `csi-driver-loop {choice}")));
+        });
     }
-    if let Some(point) = &evidence.late_mount
-        && evidence.disk.is_none()
-        && evidence.is_empty
-        && !evidence.is_confirmed
+    let is_recorded = observed.own_record().is_some()
+        || (!observed.is_empty() && observed.records_of_dir().any(|(_, record)| record.has_images));
+    if let Some(point) =
+        observed.late_mount.as_ref().filter(|_| !is_recorded && !observed.is_confirmed)
     {
-        return Some(Verdict::Missing(format!(
-            "the disk for {dir} is not mounted; mount {}, or remove it from /etc/fstab",
-            point.display()
-        )));
+        let point = point.display();
+        return Verdict::Missing(format!(
+            "the disk for {dir} is not mounted; mount {point}, or remove it from /etc/fstab"
+        ));
     }
-    let reason =
-        format!("not on this node: no disk is mounted at {dir}, and {dir}/volumes does not exist");
-    (!evidence.is_prepared).then_some(Verdict::Absent(reason))
-}
-
-/// Whether the directory is not the noted directory, and not a new disk in its place either.
-fn is_missed(note: &Note, evidence: &Evidence) -> bool {
-    let is_unmounted = match &note.mount_point {
-        Some(point) if evidence.sees_host => evidence.unmounted.contains(point),
-        // In a container, the directory is always a mount point. Under a mount point, the place is the
-        // path of that point and then the noted place.
-        _ => evidence.place.ends_with(note.place.strip_prefix("/").unwrap_or(&note.place)),
+    if observed.location.is_none() {
+        return Verdict::Absent(format!(
+            "not on this node: no disk is mounted at {dir}, and {dir}/volumes does not exist"
+        ));
+    }
+    let is_other_disk = |record: &DiskRecord| {
+        record.dir != observed.pool.dir && record.images.is_some() && !observed.has_image_of(record)
     };
-    // A bind mount may have the same path on both disks.
-    let is_other_disk = evidence.sees_host
-        && note.mount_point.is_some()
-        && evidence.file_system != note.file_system;
-    (evidence.place != note.place || (is_unmounted && is_other_disk))
-        && match evidence.is_empty {
-            true => is_unmounted || note.has_images,
-            false => is_unmounted && note.has_images,
-        }
+    if !observed.is_empty() && observed.own_record().is_some_and(is_other_disk) {
+        return Verdict::Cloned;
+    }
+    match copy_problem(observed).filter(|_| !observed.is_confirmed) {
+        Some(problem) => Verdict::Stale(format!(
+            "{dir} {problem}; mount the right disk, or {confirm} to use this copy"
+        )),
+        None => Verdict::Accepted,
+    }
 }
 
-/// Compares a directory with the note for its disk ID.
-fn compare(evidence: &Evidence, note: &Note) -> Verdict {
-    let Some(Generation { number, .. }) = evidence.generation else {
-        return Verdict::Unknown(refusal(
-            evidence,
-            "has no generation file, so it may be outdated",
+/// The reason and a disk ID, if the directory can replace none of the disks that were there.
+fn awaited_disk(observed: &Observation) -> Option<(String, &String)> {
+    // A disk that never had an image counts only if no disk here had one.
+    let has_images = observed.records_of_dir().any(|(_, record)| record.has_images);
+    let disks = observed.records_of_dir().filter(|(_, record)| record.has_images == has_images);
+    let awaited: Option<Vec<_>> =
+        disks.map(|disk| Some((why_awaited(observed, disk)?, &disk.0))).collect();
+    awaited?.into_iter().max_by_key(|(_, disk)| observed.disk.as_ref() == Some(disk))
+}
+
+fn why_awaited(observed: &Observation, (disk, record): &KnownDisk) -> Option<String> {
+    let dir = record.dir.display();
+    let unmounted =
+        format!("the disk for {dir} is not mounted, or another mount hides it; mount the disk");
+    let moved = format!("the images in {dir} were moved or deleted; move them back");
+    let Some(location) = &observed.location else {
+        return Some(format!(
+            "the disk for {dir} is not mounted, or its images were moved; bring them back"
         ));
     };
-    if number < note.generation {
-        let expected = note.generation;
-        let problem = format!("is an old copy: expected generation {expected}, got {number}");
-        return Verdict::Stale(refusal(evidence, &problem));
+    let has_its_id = observed.disk.as_ref() == Some(disk);
+    let is_known_disk = observed.own_record().is_some_and(|own| {
+        own.has_images
+            && observed.images.is_some()
+            && (own.dir != record.dir || observed.is_original())
+    });
+    if is_known_disk || (has_its_id && observed.is_confirmed) {
+        return None;
     }
-    // A copy of the blocks keeps the birth. It is surely a copy if the previous disk still works.
-    if is_original(evidence, note) && evidence.previous.values().all(|it| *it == Previous::Dead) {
-        return Verdict::Here;
-    }
-    for (key, noted) in note.images.iter().flatten() {
-        let name = ImageKind::of_key(key).map_or("", |(_, name)| name);
-        let is_unwritten = evidence.previous.get(name) == Some(&Previous::Unwritten);
-        let problem = match (noted, evidence.images.get(key)) {
-            (Stamp::Incomplete, _) => continue,
-            (_, None | Some(Stamp::Incomplete)) => format!("is a copy that lacks {key}"),
-            (Stamp::Idle(..), Some(found)) if found != noted => {
-                format!("is a copy in which {key} has another size or modification time")
-            }
-            (Stamp::Attached, _) if !is_unwritten => {
-                format!("was copied while {key} was in use, and may lack its last writes")
-            }
-            _ => continue,
+    let lacks_images = record.has_images && observed.is_empty();
+    if record.is_at(location) {
+        // A blank disk can get the filesystem ID of the disk that it replaces.
+        let is_moved = if has_its_id || !is_disk(disk) {
+            observed.images.is_none()
+        } else {
+            location.path_on_disk != Path::new("/")
         };
-        return Verdict::Unknown(refusal(evidence, &problem));
+        return (lacks_images && is_moved).then_some(moved);
     }
-    Verdict::Here
+    let is_hidden = lacks_images && location.path_on_disk != record.path_on_disk;
+    let is_unmounted = record.is_unmounted(location) && (record.has_images || observed.is_empty());
+    (is_hidden || is_unmounted).then_some(unmounted)
 }
 
-/// Whether the directory is the noted directory, or a copy of its blocks.
-fn is_original(evidence: &Evidence, note: &Note) -> bool {
-    evidence
-        .generation
-        .as_ref()
-        .zip(note.birth)
-        .is_some_and(|(found, noted)| found.birth.is_same(noted))
-}
-
-fn refusal(evidence: &Evidence, problem: &str) -> String {
-    let (dir, pool) = (evidence.dir.display(), &evidence.pool);
-    format!(
-        "{dir} {problem}; mount the right disk, or run `csi-driver-loop confirm-disk {pool}` to use \
-        this copy"
-    )
+/// Why the directory may lack data that the recorded disk has.
+fn copy_problem(observed: &Observation) -> Option<String> {
+    let unsure = |reason: &str| {
+        Some(format!("{reason}, so the driver cannot tell whether it is up to date"))
+    };
+    if observed.generation.as_ref().is_some_and(|found| Some(&found.disk) != observed.disk.as_ref())
+    {
+        return unsure("has the generation file of another disk");
+    }
+    // Versions before 0.2.0 recorded no generation, and a full disk may have none.
+    let record = observed.own_record().filter(|record| record.generation_file.is_some())?;
+    let Some(generation) = &observed.generation else { return unsure("has no generation file") };
+    if generation.number < record.generation {
+        return Some(format!(
+            "is an old copy: expected generation {}, got {}",
+            record.generation, generation.number
+        ));
+    }
+    if observed.is_original() {
+        return None;
+    }
+    record.all_images().find_map(|(key, recorded)| {
+        match (recorded, observed.images.as_ref().and_then(|images| images.get(key))) {
+            (ImageState::Incomplete, _) => None,
+            (_, None | Some(ImageState::Incomplete)) if record.missing.contains_key(key) => None,
+            (_, None | Some(ImageState::Incomplete)) => Some(format!("is a copy that lacks {key}")),
+            (ImageState::Idle(..), Some(found)) if found == recorded => None,
+            (ImageState::Idle(..), _) => {
+                unsure(&format!("is a copy in which {key} has another size or modification time"))
+            }
+            _ => unsure(&format!("is a copy of a disk on which {key} was last seen in use")),
+        }
+    })
 }
 
 #[cfg(test)]
@@ -181,141 +150,166 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::disk::generation::Birth;
+    use crate::disk::generation::{FileIdentity, Generation};
+    use crate::host::Location;
+    use crate::setting::PoolSetting;
 
-    const BIRTH: Birth = Birth { time: Some(1), inode: 12 };
+    const FILE: FileIdentity = FileIdentity { time: Some(1), inode: 12 };
     const DISK: &str = "fast-1";
     const ONE: &str = "volumes/one";
-    const IDLE: Stamp = Stamp::Idle(4096, 100);
+    const IDLE: ImageState = ImageState::Idle(4096, 100);
 
-    fn note() -> Note {
-        Note {
+    fn record() -> DiskRecord {
+        DiskRecord {
             dir: "/mnt/fast".into(),
-            place: "/".into(),
+            path_on_disk: "/".into(),
+            file_system: Some(1),
             has_images: true,
             mount_point: Some("/mnt/fast".into()),
             generation: 7,
-            birth: Some(BIRTH),
+            generation_file: Some(FILE),
             images: Some([(ONE.into(), IDLE)].into()),
-            ..Note::default()
+            ..DiskRecord::default()
         }
     }
 
-    /// The verdict for the noted disk after some changes.
+    /// The verdict for the recorded disk after some changes.
     fn verdict(changes: &[Change]) -> &'static str {
         let generation =
-            Generation { disk: DISK.into(), number: 7, birth: BIRTH, is_tentative: false };
-        let (mut note, images) = (Some(note()), [(ONE.into(), IDLE)].into());
-        let mut evidence = Evidence {
-            dir: "/mnt/fast".into(),
-            is_prepared: true,
-            sees_host: true,
-            place: "/".into(),
+            Generation { disk: DISK.into(), number: 7, file: FILE, is_tentative: false };
+        let mut record = Some(record());
+        let location =
+            Location { path_on_disk: "/".into(), file_system: 1, plain_dirs: Some(Vec::new()) };
+        let mut observed = Observation {
+            pool: PoolSetting { name: "fast".into(), dir: "/mnt/fast".into() },
+            location: Some(location),
             disk: Some(DISK.into()),
             generation: Some(generation),
-            images,
-            ..Evidence::default()
+            images: Some([(ONE.into(), IDLE)].into()),
+            ..Observation::default()
         };
-        changes.iter().for_each(|change| change(&mut evidence, &mut note));
-        evidence.notes.extend(note.map(|note| (DISK.into(), Arc::new(note))));
-        match decide(&evidence) {
-            Verdict::Here => "here",
+        changes.iter().for_each(|change| change(&mut observed, &mut record));
+        observed.records.extend(record.map(|record| (DISK.into(), Arc::new(record))));
+        match decide(&observed) {
+            Verdict::Accepted => "accepted",
             Verdict::Absent(_) => "absent",
             Verdict::Missing(_) => "missing",
+            Verdict::Stale(reason) if reason.contains("cannot tell") => "unknown",
             Verdict::Stale(_) => "stale",
-            Verdict::Unknown(_) => "unknown",
+            Verdict::Cloned => "cloned",
         }
     }
 
-    type Change = fn(&mut Evidence, &mut Option<Note>);
+    fn location(observed: &mut Observation) -> &mut Location {
+        observed.location.as_mut().unwrap()
+    }
+
+    type Change = fn(&mut Observation, &mut Option<DiskRecord>);
 
     // What is in the directory
-    const COPY: Change = |it, _| it.generation.as_mut().unwrap().birth.time = Some(2);
-    const OLD_KERNEL: Change = |it, _| it.generation.as_mut().unwrap().birth.time = None;
-    const OLDER: Change = |it, _| it.generation.as_mut().unwrap().number = 6;
-    const NEWER: Change = |it, _| it.generation.as_mut().unwrap().number = 8;
-    const NO_GENERATION: Change = |it, _| it.generation = None;
-    const HALF_UNPACKED: Change = |it, _| it.disk = Some("fast-2".into());
-    const NO_IMAGE: Change = |it, _| it.images.clear();
-    const SHORT_IMAGE: Change = |it, _| _ = it.images.insert(ONE.into(), Stamp::Idle(0, 100));
-    const OLDER_IMAGE: Change = |it, _| _ = it.images.insert(ONE.into(), Stamp::Idle(4096, 99));
+    const COPY: Change = |found, _| found.generation.as_mut().unwrap().file.time = Some(2);
+    const OLD_KERNEL: Change = |found, _| found.generation.as_mut().unwrap().file.time = None;
+    const OLDER: Change = |found, _| found.generation.as_mut().unwrap().number = 6;
+    const NEWER: Change = |found, _| found.generation.as_mut().unwrap().number = 8;
+    const NO_GENERATION: Change = |found, _| found.generation = None;
+    const HALF_UNPACKED: Change = |found, _| found.disk = Some("fast-2".into());
+    const NO_IMAGE: Change = |found, _| found.images = Some([].into());
+    const NO_VOLUMES_DIR: Change = |found, _| found.images = None;
+    const OTHER_IMAGE: Change =
+        |found, _| found.images = Some([("volumes/two".into(), IDLE)].into());
+    const SHORT_IMAGE: Change =
+        |found, _| found.images = Some([(ONE.into(), ImageState::Idle(0, 100))].into());
+    const OLDER_IMAGE: Change =
+        |found, _| found.images = Some([(ONE.into(), ImageState::Idle(4096, 99))].into());
     const BLANK: Change =
-        |it, _| (it.is_empty, it.disk, it.generation, it.images) = (true, None, None, [].into());
-    const OTHER_DISK: Change = |it, _| {
-        it.disk = Some("slow-1".into());
-        it.generation.as_mut().unwrap().disk = "slow-1".into();
+        |found, _| (found.disk, found.generation, found.images) = (None, None, None);
+    const OTHER_DISK: Change = |found, _| {
+        found.disk = Some("slow-1".into());
+        found.generation.as_mut().unwrap().disk = "slow-1".into();
     };
     // Where it is
-    const UNMOUNTED: Change =
-        |it, _| (it.place, it.unmounted) = ("/mnt/fast".into(), vec!["/mnt/fast".into()]);
-    const IN_A_CONTAINER: Change = |it, _| it.sees_host = false;
-    const BOUND: Change = |it, _| it.place = "/k8s".into();
-    const UNPREPARED: Change = |it, _| it.is_prepared = false;
-    const IN_FSTAB: Change = |it, _| it.late_mount = Some("/mnt/fast".into());
-    const CONFIRMED: Change = |it, _| it.is_confirmed = true;
-    // The volume on the previous disk
-    const WRITTEN: Change = |it, _| _ = it.previous.insert("one".into(), Previous::Written);
-    const UNWRITTEN: Change = |it, _| _ = it.previous.insert("one".into(), Previous::Unwritten);
-    const DEAD: Change = |it, _| _ = it.previous.insert("one".into(), Previous::Dead);
+    const UNMOUNTED: Change = |found, _| {
+        let plain_dirs = Some(vec!["/mnt/fast".into()]);
+        found.location =
+            Some(Location { path_on_disk: "/mnt/fast".into(), file_system: 9, plain_dirs });
+    };
+    const IN_A_CONTAINER: Change = |found, _| location(found).plain_dirs = None;
+    const BOUND: Change = |found, _| location(found).path_on_disk = "/k8s".into();
+    const OTHER_FILE_SYSTEM: Change = |found, _| location(found).file_system = 2;
+    const UNPREPARED: Change = |found, _| found.location = None;
+    const IN_FSTAB: Change = |found, _| found.late_mount = Some("/mnt/fast".into());
+    const CONFIRMED: Change = |found, _| found.is_confirmed = true;
     // What the node remembers
-    const NEW_NODE: Change = |_, note| *note = None;
-    const WAS_BOUND: Change = |_, note| note.as_mut().unwrap().place = "/k8s".into();
-    const WAS_ON_ROOT: Change = |_, note| {
-        let note = note.as_mut().unwrap();
-        (note.place, note.mount_point) = ("/mnt/fast".into(), Some("/".into()));
+    const NEW_NODE: Change = |_, record| *record = None;
+    const WAS_BOUND: Change = |_, record| record.as_mut().unwrap().path_on_disk = "/k8s".into();
+    const WAS_ON_ROOT: Change = |_, record| {
+        let record = record.as_mut().unwrap();
+        (record.path_on_disk, record.mount_point) = ("/mnt/fast".into(), Some("/".into()));
     };
-    const RENAMED: Change = |_, note| note.as_mut().unwrap().was_renamed = true;
-    const SAME_PATH: Change =
-        |it, note| (note.as_mut().unwrap().place, it.file_system) = (it.place.clone(), Some(9));
-    const OTHER_POOL: Change = |_, note| note.as_mut().unwrap().dir = "/mnt/slow".into();
-    const UNUSED: Change = |_, note| {
-        let note = note.as_mut().unwrap();
-        (note.has_images, note.images) = (false, Some([].into()));
+    const SAME_PATH: Change = |found, record| {
+        record.as_mut().unwrap().path_on_disk = location(found).path_on_disk.clone()
     };
-    const ATTACHED: Change =
-        |_, note| note.as_mut().unwrap().images = Some([(ONE.into(), Stamp::Attached)].into());
-    const CREATING: Change =
-        |_, note| note.as_mut().unwrap().images = Some([(ONE.into(), Stamp::Incomplete)].into());
-    const OLD_VERSION: Change = |_, note| {
-        let note = note.as_mut().unwrap();
-        (note.mount_point, note.generation, note.birth, note.images) = (None, 0, None, None);
+    const REMOVED: Change = |_, record| {
+        let record = record.as_mut().unwrap();
+        record.missing = record.images.replace([].into()).unwrap();
+    };
+    const OTHER_POOL: Change = |_, record| record.as_mut().unwrap().dir = "/mnt/slow".into();
+    const UNUSED: Change = |_, record| {
+        let record = record.as_mut().unwrap();
+        (record.has_images, record.images) = (false, Some([].into()));
+    };
+    const ATTACHED: Change = |_, record| {
+        record.as_mut().unwrap().images = Some([(ONE.into(), ImageState::Attached)].into())
+    };
+    const CREATING: Change = |_, record| {
+        record.as_mut().unwrap().images = Some([(ONE.into(), ImageState::Incomplete)].into())
+    };
+    const OLD_VERSION: Change = |_, record| {
+        let record = record.as_mut().unwrap();
+        (record.mount_point, record.generation, record.generation_file, record.images) =
+            (None, 0, None, None);
     };
 
     #[test]
     fn the_right_disk_is_told_from_all_others() {
         let table: &[(&str, &[Change], &str)] = &[
-            ("the disk", &[], "here"),
-            ("after a power cut", &[ATTACHED, NEWER], "here"),
-            ("back from another node", &[NEWER, NO_IMAGE], "here"),
-            ("after a reboot into another kernel", &[ATTACHED, OLD_KERNEL], "here"),
-            ("renamed and back", &[RENAMED], "here"),
-            ("back on its bus", &[ATTACHED, DEAD], "here"),
-            ("as another pool", &[OTHER_POOL], "here"),
-            ("on a new node", &[NEW_NODE], "here"),
-            ("after a rollback", &[OLD_VERSION, OLDER], "here"),
-            ("from an earlier version", &[OLD_VERSION, NO_GENERATION], "here"),
-            ("a blank disk", &[BLANK], "here"),
-            ("another disk", &[OTHER_DISK], "here"),
-            ("a current copy", &[COPY], "here"),
-            ("a current copy over its source", &[COPY, WAS_ON_ROOT], "here"),
-            ("a current copy that is bound in its place", &[COPY, BOUND], "here"),
-            ("a copy after a kill", &[COPY, NEWER], "here"),
-            ("a copy without an unfinished image", &[COPY, CREATING, NO_IMAGE], "here"),
-            ("a copy of an unwritten volume", &[COPY, ATTACHED, UNWRITTEN], "here"),
-            ("a confirmed old copy", &[COPY, OLDER, CONFIRMED], "here"),
-            ("a confirmed copy under the disk", &[COPY, UNMOUNTED, CONFIRMED], "here"),
-            ("a used directory in fstab", &[IN_FSTAB], "here"),
+            ("the disk", &[], "accepted"),
+            ("after a power cut", &[ATTACHED, NEWER], "accepted"),
+            ("back from another node", &[NEWER, NO_IMAGE], "accepted"),
+            ("after a reboot into another kernel", &[ATTACHED, OLD_KERNEL], "accepted"),
+            ("as another pool", &[OTHER_POOL], "accepted"),
+            ("on a new node", &[NEW_NODE], "accepted"),
+            ("after a rollback", &[OLD_VERSION, OLDER], "accepted"),
+            ("from an earlier version", &[OLD_VERSION, NO_GENERATION], "accepted"),
+            ("a blank disk", &[BLANK], "accepted"),
+            ("another disk", &[OTHER_DISK], "accepted"),
+            ("a current copy", &[COPY], "accepted"),
+            ("a current copy over its source", &[COPY, WAS_ON_ROOT], "accepted"),
+            ("a current copy that is bound in its place", &[COPY, BOUND], "accepted"),
+            ("a copy after a kill", &[COPY, NEWER], "accepted"),
+            ("a copy without an unfinished image", &[COPY, CREATING, NO_IMAGE], "accepted"),
+            ("a copy without a removed image", &[COPY, REMOVED, NO_IMAGE], "accepted"),
+            ("moved without pods", &[COPY, REMOVED, OTHER_POOL], "accepted"),
+            (
+                "a blank disk above the pool",
+                &[BOUND, WAS_BOUND, BLANK, OTHER_FILE_SYSTEM],
+                "accepted",
+            ),
+            ("the disk of a cloned VM", &[OTHER_POOL, OTHER_IMAGE, NEWER], "cloned"),
+            ("the same with fewer changes", &[OTHER_POOL, OTHER_IMAGE, OLDER], "cloned"),
+            ("a confirmed old copy", &[COPY, OLDER, CONFIRMED], "accepted"),
+            ("a confirmed copy under the disk", &[COPY, UNMOUNTED, CONFIRMED], "accepted"),
+            ("a used directory in fstab", &[IN_FSTAB], "accepted"),
             ("an old copy", &[COPY, OLDER], "stale"),
             ("an old copy as another pool", &[COPY, OLDER, OTHER_POOL], "stale"),
             ("an old copy of the blocks", &[OLDER], "stale"),
             ("a copy of only the images", &[NO_GENERATION], "unknown"),
             ("a backup that is being unpacked", &[HALF_UNPACKED], "unknown"),
-            ("a copy that lacks an image", &[COPY, NO_IMAGE], "unknown"),
+            ("a copy that lacks an image", &[COPY, NO_IMAGE], "stale"),
             ("a copy that ran out of space", &[COPY, SHORT_IMAGE], "unknown"),
             ("a copy that was overtaken", &[COPY, OLDER_IMAGE], "unknown"),
             ("a copy from under a pod", &[COPY, ATTACHED], "unknown"),
-            ("a copy of a dead disk under a pod", &[COPY, ATTACHED, DEAD], "unknown"),
-            ("a copy of the blocks while a pod writes", &[ATTACHED, WRITTEN], "unknown"),
+            ("moved under a pod", &[COPY, ATTACHED, REMOVED, OTHER_POOL], "unknown"),
             ("the mount point", &[UNMOUNTED, BLANK, UNPREPARED], "missing"),
             ("the mount point of dataDir", &[UNMOUNTED, BLANK], "missing"),
             ("the same in a container", &[UNMOUNTED, BLANK, IN_A_CONTAINER], "missing"),
@@ -327,7 +321,9 @@ mod tests {
             ),
             ("the same although confirmed", &[UNMOUNTED, BLANK, CONFIRMED], "missing"),
             ("an empty disk over the images", &[BLANK, WAS_ON_ROOT], "missing"),
-            ("renamed", &[RENAMED, BLANK], "missing"),
+            ("moved away", &[BOUND, WAS_BOUND, BLANK], "missing"),
+            ("its volumes moved away", &[NO_VOLUMES_DIR], "missing"),
+            ("old files under a late disk", &[NEW_NODE, UNMOUNTED, IN_FSTAB], "missing"),
             ("a late bind mount of the same path", &[UNMOUNTED, BLANK, SAME_PATH], "missing"),
             ("a copy under the disk", &[COPY, UNMOUNTED], "missing"),
             ("a copy under a bind mount", &[COPY, OLDER, UNMOUNTED, WAS_BOUND], "missing"),
@@ -343,15 +339,5 @@ mod tests {
         for (name, changes, expected) in table {
             assert_eq!(verdict(changes), *expected, "{name}");
         }
-    }
-
-    #[test]
-    fn only_the_kubelets_disk_is_surely_the_same_when_it_is_empty() {
-        let old = Note { place: "/loop".into(), file_system: Some(0x803), ..note() };
-        let empty = Note { has_images: false, images: Some([].into()), ..old.clone() };
-        let old = (DISK.to_owned(), Arc::new(old));
-        assert!(is_superseded(&old, &empty, true));
-        assert!(!is_superseded(&old, &empty, false));
-        assert!(is_superseded(&old, &old.1, false));
     }
 }

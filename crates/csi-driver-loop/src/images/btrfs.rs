@@ -14,15 +14,18 @@ use super::Images;
 /// have their space.
 ///
 /// Images with and without this attribute cannot share blocks, so it needs two empty directories.
-pub(crate) fn keep_blocks(all: &[Images; 2]) -> Result<(), Status> {
+/// Returns whether both directories have the attribute.
+pub(crate) fn keep_blocks(all: &[Images; 2]) -> Result<bool, Status> {
     let are_new = all[0].is_empty()? && all[1].is_empty()?;
+    let mut is_set = true;
     for Images { dir, .. } in all {
         let flags = ioctl_getflags(dir.dir()).at(dir.shown())?;
         if !flags.contains(IFlags::NOCOW)
             && (!are_new || ioctl_setflags(dir.dir(), flags | IFlags::NOCOW).is_err())
         {
+            is_set = false;
             tracing::warn!(%dir, "the Btrfs attribute C is not set; writes can fail on a full disk");
         }
     }
-    Ok(())
+    Ok(is_set)
 }

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use linux_raw_sys::loop_device::{
     LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LO_FLAGS_READ_ONLY, LOOP_CONFIGURE, LOOP_CTL_ADD,
-    LOOP_CTL_GET_FREE, LOOP_CTL_REMOVE, loop_config, loop_info64,
+    LOOP_CTL_GET_FREE, LOOP_CTL_REMOVE, LOOP_GET_STATUS64, loop_config, loop_info64,
 };
 use rustix::io::Errno;
-use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl};
+use rustix::ioctl::{Getter, Ioctl, IoctlOutput, Opcode, ioctl};
 
 use super::Device;
 
@@ -57,6 +57,15 @@ pub(super) fn attach(image: &File, name: &Path, settings: Settings) -> io::Resul
         }
     }
     attempt()
+}
+
+/// The device and inode number of the file that a loop device shows.
+#[expect(unsafe_code, reason = "see `send`")]
+pub(super) fn backing_file(device: &File) -> io::Result<(u64, u64)> {
+    // SAFETY: <linux/loop.h> defines that this request fills a `loop_info64`.
+    let info =
+        unsafe { ioctl(device, Getter::<{ LOOP_GET_STATUS64 as Opcode }, loop_info64>::new()) }?;
+    Ok((info.lo_device, info.lo_inode))
 }
 
 pub(super) fn add(device: Device) -> io::Result<()> {

@@ -14,13 +14,6 @@ pub(crate) struct Peers {
     start: Instant,
 }
 
-/// A disk that a pool uses, or would use if it had no twin.
-#[derive(Clone)]
-pub(super) struct Sighting {
-    pub(super) disk: String,
-    pub(super) generation: u64,
-}
-
 struct State {
     /// Rises with each request to look now.
     round: u64,
@@ -34,7 +27,9 @@ struct Peer {
     /// Since when a request is waiting for it.
     owes_since: Option<Instant>,
     has_reported: bool,
-    sighting: Option<Sighting>,
+    /// The ID of the disk in its directory.
+    disk: Option<String>,
+    is_open: bool,
 }
 
 impl Peers {
@@ -84,22 +79,29 @@ impl Peers {
         while state.round == round && !self.changed.wait_until(&mut state, deadline).timed_out() {}
     }
 
-    pub(super) fn report(&self, pool: &str, sighting: Option<Sighting>) {
+    pub(super) fn report(&self, pool: &str, disk: Option<&str>, is_open: bool) {
         if let Some(peer) = self.state.lock().pools.get_mut(pool) {
-            (peer.has_reported, peer.sighting) = (true, sighting);
+            (peer.has_reported, peer.disk, peer.is_open) = (true, disk.map(str::to_owned), is_open);
         }
         self.changed.notify_all();
     }
 
-    /// Another pool that has found the same disk, with at least this generation.
-    pub(super) fn twin(&self, pool: &str, disk: &str, generation: u64) -> Option<String> {
+    /// Reserves a reported disk ID for a pool, or returns another pool that has the same ID. An open
+    /// pool keeps its ID. Otherwise the pool wins in which the node has recorded the disk.
+    pub(super) fn claim(&self, pool: &str, disk: &str, is_recorded: bool) -> Result<(), String> {
         let mut state = self.state.lock();
-        // At the start, the faster pool must not turn the other pool's disk into a stale copy.
-        while state.pools.values().any(|peer| !peer.has_reported)
+        while !is_recorded
+            && state.pools.values().any(|peer| !peer.has_reported)
             && !self.changed.wait_until(&mut state, self.start + PATIENCE).timed_out()
         {}
-        let is_twin = |it: &Sighting| it.disk == disk && it.generation >= generation;
-        let mut others = state.pools.iter().filter(|(name, _)| *name != pool);
-        others.find(|(_, peer)| peer.sighting.as_ref().is_some_and(is_twin)).map(|it| it.0.clone())
+        let is_rival =
+            |peer: &Peer| peer.disk.as_deref() == Some(disk) && (peer.is_open || !is_recorded);
+        if let Some((other, _)) =
+            state.pools.iter().find(|(name, peer)| *name != pool && is_rival(peer))
+        {
+            return Err(other.clone());
+        }
+        state.pools.entry(pool.to_owned()).and_modify(|peer| peer.is_open = true);
+        Ok(())
     }
 }

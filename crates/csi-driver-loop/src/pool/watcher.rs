@@ -1,18 +1,20 @@
 //! The thread of a pool: it opens the pool when the right disk is there, and closes it when it is not.
 
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use csi_node::At;
 use tonic::Status;
 
-use super::peers::{Peers, Sighting};
+use super::peers::Peers;
 use super::{Health, Pool, Seen, State};
-use crate::disk::evidence::{Inspection, inspect, open_dir};
+use crate::disk::generation::{GENERATION, write_disk_id};
+use crate::disk::observation::Observation;
 use crate::disk::probe::read_from_disk;
-use crate::disk::verdict::decide;
+use crate::disk::verdict::{Verdict, decide};
 use crate::host::Pinned;
+use crate::id::new_disk;
 use crate::setting::PoolSetting;
 use crate::store::{Setup, Store};
 
@@ -35,6 +37,9 @@ impl Watcher {
         loop {
             let round = self.peers.round();
             let seen = self.look().unwrap_or_else(Seen::closed);
+            if matches!(seen.health.state, State::Missing | State::Stale | State::Failed) {
+                self.setup.records.enable_files();
+            }
             let is_busy = seen.health.state == State::Busy;
             self.publish(seen);
             self.peers.rest(&self.pool.name, round, if is_busy { BUSY_INTERVAL } else { INTERVAL });
@@ -81,73 +86,85 @@ impl Watcher {
     }
 
     fn can_keep(&self, store: &Store) -> Result<bool, Status> {
-        let (pool, generation) = (&self.pool.name, store.record.generation());
-        let disk = store.record.disk_id();
-        self.peers.report(pool, disk.map(|disk| Sighting { disk: disk.to_owned(), generation }));
-        Ok(store.is_there()?
-            && self.setup.notes.confirmation(pool).is_none()
-            && disk.is_none_or(|disk| self.peers.twin(pool, disk, generation).is_none()))
+        self.peers.report(&self.pool.name, store.identity.disk_id(), true);
+        Ok(store.is_there()? && self.setup.records.confirmation(&self.pool.name).is_none())
     }
 
     /// Writes nothing unless the directory has the right disk.
     fn open(&self) -> Result<Store, Health> {
         let Pool { name, dir, .. } = &*self.pool;
         let accepted = self.accept();
-        let sighting = accepted.as_ref().ok().and_then(|(found, _)| {
-            let generation = found.evidence.generation.as_ref().map_or(0, |it| it.number);
-            Some(Sighting { disk: found.evidence.disk.clone()?, generation })
-        });
-        self.peers.report(name, sighting.clone());
-        let (mut found, lock) = accepted?;
-        if let Some(twin) = sighting.and_then(|it| self.peers.twin(name, &it.disk, 0)) {
-            let reason =
-                format!("pool {twin} has the same disk-id; keep only one of the two copies");
-            return Err(State::Failed.because(reason));
+        let disk = accepted.as_ref().ok().and_then(|(observed, _)| observed.disk.as_deref());
+        self.peers.report(name, disk, false);
+        let (mut observed, locked) = accepted?;
+        let needs_new_id = decide(&observed) == Verdict::Cloned || !self.claim(&observed)?;
+        let resolved = self.setup.host.resolve(dir)?;
+        if observed.location.as_ref() != Some(&resolved.location) {
+            return Err(Seen::starting(dir).health);
         }
-        let place =
-            found.place.take().ok_or_else(|| Status::internal("cannot find the pool's mount"))?;
-        let (pinned, lock) = match found.dir.take().zip(lock) {
-            Some(locked) => locked,
-            None => {
-                let pinned = place.create_dir(dir)?;
-                let lock = self.lock(&pinned)?;
-                (pinned, lock)
-            }
-        };
+        let (pinned, lock) = locked.map_or_else(|| self.lock(resolved.create_dir(dir)?), Ok)?;
         read_from_disk(&pinned)?;
-        let is_confirmed = found.evidence.is_confirmed;
-        let store = Store::open(&self.setup, pinned, place, found, lock)?;
-        if is_confirmed {
+        if needs_new_id {
+            let id = new_disk(name);
+            if observed.generation.take().is_some() {
+                fs::remove_file(pinned.join(GENERATION)).at(dir)?;
+            }
+            write_disk_id(&pinned, &id).at(dir)?;
+            tracing::warn!(
+                pool = name,
+                old = observed.disk,
+                new = id,
+                "duplicate disk ID replaced"
+            );
+            observed.disk = Some(id);
+        }
+        let store = Store::open(&self.setup, pinned, &resolved, &observed, lock)?;
+        self.peers.report(name, store.identity.disk_id(), true);
+        if observed.is_confirmed {
             tracing::warn!(pool = name, "accepting the disk because of confirm-disk");
-            self.setup.notes.remove_confirmation(name);
+            self.setup.records.remove_confirmation(name);
         }
         Ok(store)
     }
 
     /// Locks the directory, if it exists, and fails unless the pool may use it.
-    fn accept(&self) -> Result<(Inspection, Option<File>), Health> {
+    fn accept(&self) -> Result<(Observation, Option<(Pinned, File)>), Health> {
         let Pool { name, dir, .. } = &*self.pool;
-        let Setup { host, notes, .. } = &*self.setup;
-        let pinned = open_dir(host, dir)?;
-        let lock = pinned.as_ref().map(|dir| self.lock(dir)).transpose()?;
+        let Setup { host, records, .. } = &*self.setup;
+        let locked = host.find_dir(dir)?.map(|dir| self.lock(dir)).transpose()?;
         self.allow(LONG_LIMIT);
-        let had_confirmation = notes.confirmation(name).is_some();
-        let found =
-            inspect(host, notes, &PoolSetting { name: name.clone(), dir: dir.clone() }, pinned)?;
-        if had_confirmation && !found.evidence.is_confirmed {
+        let had_confirmation = records.confirmation(name).is_some();
+        let setting = PoolSetting { name: name.clone(), dir: dir.clone() };
+        let observed =
+            Observation::read(host, records, &setting, locked.as_ref().map(|(dir, _)| dir))?;
+        if had_confirmation && !observed.is_confirmed {
             tracing::warn!(
                 pool = name,
                 "confirm-disk has no effect: the directory has changed since the command ran"
             );
-            notes.remove_confirmation(name);
+            records.remove_confirmation(name);
         }
-        Health::of(decide(&found.evidence)).map_or(Ok((found, lock)), Err)
+        Health::of(&observed).map_or(Ok((observed, locked)), Err)
     }
 
-    fn lock(&self, dir: &Pinned) -> Result<File, Health> {
-        let lock = File::open(dir).at(dir.shown())?;
+    /// Returns false if another pool has the same disk ID, and the operator wants both disks.
+    fn claim(&self, observed: &Observation) -> Result<bool, Health> {
+        let Pool { name, dir, .. } = &*self.pool;
+        let Some(disk) = &observed.disk else { return Ok(true) };
+        let is_recorded = observed.own_record().is_some_and(|record| record.dir == *dir);
+        match self.peers.claim(name, disk, is_recorded) {
+            Err(other) if !observed.is_confirmed => Err(State::Failed.because(format!(
+                "pool {other} has the same disk-id; unmount the copy, or run \
+                 `csi-driver-loop confirm-disk {name}` if these are different disks"
+            ))),
+            result => Ok(result.is_ok()),
+        }
+    }
+
+    fn lock(&self, dir: Pinned) -> Result<(Pinned, File), Health> {
+        let lock = File::open(&dir).at(dir.shown())?;
         match lock.try_lock() {
-            Ok(()) => Ok(lock),
+            Ok(()) => Ok((dir, lock)),
             Err(TryLockError::Error(error)) => Err(error).at(dir.shown())?,
             Err(TryLockError::WouldBlock) => {
                 Err(State::Busy.because(format!("another driver uses {dir}")))

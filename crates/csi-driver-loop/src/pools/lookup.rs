@@ -3,21 +3,23 @@
 //! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So every disk that could
 //! have the image has to have said that it does not.
 
-use crate::disk::notes::Note;
+use crate::disk::records::DiskRecord;
 use crate::id::Id;
-use crate::images::Stamp;
+use crate::images::ImageState;
 
 /// What is known about one image.
 #[derive(Default)]
 pub(super) struct Search<'a> {
     /// The pools that have the image, and its size and modification time there unless it is damaged.
     pub(super) holders: Vec<(&'a str, Option<(u64, i64)>)>,
+    /// The open pools from which somebody has removed the image, and its last state there.
+    pub(super) removed: Vec<(&'a str, ImageState)>,
     /// The pool that the ID leads to.
     pub(super) home: Home,
     /// Why pools that may have the image have not said so.
-    pub(super) doubts: Vec<String>,
-    /// The disks that the node remembers and that no pool has open: the ID, the note, and the reason.
-    pub(super) absent: Vec<(&'a str, &'a Note, String)>,
+    pub(super) uncertain: Vec<String>,
+    /// The disks that the node remembers and that no pool has open: the ID, the record, and the reason.
+    pub(super) absent: Vec<(&'a str, &'a DiskRecord, String)>,
 }
 
 #[derive(Default)]
@@ -38,28 +40,34 @@ pub(super) enum Outcome {
     Unknown(String),
 }
 
-/// `key` is the name of the image in notes.
+/// `key` is the name of the image in records.
 pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
-    let stamp = |note: &Note| note.images.as_ref().map(|images| images.get(key).copied());
-    let mut relevant = search.absent.iter().filter(|(disk, note, _)| match id.disk {
-        Some(wanted) => *disk == wanted || stamp(note).flatten().is_some(),
-        // Earlier versions have noted no names.
-        None => note.has_plain_ids && stamp(note) != Some(None),
+    let mut relevant = search.absent.iter().filter(|(disk, record, _)| match id.disk {
+        Some(wanted) => *disk == wanted || record.state(key).is_some(),
+        // Earlier versions have recorded no names.
+        None => record.has_plain_ids && (record.images.is_none() || record.state(key).is_some()),
     });
     match search.holders[..] {
         [] => {}
         [(pool, found)] => {
-            // Somebody has copied the image off a disk that is absent now.
-            let is_newer = |note: &Note| match stamp(note).flatten() {
+            // Somebody has moved the image, or has copied it off a disk that is absent now.
+            let is_newer = |source: ImageState| match source {
                 // A file that is still being copied is new, but too short.
-                Some(Stamp::Idle(size, time)) => found.is_some_and(|it| it.0 < size || it.1 < time),
-                other => other == Some(Stamp::Attached),
+                ImageState::Idle(size, time) => {
+                    found.is_some_and(|found| found.0 < size || found.1 < time)
+                }
+                other => other.may_lack_writes(),
             };
-            let Some((.., reason)) = relevant.find(|(_, note, _)| is_newer(note)) else {
-                return Outcome::Found;
+            let absent = relevant.find(|(_, record, _)| record.state(key).is_some_and(is_newer));
+            let step = match (absent, search.removed.iter().find(|(_, state)| is_newer(*state))) {
+                (Some((.., reason)), _) => reason.clone(),
+                (_, Some((source, _))) => format!(
+                    "stop its pods, and run `csi-driver-loop confirm-disk {source}` to use it"
+                ),
+                _ => return Outcome::Found,
             };
             return Outcome::Unknown(format!(
-                "{key} in pool {pool} may be an old or incomplete copy; {reason}"
+                "the driver cannot tell whether the copy of {key} in pool {pool} is up to date; {step}"
             ));
         }
         [(first, _), (second, _), ..] => {
@@ -69,7 +77,7 @@ pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
         }
     }
     let home = if let Home::Unavailable(reason) = &search.home { Some(reason) } else { None };
-    match relevant.next().map(|(.., reason)| reason).or(home).or(search.doubts.first()) {
+    match relevant.next().map(|(.., reason)| reason).or(home).or(search.uncertain.first()) {
         Some(reason) => Outcome::Unknown(reason.clone()),
         None => Outcome::Gone,
     }
@@ -83,20 +91,24 @@ mod tests {
 
     #[test]
     fn an_image_is_gone_only_if_no_disk_can_have_it() {
-        let with = |stamps: Option<&[(&str, Stamp)]>| {
-            let images = stamps.map(|all| all.iter().map(|it| (it.0.to_owned(), it.1)).collect());
-            Note { has_images: true, has_plain_ids: true, images, ..Note::default() }
+        let with = |states: Option<&[(&str, ImageState)]>| {
+            let images = states.map(|all| all.iter().map(|it| (it.0.to_owned(), it.1)).collect());
+            DiskRecord { has_images: true, has_plain_ids: true, images, ..DiskRecord::default() }
         };
-        let has_it = with(Some(&[(KEY, Stamp::Idle(4096, 100))]));
-        let in_use = with(Some(&[(KEY, Stamp::Attached)]));
-        let creating = with(Some(&[(KEY, Stamp::Incomplete)]));
-        let (has_others, earlier) = (with(Some(&[("volumes/two", Stamp::Attached)])), with(None));
-        let absent =
-            |note| Search { absent: vec![("fast-1", note, "absent".into())], ..Search::default() };
+        let has_it = with(Some(&[(KEY, ImageState::Idle(4096, 100))]));
+        let in_use = with(Some(&[(KEY, ImageState::Attached)]));
+        let creating = with(Some(&[(KEY, ImageState::Incomplete)]));
+        let (has_others, earlier) =
+            (with(Some(&[("volumes/two", ImageState::Attached)])), with(None));
+        let absent = |record| Search {
+            absent: vec![("fast-1", record, "absent".into())],
+            ..Search::default()
+        };
         let held = |time, search| Search { holders: vec![("slow", Some((4096, time)))], ..search };
+        let removed = |state| Search { removed: vec![("fast", state)], ..Search::default() };
         let home = |home| Search { home, ..Search::default() };
         let twice = Search { holders: vec![("a", None), ("b", None)], ..Search::default() };
-        let silent = Search { doubts: vec!["silent".into()], ..Search::default() };
+        let silent = Search { uncertain: vec!["silent".into()], ..Search::default() };
         // For an ID without a disk, and for an ID with the disk fast-1
         for (name, search, expected) in [
             ("in one pool", held(100, Search::default()), ["found", "found"]),
@@ -108,12 +120,18 @@ mod tests {
             ("on an absent disk", absent(&has_it), ["unknown", "unknown"]),
             ("half created there", absent(&creating), ["unknown", "unknown"]),
             ("not on the absent disk", absent(&has_others), ["gone", "unknown"]),
-            ("noted by an earlier version", absent(&earlier), ["unknown", "unknown"]),
+            ("recorded by an earlier version", absent(&earlier), ["unknown", "unknown"]),
             ("saved from the absent disk", held(100, absent(&has_it)), ["found", "found"]),
             ("saved before its last write", held(99, absent(&has_it)), ["unknown", "unknown"]),
             (
                 "half copied",
                 Search { holders: vec![("slow", Some((0, 200)))], ..absent(&has_it) },
+                ["unknown", "unknown"],
+            ),
+            ("moved", held(100, removed(ImageState::Idle(4096, 100))), ["found", "found"]),
+            (
+                "moved while in use",
+                held(200, removed(ImageState::Unconfirmed)),
                 ["unknown", "unknown"],
             ),
             ("saved while in use", held(200, absent(&in_use)), ["unknown", "unknown"]),

@@ -34,7 +34,7 @@ pub(super) fn copy(from: &Found, mut to: Target) -> Result<bool, Status> {
     // One copy at a time: the end of the first copy would thaw the file system for the others.
     let source = store.freezes.lock(&image.path)?;
     match Device::of(&image.path)? {
-        Some(device) if image.facts.fs.is_some() => {
+        Some(device) if image.metadata.fs.is_some() => {
             let copied =
                 source.freeze(device).and_then(|()| match to.share(from, &source, true)? {
                     true => Ok(true),
@@ -53,8 +53,10 @@ pub(super) fn copy(from: &Found, mut to: Target) -> Result<bool, Status> {
 
 /// The bytes that a thin copy of an image takes.
 pub(super) fn data_bytes(image: &Image) -> Result<u64, Status> {
-    let ranges = File::open(&image.path).and_then(|file| data(&file)).at(image.path.shown())?;
-    Ok(length(&ranges))
+    let file = File::open(&image.path).at(image.path.shown())?;
+    // Unwritten blocks count as data while they are in the page cache.
+    _ = fadvise(&file, 0, None, Advice::DontNeed);
+    Ok(length(&data(&file).at(image.path.shown())?))
 }
 
 impl Target<'_, '_> {
@@ -64,9 +66,7 @@ impl Target<'_, '_> {
             return Ok(false);
         }
         // What a pod has written to shared blocks since the reservation becomes shared again.
-        let footprint = from.store.index.footprint(from.kind, &from.image.name);
-        let was_sharing = footprint.is_some_and(|it| it.is_thick && it.shared != Some(0));
-        if is_attached && was_sharing && !self.reservation.is_covered()? {
+        if is_attached && !from.image.metadata.thin && !self.reservation.is_covered()? {
             let id = &from.image.id;
             return Err(Status::aborted(format!("the free space to copy {id} was just used up")));
         }

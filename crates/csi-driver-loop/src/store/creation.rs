@@ -11,16 +11,15 @@ use super::copy::{Target, copy, data_bytes};
 use super::{Found, Store, check_size};
 use crate::host::Pinned;
 use crate::id::DEFAULT;
-use crate::images::facts::Facts;
-use crate::images::{Image, ImageKind, check_name, resize};
+use crate::images::metadata::ImageMetadata;
+use crate::images::{Image, ImageKind, check_name, extend};
 use crate::space::Reservation;
-use crate::space::needs::Footprint;
 
 pub(crate) struct NewImage<'a> {
     pub(crate) kind: ImageKind,
     pub(crate) name: &'a str,
     pub(crate) size: u64,
-    pub(crate) facts: Facts,
+    pub(crate) metadata: ImageMetadata,
     pub(crate) from: Option<&'a Found>,
 }
 
@@ -31,52 +30,43 @@ impl Store {
         mut new: NewImage,
         check: impl FnOnce(&mut Reservation) -> Result<(), Status>,
     ) -> Result<Image, Status> {
-        let (kind, name, from) = (new.kind, new.name, new.from);
+        let NewImage { kind, name, .. } = new;
         check_name(name)?;
-        check_size(new.size, new.facts.thin && kind == ImageKind::Volume)?;
+        check_size(new.size, new.metadata.thin && kind == ImageKind::Volume)?;
         // IDs in the default pool stay as earlier versions expect them.
         if self.pool != DEFAULT {
             let failed =
                 || Status::resource_exhausted(format!("cannot write to pool {}", self.pool));
-            new.facts.disk = Some(self.record.disk_id().ok_or_else(failed)?.to_owned());
+            new.metadata.disk = Some(self.identity.disk_id().ok_or_else(failed)?.to_owned());
         }
         if self.images(kind).get(name)?.is_some() {
             return Err(Status::aborted(format!("{name} has just appeared in pool {}", self.pool)));
         }
-        let hold = from.map(|from| from.store.index.hold(from.kind, &from.image.name));
-        let mut reserved = self.reserve_for(&new);
-        let created = match &mut reserved {
-            Ok((reservation, may_share)) => {
-                check(reservation).and_then(|()| self.write_image(new, reservation, *may_share))
-            }
-            Err(error) => Err(error.clone()),
-        };
-        // The index has to account for the shared blocks before the reservation ends.
-        drop(hold);
-        let family = from.and_then(|from| from.store.index.footprint(from.kind, &from.image.name));
-        let own = self.index.footprint(kind, name);
-        let is_related =
-            |it: &Footprint| [family, own].iter().flatten().any(|of| of.family == it.family);
-        self.measure_sharing(is_related);
-        if let Some(from) = from.filter(|from| from.store.pool != self.pool) {
-            from.store.measure_sharing(is_related);
-        }
-        drop(reserved);
+        new.metadata.min_size = Some(new.size);
+        let (mut reservation, may_share) = self.reserve_for(&new)?;
+        check(&mut reservation)?;
+        let created = self.write_image(new, &mut reservation, may_share);
+        drop(reservation);
         self.commit().and(created)
     }
 
     /// Also returns whether the reservation allows sharing the blocks of the source.
     fn reserve_for(&self, new: &NewImage) -> Result<(Reservation<'_>, bool), Status> {
-        let NewImage { kind, size, ref facts, .. } = *new;
+        let NewImage { kind, size, ref metadata, .. } = *new;
         let Some(from) = new.from else {
-            let when_thin = facts.fs.map_or(0, |fs| fs.overhead(size));
-            return Ok((self.space.reserve(if facts.thin { when_thin } else { size })?, false));
+            let when_thin = metadata.fs.map_or(0, |fs| fs.overhead(size));
+            return Ok((self.space.reserve(if metadata.thin { when_thin } else { size })?, false));
         };
         if self.space.may_share_with(&from.store.space) {
             from.store.index.refresh(from.kind, &from.image.name);
             let source =
                 from.store.index.footprint(from.kind, &from.image.name).unwrap_or_default();
-            match self.space.reserve(source.cost_of_sharing((!facts.thin).then_some(size))) {
+            // A thick copy reserves its size, and allocates the blocks that it does not share.
+            let bytes = match metadata.thin {
+                true => 0,
+                false => size.saturating_add(size.saturating_sub(data_bytes(&from.image)?)),
+            };
+            match self.space.reserve_in_family(bytes, Some(source.family)) {
                 Ok(reservation) => return Ok((reservation, true)),
                 // A full copy can need less, but nobody expects a snapshot to stop a pod for long.
                 Err(error) if kind == ImageKind::Snapshot || from.is_raw_and_attached()? => {
@@ -85,7 +75,7 @@ impl Store {
                 Err(_) => {}
             }
         }
-        let bytes = if facts.thin { data_bytes(&from.image)? } else { size };
+        let bytes = if metadata.thin { data_bytes(&from.image)? } else { size };
         Ok((self.space.reserve(bytes)?, false))
     }
 
@@ -95,26 +85,26 @@ impl Store {
         reservation: &mut Reservation,
         may_share: bool,
     ) -> Result<Image, Status> {
-        let NewImage { kind, name, size, facts, from } = new;
+        let NewImage { kind, name, size, metadata, from } = new;
         // If the node reboots now and the disk is late, the retry must not get a final error.
-        let _announced = self.index.announce(kind, name, facts.disk.is_none());
+        let _announced = self.index.announce(kind, name, metadata.disk.is_none());
         self.commit()?;
-        let fill = |file: &File, path: &Pinned, facts: &mut Facts| {
-            let thick_size = (!facts.thin).then_some(size);
+        let fill = |file: &File, path: &Pinned, metadata: &mut ImageMetadata| {
+            let thick_size = (!metadata.thin).then_some(size);
             if let Some(from) = from
                 && copy(from, Target { file, thick_size, may_share, reservation })?
             {
-                facts.share_blocks_of(&from.image);
+                metadata.share_blocks_of(&from.image);
             }
-            resize(file, size, facts.thin).at(path.shown())?;
+            extend(file, size, metadata.thin).at(path.shown())?;
             if from.is_none() {
                 reservation.spend(thick_size.unwrap_or(0));
-                facts.fs.map_or(Ok(()), |fs| fs.make(path, size, facts.thin))?;
+                metadata.fs.map_or(Ok(()), |fs| fs.make(path, size, metadata.thin))?;
             }
             Ok(())
         };
-        let created = self.images(kind).create(name, facts, fill);
+        let created = self.images(kind).create(name, metadata, fill);
         self.index.refresh(kind, name);
-        created
+        created.inspect(|_| self.index.count_change())
     }
 }

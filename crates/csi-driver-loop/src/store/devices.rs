@@ -8,9 +8,9 @@ use tonic::Status;
 
 use super::Store;
 use super::index::Use;
-use crate::disk::evidence::{Evidence, Previous};
+use crate::disk::observation::Observation;
 use crate::host::Pinned;
-use crate::images::{Entry, Image, ImageKind, Stamp};
+use crate::images::{Entry, Image, ImageKind, ImageState};
 use crate::loop_device::{Attachment, Device, Devices, Settings, discard};
 
 /// How many free loop devices are tried for a thin volume.
@@ -27,8 +27,10 @@ impl Store {
             tracing::warn!(volume = image.id, error = error.message(), "preallocation failed");
         }
         self.index.refresh(ImageKind::Volume, &image.name);
-        // The note has to say so before the first write.
-        self.index.set_used(&image.name, Use::Attaching);
+        // The record has to say so before the first write.
+        if self.index.used(&image.name) == Use::Idle {
+            self.index.set_used(&image.name, Use::Attaching);
+        }
         let attached = self.commit().and_then(|()| self.attach_image(image, settings));
         match &attached {
             Ok(_) => self.track(&image.name)?,
@@ -37,7 +39,7 @@ impl Store {
         attached
     }
 
-    /// The loop device of a volume, also on the disk that the pool had before.
+    /// The loop device of a volume, also if its image file was moved or replaced.
     pub(crate) fn device(&self, volume: &str) -> Result<Option<Device>, Status> {
         let own = Device::of(&self.images(ImageKind::Volume).path(volume))?;
         Ok(own.or_else(|| Some(self.previous_device(volume)?.device)))
@@ -46,12 +48,7 @@ impl Store {
     /// Detaches a volume after its last use.
     pub(crate) fn release(&self, volume: &str) -> Result<(), Status> {
         self.thick.forget(volume);
-        if let Some(previous) = self.previous_device(volume) {
-            if self.index.used(volume) == Use::Elsewhere && previous.is_unwritten() {
-                self.index.set_used(volume, Use::Idle);
-            }
-            previous.release()?;
-        }
+        self.previous_device(volume).map_or(Ok(()), Attachment::release)?;
         let device = Device::release(&self.images(ImageKind::Volume).path(volume))?;
         device.into_iter().for_each(discard::restore);
         // Pods have to terminate in any case. The pool's thread or the next start repeats this.
@@ -61,20 +58,32 @@ impl Store {
         Ok(())
     }
 
-    /// Fails for a volume whose newest data may be on the disk that this pool's copy has replaced.
+    /// Fails for a volume whose image file was moved or replaced while a pod could write to it.
     pub(crate) fn check_current(&self, volume: &str) -> Result<(), Status> {
-        if self.index.used(volume) != Use::Elsewhere {
+        let previous = self.previous_device(volume);
+        if self.index.used(volume) != Use::Unconfirmed {
             return Ok(());
         }
-        let pool = &self.pool;
-        Err(Status::unavailable(match self.previous_device(volume) {
-            Some(_) => format!("{volume} is still in use on the previous disk of pool {pool}"),
-            None => format!(
-                "{volume} was used on the previous disk of pool {pool} after that disk was copied; \
-                copy the image again if you need those writes, and run \
-                `csi-driver-loop confirm-disk {pool}`"
-            ),
-        }))
+        // The same file was renamed back.
+        if let Some(attachment) = previous
+            && Attachment::of(&self.images(ImageKind::Volume).path(volume))? == previous
+        {
+            self.index.set_used(volume, Use::Attached(attachment));
+            return self.commit();
+        }
+        let first =
+            if previous.is_some() { "save the data from its pod, stop the pod, and " } else { "" };
+        Err(Status::unavailable(format!(
+            "the image of {volume} was moved or replaced while in use, so the driver cannot tell \
+             whether it is up to date; {first}run `csi-driver-loop confirm-disk {}` to use it",
+            self.pool
+        )))
+    }
+
+    /// The loop device that still shows an earlier image file of a volume.
+    pub(crate) fn previous_device(&self, volume: &str) -> Option<Attachment> {
+        self.index.refresh(ImageKind::Volume, volume);
+        self.index.previous(volume).filter(|previous| previous.is_current())
     }
 
     /// Ends the freezes of copies that still run.
@@ -82,7 +91,7 @@ impl Store {
         self.freezes.stop(self.images(ImageKind::Volume));
     }
 
-    /// Whether the crash of an earlier version may have left a volume frozen, without a note.
+    /// Whether the crash of an earlier version may have left a volume frozen, without a marker file.
     pub(super) fn was_copying(&self) -> Result<bool, Status> {
         let is_first = self.freezes.create_dir();
         let [volumes, snapshots] =
@@ -93,29 +102,21 @@ impl Store {
     /// Ends what was interrupted on the loop devices, and takes over those that stay attached.
     pub(super) fn recover_devices(
         &self,
-        evidence: &Evidence,
+        observed: &Observation,
         was_copying: bool,
     ) -> Result<(), Status> {
         let devices = Devices::read();
-        let describe = |kind, Entry { name, facts, .. }: &Entry, _| {
-            let facts = facts.as_ref().map(|facts| (facts.thin, facts.fs.is_some()));
-            (kind == ImageKind::Volume).then(|| (name.clone(), facts))
+        let describe = |kind, Entry { name, metadata, .. }: &Entry, _| {
+            let metadata = metadata.as_ref().map(|metadata| (metadata.thin, metadata.fs.is_some()));
+            (kind == ImageKind::Volume).then(|| (name.clone(), metadata))
         };
-        let noted = evidence.own_note().and_then(|(_, note)| note.images.as_ref());
-        for (name, facts) in self.index.map(describe).into_iter().flatten() {
-            let stamp = noted.and_then(|stamps| stamps.get(&ImageKind::Volume.key(&name)));
-            if evidence.previous.get(&name).is_some_and(|it| *it != Previous::Dead)
-                || (stamp == Some(&Stamp::Elsewhere) && !evidence.is_confirmed)
-            {
-                self.index.set_used(&name, Use::Elsewhere);
-                continue;
-            }
+        for (name, metadata) in self.index.map(describe).into_iter().flatten() {
             let image = self.images(ImageKind::Volume).path(&name);
             let Ok(Some(attachment @ Attachment { device, .. })) = devices.of(&image) else {
                 continue;
             };
             self.index.set_used(&name, Use::Attached(attachment));
-            let (is_thin, has_fs) = facts.unwrap_or((true, false));
+            let (is_thin, has_fs) = metadata.unwrap_or((true, false));
             if !is_thin {
                 self.thick.keep(&name, &image, device);
             }
@@ -132,6 +133,7 @@ impl Store {
                 tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
             }
         }
+        self.find_replaced_images(observed, &devices);
         self.freezes
             .images(self.images(ImageKind::Volume))
             .into_iter()
@@ -150,21 +152,35 @@ impl Store {
         thread::Builder::new().name("thaw".into()).spawn(recover).map(drop).at("thread")
     }
 
-    fn previous_device(&self, volume: &str) -> Option<Attachment> {
-        self.previous.lock().get(volume).copied().filter(|previous| previous.is_current())
+    /// Marks the volumes that were in use, and whose image file is gone or is another file now.
+    fn find_replaced_images(&self, observed: &Observation, devices: &Devices) {
+        for (key, state) in observed.own_record().iter().flat_map(|record| record.all_images()) {
+            let Some((kind, name)) = ImageKind::of_key(key).filter(|_| state.may_lack_writes())
+            else {
+                continue;
+            };
+            if self.index.used(name) != Use::Idle {
+                continue;
+            }
+            let previous = devices.named(name).find(|other| !other.is_foreign_reader());
+            let was_replaced =
+                *state == ImageState::Unconfirmed || !self.images(kind).path(name).exists();
+            // A device that returns errors is from before the same disk was reconnected.
+            if previous.is_some_and(|other| other.device.is_readable())
+                || (was_replaced && !observed.is_confirmed)
+            {
+                self.index.set_used(name, Use::Unconfirmed);
+            }
+            self.index.set_previous(name, previous);
+        }
     }
 
     /// Lets the index know whether a volume is attached now.
     fn track(&self, volume: &str) -> Result<(), Status> {
-        match Attachment::of(&self.images(ImageKind::Volume).path(volume))? {
-            Some(attachment) => self.index.set_used(volume, Use::Attached(attachment)),
-            None => {
-                self.index.refresh(ImageKind::Volume, volume);
-                self.space.mark_change();
-                if self.index.used(volume) != Use::Elsewhere {
-                    self.index.set_used(volume, Use::Idle);
-                }
-            }
+        let attachment = Attachment::of(&self.images(ImageKind::Volume).path(volume))?;
+        self.index.refresh(ImageKind::Volume, volume);
+        if self.index.used(volume) != Use::Unconfirmed {
+            self.index.set_used(volume, attachment.map_or(Use::Idle, Use::Attached));
         }
         Ok(())
     }
@@ -172,7 +188,7 @@ impl Store {
     /// Only the device of a thin volume takes discards.
     fn attach_image(&self, image: &Image, settings: Settings) -> Result<(Device, File), Status> {
         let attach = || Device::attach(&image.path, settings);
-        if !image.facts.thin {
+        if !image.metadata.thin {
             return attach()
                 .inspect(|(device, _)| self.thick.keep(&image.name, &image.path, *device));
         }

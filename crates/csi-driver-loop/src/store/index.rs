@@ -1,7 +1,7 @@
 //! What is known about all images of a pool, in memory, so that no call has to read them all.
 //!
 //! Calls refresh the images that they change. The pool's thread follows attached volumes, and the
-//! files that people add or remove.
+//! files that people add or remove. An image whose files disappear stays in the index as missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,17 +10,19 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::disk::notes::Stamps;
-use crate::images::{Entry, ImageKind, Images, Stamp};
+use crate::disk::records::{DiskRecord, ImageStates};
+use crate::images::metadata::ImageMetadata;
+use crate::images::{Entry, ImageKind, ImageState, Images};
 use crate::loop_device::Attachment;
 use crate::space::Account;
-use crate::space::needs::Footprint;
+use crate::space::needs::{CopyOnWrite, Footprint};
 
 /// Two changes to a directory within this time may get the same modification time.
 const TIME_STEP: Duration = Duration::from_secs(2);
 
 pub(crate) struct Index {
     images: [Images; 2],
+    copy_on_write: CopyOnWrite,
     /// Never held during I/O, so that a disk that hangs blocks no other pool.
     state: Mutex<State>,
     /// Keeps an older read from overwriting a newer read.
@@ -33,69 +35,71 @@ pub(super) enum Use {
     Idle,
     Attaching,
     Attached(Attachment),
-    /// See [`Stamp::Elsewhere`].
-    Elsewhere,
+    /// See [`ImageState::Unconfirmed`].
+    Unconfirmed,
 }
 
-#[derive(Default)]
-pub(super) struct Changes {
-    pub(super) has_writes: bool,
-    pub(super) may_end_sharing: bool,
-}
-
-/// A volume whose shared blocks can be measured, as it was at one moment.
-pub(super) struct Candidate {
-    pub(super) name: String,
-    pub(super) footprint: Footprint,
-    copies_ended: u64,
-}
-
-/// Ends [`Index::announce`] or [`Index::hold`] when it is dropped.
-pub(super) struct Guard<'a> {
+/// Ends [`Index::announce`] when it is dropped.
+pub(super) struct Announcement<'a> {
     index: &'a Index,
     key: Key,
-    end: fn(&mut State, &Key),
 }
 
 type Key = (ImageKind, String);
 
 #[derive(Default)]
 struct State {
-    entries: BTreeMap<Key, Tracked>,
+    images: BTreeMap<Key, Tracked>,
     /// Images that are being created, and whether their ID names no disk.
     announced: BTreeMap<Key, bool>,
     /// The modification time of each directory when it was last listed.
     listed: [Option<SystemTime>; 2],
-    is_loaded: bool,
     version: u64,
+    /// Counts the changes that make earlier copies of the pool outdated.
+    changes: u64,
+    /// Whether an attached image has changed since the last [`Index::update`].
+    has_writes: bool,
 }
 
+#[derive(Default)]
 struct Tracked {
-    entry: Entry,
+    /// None if the image file does not exist.
+    entry: Option<Entry>,
+    /// The size and modification time when the image was last complete.
+    last_complete: Option<(u64, i64)>,
     used: Use,
-    shared: Option<u64>,
+    /// The loop device of an image file that was moved or replaced.
+    previous: Option<Attachment>,
     /// False while somebody may still be writing the files.
     is_settled: bool,
-    copies_begun: u64,
-    copies_ended: u64,
 }
 
 impl Index {
-    pub(super) fn new(images: [Images; 2]) -> Self {
-        Self { images, state: Mutex::default(), reading: Mutex::default() }
+    pub(super) fn new(images: [Images; 2], copy_on_write: CopyOnWrite) -> Self {
+        Self { images, copy_on_write, state: Mutex::default(), reading: Mutex::default() }
     }
 
     pub(super) fn images(&self, kind: ImageKind) -> &Images {
         &self.images[kind as usize]
     }
 
-    /// Rises with each change.
+    /// Rises whenever the index changes.
     pub(crate) fn version(&self) -> u64 {
         self.state.lock().version
     }
 
+    /// Also true for a missing image.
     pub(crate) fn has(&self, kind: ImageKind, name: &str) -> bool {
-        self.state.lock().entries.contains_key(&(kind, name.to_owned()))
+        self.read(kind, name, |_| ()).is_some()
+    }
+
+    /// The last state of an image that somebody has removed or damaged.
+    pub(crate) fn missing(&self, kind: ImageKind, name: &str) -> Option<ImageState> {
+        self.read(kind, name, |image| image.is_missing().then(|| image.state()))?
+    }
+
+    pub(super) fn last_size(&self, kind: ImageKind, name: &str) -> Option<u64> {
+        Some(self.read(kind, name, |image| image.last_complete)??.0)
     }
 
     /// Whether an ID without a disk may belong to an image here.
@@ -104,55 +108,95 @@ impl Index {
     }
 
     pub(super) fn footprint(&self, kind: ImageKind, name: &str) -> Option<Footprint> {
-        let key = (kind, name.to_owned());
-        self.state.lock().entries.get(&key).map(|image| image.footprint(kind))
+        self.read(kind, name, |image| Some(self.footprint_of(kind, image.entry.as_ref()?)))?
     }
 
-    /// The function must not block.
+    /// Calls a function, which must not block, for each image file.
     pub(super) fn map<T>(&self, function: impl Fn(ImageKind, &Entry, Footprint) -> T) -> Vec<T> {
         let state = self.state.lock();
-        let all = state.entries.iter();
-        all.map(|((kind, _), image)| function(*kind, &image.entry, image.footprint(*kind)))
-            .collect()
+        let files =
+            state.images.iter().filter_map(|(key, image)| Some((key.0, image.entry.as_ref()?)));
+        files.map(|(kind, entry)| function(kind, entry, self.footprint_of(kind, entry))).collect()
     }
 
-    /// The stamps for the note, and whether the ID of some image names no disk.
-    pub(super) fn stamps(&self) -> (Stamps, bool) {
+    /// Adds the idle images of a record, before the directories are first read.
+    pub(super) fn expect(&self, record: &DiskRecord) {
+        for (key, recorded) in record.all_images() {
+            if let (Some((kind, name)), ImageState::Idle(size, time)) =
+                (ImageKind::of_key(key), *recorded)
+            {
+                let image = Tracked { last_complete: Some((size, time)), ..Tracked::default() };
+                self.state.lock().images.insert((kind, name.to_owned()), image);
+            }
+        }
+    }
+
+    /// Writes the images into a record. Returns the number of changes so far.
+    pub(super) fn describe(&self, record: &mut DiskRecord) -> u64 {
         let state = self.state.lock();
-        let announced = state.announced.keys().map(|key| (key, Stamp::Incomplete));
-        let all = announced.chain(state.entries.iter().map(|(key, image)| (key, image.stamp())));
-        let stamps = all.map(|((kind, name), stamp)| (kind.key(name), stamp));
-        (stamps.collect(), state.has_plain_ids())
+        let mut present = ImageStates::new();
+        record.missing.clear();
+        for ((kind, name), image) in &state.images {
+            let states = if image.is_missing() { &mut record.missing } else { &mut present };
+            states.insert(kind.key(name), image.state());
+        }
+        // A power cut can still undo these images.
+        present.extend(
+            state.announced.keys().map(|(kind, name)| (kind.key(name), ImageState::Incomplete)),
+        );
+        record.has_images = !present.is_empty() || !record.missing.is_empty();
+        record.has_plain_ids = state.has_plain_ids();
+        record.images = Some(present);
+        state.changes
     }
 
-    /// Reads one image again. Returns whether it has changed.
-    pub(crate) fn refresh(&self, kind: ImageKind, name: &str) -> bool {
+    /// Reads one image again.
+    pub(crate) fn refresh(&self, kind: ImageKind, name: &str) {
         let _reading = self.reading.lock();
         let entry = match self.images(kind).entry(name) {
             // The last known size and time are better than none.
-            Err(_) if self.has(kind, name) => return false,
+            Err(_) if self.has(kind, name) => return,
             Err(_) => self.images(kind).entry_or_damaged(name),
             Ok(entry) => entry,
         };
-        self.state.lock().apply((kind, name.to_owned()), entry)
+        let mut state = self.state.lock();
+        let key = (kind, name.to_owned());
+        let image = state.images.entry(key.clone()).or_default();
+        let has_changed = image.apply(name, entry);
+        let is_attached = matches!(image.used, Use::Attached(_));
+        if image.entry.is_none() && !image.is_missing() {
+            state.images.remove(&key);
+        }
+        state.version += u64::from(has_changed);
+        state.has_writes |= has_changed && is_attached;
     }
 
-    /// Finds what has changed without a call. For an idle pool, it looks only at two directories.
-    pub(super) fn update(&self) -> Result<Changes, Status> {
-        let mut changes = Changes::default();
+    pub(super) fn forget(&self, kind: ImageKind, name: &str) {
+        let _reading = self.reading.lock();
+        self.state.lock().images.remove(&(kind, name.to_owned()));
+        self.count_change();
+    }
+
+    /// Makes the next commit advance the generation.
+    pub(super) fn count_change(&self) {
+        let mut state = self.state.lock();
+        state.changes += 1;
+        state.version += 1;
+    }
+
+    /// Finds what has changed without a call, and returns whether pods have written. For an idle pool,
+    /// it looks only at two directories.
+    pub(super) fn update(&self) -> Result<bool, Status> {
         let mut due = BTreeSet::new();
         for kind in ImageKind::ALL {
-            due.extend(self.added_or_removed(kind)?);
+            due.extend(self.changed_files(kind)?);
         }
-        changes.may_end_sharing = !due.is_empty();
         let mut attached = Vec::new();
-        for (key, image) in &self.state.lock().entries {
-            match image.used {
-                Use::Attached(attachment) => attached.push((key.1.clone(), attachment)),
-                _ if !image.is_settled || image.entry.facts.is_none() => {
-                    _ = due.insert(key.clone());
-                }
-                _ => {}
+        for (key, image) in &self.state.lock().images {
+            if let Use::Attached(attachment) = image.used {
+                attached.push((key.1.clone(), attachment));
+            } else if image.entry.is_some() && !(image.is_settled && image.is_complete()) {
+                due.insert(key.clone());
             }
         }
         for (kind, name) in due {
@@ -161,100 +205,100 @@ impl Index {
         for (name, attachment) in attached {
             // The last write comes before the end of the attachment.
             let has_ended = !attachment.is_current();
-            let is_written = self.refresh(ImageKind::Volume, &name);
+            self.refresh(ImageKind::Volume, &name);
             let mut state = self.state.lock();
-            let Some(image) = state.entries.get_mut(&(ImageKind::Volume, name)) else { continue };
-            changes.has_writes |= is_written;
-            changes.may_end_sharing |= is_written && image.shared != Some(0);
-            if has_ended && image.used == Use::Attached(attachment) {
-                image.used = Use::Idle;
-                state.version += 1;
+            let key = (ImageKind::Volume, name);
+            if has_ended
+                && state
+                    .images
+                    .get(&key)
+                    .is_some_and(|image| image.used == Use::Attached(attachment))
+            {
+                state.set_used(key, Use::Idle);
             }
         }
-        self.state.lock().is_loaded = true;
-        Ok(changes)
+        Ok(std::mem::take(&mut self.state.lock().has_writes))
     }
 
     pub(super) fn used(&self, volume: &str) -> Use {
-        let key = (ImageKind::Volume, volume.to_owned());
-        self.state.lock().entries.get(&key).map_or(Use::Idle, |image| image.used)
+        self.read(ImageKind::Volume, volume, |image| image.used).unwrap_or_default()
     }
 
     pub(super) fn set_used(&self, volume: &str, used: Use) {
-        let mut state = self.state.lock();
-        state.version += 1;
-        if let Some(image) = state.entries.get_mut(&(ImageKind::Volume, volume.to_owned())) {
-            image.used = used;
+        if self.used(volume) != used {
+            self.state.lock().set_used((ImageKind::Volume, volume.to_owned()), used);
         }
+    }
+
+    pub(super) fn previous(&self, volume: &str) -> Option<Attachment> {
+        self.read(ImageKind::Volume, volume, |image| image.previous)?
+    }
+
+    pub(super) fn set_previous(&self, volume: &str, previous: Option<Attachment>) {
+        let key = (ImageKind::Volume, volume.to_owned());
+        self.state.lock().images.entry(key).and_modify(|image| image.previous = previous);
     }
 
     pub(super) fn has_attached(&self) -> bool {
-        self.state.lock().entries.values().any(|image| matches!(image.used, Use::Attached(_)))
+        self.state.lock().images.values().any(|image| matches!(image.used, Use::Attached(_)))
     }
 
-    /// Puts an image into the note before it exists.
-    pub(super) fn announce(&self, kind: ImageKind, name: &str, has_plain_id: bool) -> Guard<'_> {
-        let (mut state, key) = (self.state.lock(), (kind, name.to_owned()));
+    /// Puts an image into the record before it exists.
+    pub(super) fn announce(
+        &self,
+        kind: ImageKind,
+        name: &str,
+        has_plain_id: bool,
+    ) -> Announcement<'_> {
+        let mut state = self.state.lock();
+        let key = (kind, name.to_owned());
         state.announced.insert(key.clone(), has_plain_id);
         state.version += 1;
-        let end = |state: &mut State, key: &Key| _ = state.announced.remove(key);
-        Guard { index: self, key, end }
+        Announcement { index: self, key }
     }
 
-    /// Keeps the need of an image from falling while a copy may share all its blocks again. Afterwards
-    /// its shared blocks have to be measured.
-    pub(super) fn hold(&self, kind: ImageKind, name: &str) -> Guard<'_> {
-        let key = (kind, name.to_owned());
-        if let Some(image) = self.state.lock().entries.get_mut(&key) {
-            image.copies_begun += 1;
-        }
-        let end = |state: &mut State, key: &Key| {
-            if let Some(image) = state.entries.get_mut(key) {
-                image.copies_ended = image.copies_begun.min(image.copies_ended + 1);
-                image.shared = None;
-            }
-        };
-        Guard { index: self, key, end }
+    fn read<T>(&self, kind: ImageKind, name: &str, read: impl FnOnce(&Tracked) -> T) -> Option<T> {
+        self.state.lock().images.get(&(kind, name.to_owned())).map(read)
     }
 
-    /// The volumes that may share blocks.
-    pub(super) fn candidates(&self) -> Vec<Candidate> {
-        let state = self.state.lock();
-        let volumes = state.entries.iter().filter(|((kind, _), image)| {
-            *kind == ImageKind::Volume && image.shared != Some(0) && !image.is_held()
-        });
-        let candidate = |((_, name), image): (&Key, &Tracked)| Candidate {
-            name: name.clone(),
-            footprint: image.footprint(ImageKind::Volume),
-            copies_ended: image.copies_ended,
-        };
-        volumes.map(candidate).collect()
-    }
-
-    /// Does nothing if a copy has begun since the candidate was chosen.
-    pub(super) fn set_shared(&self, candidate: Candidate, shared: u64) {
-        let mut state = self.state.lock();
-        if let Some(image) = state.entries.get_mut(&(ImageKind::Volume, candidate.name))
-            && image.copies_begun == candidate.copies_ended
-            && image.shared.replace(shared) != Some(shared)
-        {
-            state.version += 1;
-        }
-    }
-
-    fn added_or_removed(&self, kind: ImageKind) -> Result<Vec<Key>, Status> {
+    /// The images whose file was added, removed or replaced.
+    fn changed_files(&self, kind: ImageKind) -> Result<Vec<Key>, Status> {
         let modified = self.images(kind).modified()?;
         if self.state.lock().listed[kind as usize] == Some(modified) {
             return Ok(Vec::new());
         }
         let is_final = !modified.elapsed().is_ok_and(|age| age < TIME_STEP);
-        let found =
-            BTreeSet::from_iter(self.images(kind).names()?.into_iter().map(|it| (kind, it)));
+        let mut found = self.images(kind).names()?;
         let mut state = self.state.lock();
         state.listed[kind as usize] = is_final.then_some(modified);
-        let removed = state.entries.keys().filter(|key| key.0 == kind && !found.contains(key));
-        let added = found.iter().filter(|key| !state.entries.contains_key(key));
-        Ok(removed.chain(added).cloned().collect())
+        let mut changed = Vec::new();
+        for (key, image) in state.images.iter().filter(|(key, _)| key.0 == kind) {
+            if found.remove(&key.1) != image.entry.as_ref().map(|entry| entry.inode) {
+                changed.push(key.clone());
+            }
+        }
+        changed.extend(found.into_keys().map(|name| (kind, name)));
+        Ok(changed)
+    }
+
+    fn footprint_of(&self, kind: ImageKind, entry: &Entry) -> Footprint {
+        let metadata = entry.metadata.as_ref();
+        // Two families with the same hash count as one, which only raises the needs.
+        let mut family = DefaultHasher::new();
+        metadata.map_or(&*entry.name, |metadata| metadata.family(&entry.name)).hash(&mut family);
+        let copy_on_write = match self.copy_on_write {
+            CopyOnWrite::WhileShared if metadata.is_some_and(ImageMetadata::has_unknown_family) => {
+                CopyOnWrite::Always
+            }
+            of_pool => of_pool,
+        };
+        Footprint {
+            family: family.finish(),
+            copy_on_write,
+            is_thick: kind == ImageKind::Volume && metadata.is_some_and(|metadata| !metadata.thin),
+            size: entry.size,
+            allocated: entry.allocated,
+        }
     }
 }
 
@@ -265,66 +309,70 @@ impl Account for Index {
 }
 
 impl State {
-    fn apply(&mut self, key: Key, entry: Option<Entry>) -> bool {
-        let has_changed = match (entry, self.entries.get_mut(&key)) {
-            (None, _) => self.entries.remove(&key).is_some(),
-            (Some(entry), Some(image)) => {
-                image.is_settled = image.entry == entry;
-                image.entry = entry;
-                !image.is_settled
-            }
-            (Some(entry), None) => {
-                let (used, shared, is_settled) = (Use::Idle, None, !self.is_loaded);
-                let image =
-                    Tracked { entry, used, shared, is_settled, copies_begun: 0, copies_ended: 0 };
-                self.entries.insert(key, image);
-                true
-            }
-        };
-        self.version += u64::from(has_changed);
-        has_changed
+    fn set_used(&mut self, key: Key, used: Use) {
+        let image = self.images.entry(key).or_default();
+        self.changes += u64::from(image.used == Use::Idle || used == Use::Idle);
+        self.version += 1;
+        image.used = used;
     }
 
     fn has_plain_ids(&self) -> bool {
         let is_plain =
-            |image: &Tracked| image.entry.facts.as_ref().is_none_or(|it| it.disk.is_none());
-        self.announced.values().any(|is_plain| *is_plain) || self.entries.values().any(is_plain)
+            |image: &Tracked| image.metadata().is_none_or(|metadata| metadata.disk.is_none());
+        self.announced.values().any(|is_plain| *is_plain) || self.images.values().any(is_plain)
     }
 }
 
 impl Tracked {
-    fn stamp(&self) -> Stamp {
-        match self.used {
-            Use::Idle => self.entry.stamp(),
-            Use::Attaching | Use::Attached(_) => Stamp::Attached,
-            Use::Elsewhere => Stamp::Elsewhere,
+    /// Returns whether the files have changed.
+    fn apply(&mut self, name: &str, entry: Option<Entry>) -> bool {
+        let inode = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.inode);
+        if let Use::Attached(attachment) = self.used
+            && inode(&entry) != inode(&self.entry)
+        {
+            tracing::warn!(
+                volume = name,
+                "image moved or replaced while in use; its pod still writes to the old file"
+            );
+            self.used = Use::Unconfirmed;
+            self.previous = Some(attachment);
         }
+        self.is_settled = self.entry == entry;
+        self.entry = entry;
+        if self.is_complete() {
+            self.last_complete = self.entry.as_ref().map(|entry| (entry.size, entry.modified.0));
+        }
+        !self.is_settled
     }
 
-    fn is_held(&self) -> bool {
-        self.copies_begun != self.copies_ended
+    fn metadata(&self) -> Option<&ImageMetadata> {
+        self.entry.as_ref()?.metadata.as_ref()
     }
 
-    fn footprint(&self, kind: ImageKind) -> Footprint {
-        let Entry { name, size, allocated, facts, .. } = &self.entry;
-        // Two families with the same hash count as one, which only raises the needs.
-        let mut family = DefaultHasher::new();
-        facts.as_ref().map_or(&**name, |facts| facts.family(name)).hash(&mut family);
-        Footprint {
-            family: family.finish(),
-            is_stray: facts.as_ref().is_none_or(|facts| facts.is_stray()),
-            is_thick: kind == ImageKind::Volume && facts.as_ref().is_some_and(|facts| !facts.thin),
-            size: *size,
-            allocated: *allocated,
-            shared: self.shared,
+    fn is_complete(&self) -> bool {
+        let size = self.entry.as_ref().map(|entry| entry.size);
+        let last_size = self.last_complete.map(|(size, _)| size);
+        self.metadata().is_some_and(|metadata| metadata.min_size.or(last_size) <= size)
+    }
+
+    fn is_missing(&self) -> bool {
+        !self.is_complete() && self.state() != ImageState::Incomplete
+    }
+
+    fn state(&self) -> ImageState {
+        match (self.used, self.last_complete) {
+            (Use::Attaching | Use::Attached(_), _) => ImageState::Attached,
+            (Use::Unconfirmed, _) => ImageState::Unconfirmed,
+            (Use::Idle, Some((size, time))) => ImageState::Idle(size, time),
+            (Use::Idle, None) => ImageState::Incomplete,
         }
     }
 }
 
-impl Drop for Guard<'_> {
+impl Drop for Announcement<'_> {
     fn drop(&mut self) {
         let mut state = self.index.state.lock();
-        (self.end)(&mut state, &self.key);
+        state.announced.remove(&self.key);
         state.version += 1;
     }
 }

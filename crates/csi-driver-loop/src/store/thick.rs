@@ -10,7 +10,6 @@ use std::os::unix::fs::MetadataExt;
 
 use csi_node::At;
 use parking_lot::Mutex;
-use rustix::fs::FallocateFlags;
 use tonic::Status;
 
 use crate::host::Pinned;
@@ -31,8 +30,9 @@ struct Holes {
 
 impl Thick {
     /// Fills the holes that have come since the last time.
-    pub(super) fn refill(&self, space: &Space) {
-        let images = self.0.lock().clone();
+    pub(super) fn refill(&self, space: &Space, is_attached: impl Fn(&str) -> bool) {
+        let mut images = self.0.lock().clone();
+        images.retain(|name, _| is_attached(name));
         for (name, (image, before)) in images {
             let after = before.refill(&image, space);
             self.0.lock().entry(name).and_modify(|(_, holes)| *holes = after);
@@ -82,8 +82,7 @@ fn fill(image: &Pinned, space: &Space) -> Result<u64, Status> {
         let reason = format!("{} bytes are needed, but only {available} are free", holes(&before));
         return Err(Status::resource_exhausted(reason));
     }
-    // An expansion may change the size meanwhile.
-    allocate(&file, FallocateFlags::KEEP_SIZE, before.len()).at(image.shown())?;
+    allocate(&file, before.len()).at(image.shown())?;
     let after = file.metadata().at(image.shown())?.blocks();
     // If this has helped, what is left may be a new hole.
     Ok(if after == before.blocks() { after } else { 0 })

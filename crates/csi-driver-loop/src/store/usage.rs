@@ -3,7 +3,7 @@
 use super::Store;
 use crate::images::{Entry, ImageKind};
 use crate::space::Account;
-use crate::space::needs::{Footprint, needed};
+use crate::space::needs::{Footprint, needed, needs};
 
 /// All sizes are bytes.
 pub(crate) struct Usage {
@@ -28,7 +28,7 @@ impl Store {
     pub(crate) fn usage(&self) -> Usage {
         let version = self.index.version();
         let volume = |kind, entry: &Entry, _| {
-            let claim = entry.facts.as_ref().and_then(|facts| facts.claim.clone());
+            let claim = entry.metadata.as_ref().and_then(|metadata| metadata.claim.clone());
             let Entry { name, size, allocated, .. } = entry;
             let volume = Volume { name: name.clone(), claim, size: *size, allocated: *allocated };
             (kind == ImageKind::Volume).then_some(volume)
@@ -38,13 +38,14 @@ impl Store {
         let as_thick =
             |kind, _: &Entry, image| Footprint { is_thick: kind == ImageKind::Volume, ..image };
         let images = self.index.map(as_thick);
-        let allocated = self.index.map(|_, entry, _| entry.allocated + entry.description_bytes);
+        let allocated = self.index.map(|_, entry, _| entry.allocated + entry.metadata_bytes);
         let allocated = allocated.into_iter().sum::<u64>();
+        let needs = needs(&images).zip(&images).map(|(need, image)| need.min(image.size));
         Usage {
             version,
             snapshots: images.iter().filter(|image| !image.is_thick).count(),
             allocated,
-            promised: allocated.saturating_add(needed(&images)),
+            promised: needs.fold(allocated, u64::saturating_add),
             volumes,
         }
     }

@@ -1,4 +1,4 @@
-//! The description of an image: the JSON file next to it.
+//! The metadata file of an image: the JSON file next to it.
 
 use std::ops::Not;
 use std::time::SystemTime;
@@ -10,10 +10,16 @@ use crate::file_system::FileSystem;
 
 /// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
 /// again.
-#[derive(PartialEq, Serialize, Deserialize)]
-pub(crate) struct Facts {
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ImageMetadata {
     /// None for raw block volumes.
     pub(crate) fs: Option<FileSystem>,
+    /// A shorter image file is incomplete. Earlier versions do not write or update this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) min_size: Option<u64>,
+    /// Whether the volume was created for ReadWriteOncePod.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(crate) single_pod: bool,
     /// Takes space only when it is written.
     #[serde(default)]
     pub(crate) thin: bool,
@@ -49,38 +55,26 @@ pub(crate) enum Source {
     Snapshot(String),
 }
 
-impl Facts {
+impl ImageMetadata {
     pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
-        let (created, disk, claim) = (Some(SystemTime::now()), None, None);
-        Self {
-            fs,
-            thin,
-            source,
-            created,
-            reserved: 0,
-            was_raw: false,
-            shares_blocks: false,
-            disk,
-            family: None,
-            claim,
-        }
+        Self { fs, thin, source, created: Some(SystemTime::now()), ..Self::default() }
     }
 
     /// Records that a new image has got the blocks of another image.
     pub(crate) fn share_blocks_of(&mut self, source: &Image) {
         self.shares_blocks = true;
-        self.reserved = if source.facts.thin && self.thin { 0 } else { source.size };
-        self.family = Some(source.facts.family(&source.name).to_owned());
+        self.reserved = if source.metadata.thin && self.thin { 0 } else { source.size };
+        self.family = Some(source.metadata.family(&source.name).to_owned());
     }
 
     /// The family of the image with this name.
     pub(crate) fn family<'a>(&'a self, name: &'a str) -> &'a str {
-        let source = self.source.as_ref().filter(|_| self.is_stray()).map(Source::name);
+        let source = self.source.as_ref().filter(|_| self.has_unknown_family()).map(Source::name);
         self.family.as_deref().or(source).unwrap_or(name)
     }
 
     /// Whether it has got blocks from another image, and its version has recorded no family.
-    pub(crate) fn is_stray(&self) -> bool {
+    pub(crate) fn has_unknown_family(&self) -> bool {
         self.family.is_none() && (self.shares_blocks || self.reserved > 0)
     }
 }

@@ -1,0 +1,112 @@
+//! Reads a pool's directory for the decision in `verdict.rs`. It writes nothing.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use csi_node::At;
+use tonic::Status;
+
+use super::generation::{Generation, read_disk_id};
+use super::records::{Confirmation, DiskRecord, ImageStates, KnownDisk, Records};
+use crate::host::{Host, Location, Pinned};
+use crate::id::{DEFAULT, is_disk};
+use crate::images::{ImageKind, Images, VOLUMES};
+use crate::setting::PoolSetting;
+
+/// The inputs of [`decide`](super::verdict::decide).
+#[derive(Clone, Default)]
+pub(crate) struct Observation {
+    pub(crate) pool: PoolSetting,
+    pub(crate) records: Vec<KnownDisk>,
+    /// None for a named pool whose directory is not a mount point and has no `volumes`.
+    pub(crate) location: Option<Location>,
+    /// A mount point that `/etc/fstab` expects for the directory, and that has no disk.
+    pub(crate) late_mount: Option<PathBuf>,
+    pub(crate) disk: Option<String>,
+    pub(crate) generation: Option<Generation>,
+    /// None if the directory `volumes` does not exist.
+    pub(crate) images: Option<ImageStates>,
+    pub(crate) is_confirmed: bool,
+}
+
+impl Observation {
+    /// `dir` is the pool's directory, if it exists. A driver may be using the directory, so the
+    /// records are read first: the disk is then never behind them.
+    pub(crate) fn read(
+        host: &Arc<Host>,
+        records: &Records,
+        pool: &PoolSetting,
+        dir: Option<&Pinned>,
+    ) -> Result<Self, Status> {
+        records.reload();
+        let late_mount = host.late_mount(&pool.dir);
+        let mut observed =
+            Self { pool: pool.clone(), records: records.all(), late_mount, ..Self::default() };
+        let is_pool = |dir: &Pinned| Ok(dir.join(VOLUMES).try_exists()? || dir.is_mount_point()?);
+        let is_pool: std::io::Result<bool> = dir.map_or(Ok(false), is_pool);
+        if !is_pool.at(&pool.dir)? && pool.name != DEFAULT {
+            return Ok(observed);
+        }
+        observed.location = Some(host.resolve(&pool.dir)?.location);
+        if let Some(dir) = dir {
+            observed.read_contents(host, dir)?;
+        }
+        host.check_same_dir(&pool.dir, dir)?;
+        let confirmed = records.confirmation(&pool.name);
+        observed.is_confirmed = confirmed.is_some_and(|old| old.covers(&observed.confirmation()));
+        Ok(observed)
+    }
+
+    /// The record for the disk ID in the directory.
+    pub(crate) fn own_record(&self) -> Option<&DiskRecord> {
+        Some(&self.records.iter().find(|(disk, _)| self.disk.as_ref() == Some(disk))?.1)
+    }
+
+    pub(crate) fn records_of_dir(&self) -> impl Iterator<Item = &KnownDisk> + Clone {
+        self.records.iter().filter(|(_, record)| record.dir == self.pool.dir)
+    }
+
+    /// Whether this is the recorded directory or a block-level copy, and not a copy of its files.
+    pub(crate) fn is_original(&self) -> bool {
+        let recorded = self.own_record().and_then(|record| record.generation_file);
+        self.generation.as_ref().zip(recorded).is_some_and(|(found, file)| found.file.is_same(file))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.images.as_ref().is_none_or(ImageStates::is_empty)
+    }
+
+    pub(crate) fn has_image_of(&self, record: &DiskRecord) -> bool {
+        self.images.iter().flatten().any(|(key, _)| record.state(key).is_some())
+    }
+
+    pub(crate) fn confirmation(&self) -> Confirmation {
+        Confirmation {
+            path_on_disk: self.location.clone().unwrap_or_default().path_on_disk,
+            disk: self.disk.clone(),
+            generation: self.generation.as_ref().map(|found| (found.number, found.file)),
+        }
+    }
+
+    fn read_contents(&mut self, host: &Arc<Host>, dir: &Pinned) -> Result<(), Status> {
+        self.generation = Generation::read(dir)?;
+        let mut id_in_images = None;
+        for kind in ImageKind::ALL {
+            let Some(images) = Images::open(host, dir, kind, "")? else { break };
+            let states = self.images.get_or_insert_default();
+            for entry in images.names()?.keys().filter_map(|name| images.entry_or_damaged(name)) {
+                states.insert(kind.key(&entry.name), entry.state());
+                id_in_images = id_in_images.or(entry.metadata.and_then(|metadata| metadata.disk));
+            }
+        }
+        // The file `disk-id` may be lost, or not be copied yet.
+        let id_in_generation = self.generation.as_ref().map(|found| found.disk.clone());
+        let recorded = self.records_of_dir().find(|(disk, record)| {
+            is_disk(disk) && !self.is_empty() && (record.has_plain_ids || self.has_image_of(record))
+        });
+        let recorded = recorded.map(|(disk, _)| disk.clone());
+        let candidates = [read_disk_id(dir)?, id_in_generation, id_in_images, recorded];
+        self.disk = candidates.into_iter().flatten().find(|id| is_disk(id));
+        Ok(())
+    }
+}

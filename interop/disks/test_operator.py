@@ -1,0 +1,211 @@
+"""A person works on the node: restores, moves and copies files, resets the kubelet, and clones or rolls back the VM."""
+
+import os
+import random
+
+import pytest
+
+from disks import linux, manual
+from disks.client import code
+from disks.host import KUBELET, ROOT
+from disks.linux import MIB
+from disks.node import overwrite
+from disks.waiting import soon
+
+SSD = ROOT / "mnt/ssd"
+
+
+def start_on_disk(node, fs="ext4"):
+    node.pools["default"] = "mnt/ssd"
+    disk = node.add_disk("mnt/ssd", fs)
+    node.start()
+    return disk
+
+
+def confirm(node, volume):
+    refusal = node.refusal(volume)
+    assert "cannot tell" in refusal and manual.confirm_as_advised(node, refusal), refusal
+
+
+def write_pages(device, offsets, size):
+    with device.open("r+b", buffering=0) as file:
+        for offset in offsets:
+            os.pwrite(file.fileno(), b"x" * size, offset)
+        os.fsync(file.fileno())
+
+
+def test_a_waiting_pod_leaves_an_image_alone_until_it_is_restored(node):
+    start_on_disk(node)
+    volume = node.write(node.create(), "precious")
+    image = SSD / f"volumes/{volume.name}.img"
+    backup = image.read_bytes()
+    image.unlink()
+    assert "is missing; restore" in node.refusal(volume)
+    with image.open("wb", buffering=0) as file:
+        file.write(backup[: 9 * MIB + 1])
+        assert "another process is writing" in node.refusal(volume)
+    assert "is incomplete" in node.refusal(volume)
+    assert image.read_bytes() == backup[: 9 * MIB + 1]
+    (ROOT / "backup").write_bytes(backup)
+    manual.run_section("Restore an image", BACKUP=ROOT / "backup", IMAGE=image)
+    assert node.read(volume) == "precious"
+
+
+def test_data_dir_that_is_moved_under_a_pod_needs_a_confirmation(node):
+    node.add_disk("mnt/ssd")
+    node.start()
+    volume = node.run_pod(node.create(), "monday")
+    node.shell("mv var/lib/loop mnt/ssd/loop")
+    node.assert_is_unavailable(volume)
+    assert node.shell("ls var/lib") == ""
+    node.pools["default"] = "mnt/ssd/loop"
+    node.restart()
+    node.wait_for("default", "stale")
+    node.client.unmount(volume)
+    confirm(node, volume)
+    assert node.read(volume) == "monday"
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running driver", "stopped driver"])
+def test_an_image_that_is_replaced_under_a_pod_stops_only_its_volume(node, is_running):
+    start_on_disk(node)
+    volume, other = node.run_pod(node.create(), "monday"), node.write(node.create(), "other")
+    image = SSD / f"volumes/{volume.name}.img"
+    if not is_running:
+        node.stop()
+    manual.run_section("Restore an image", BACKUP=image, IMAGE=image)
+    if not is_running:
+        node.start()
+    assert "save the data from its pod" in node.refusal(volume)
+    assert node.read(other) == "other"
+    node.client.unmount(volume)
+    node.restart()
+    confirm(node, volume)
+    assert node.read(volume) == "monday"
+
+
+def test_old_files_under_a_disk_in_fstab_are_refused_after_a_reset_of_the_kubelet(node):
+    node.pools["default"] = "mnt/ssd"
+    node.start()
+    volume, disk = node.write(node.create(), "monday"), node.add_disk()
+    manual.run_section("Replace a disk", POOL=SSD, NEW=disk.path)
+    disk.mount(SSD)
+    node.add_to_fstab("mnt/ssd", disk.fs)
+    node.write(volume, "tuesday")
+    node.reboot()
+    node.shell("rm -r kubelet/*")
+    node.start()
+    node.assert_is_unavailable(volume)
+    assert soon(lambda: list((KUBELET / "plugins_registry").glob("*.sock"))), "pods could not terminate"
+    disk.mount(SSD)
+    assert node.read(volume) == "tuesday"
+
+
+def test_an_unused_line_in_fstab_does_not_block_a_disk_below_it(node):
+    node.add_to_fstab("mnt", "auto")
+    start_on_disk(node)
+    assert code(node.create) == "OK"
+
+
+def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
+    start_on_disk(node, "xfs")
+    volume = node.create(size=64 * MIB, fs=None)
+    device, pages = node.client.mount(volume), random.Random(1).sample(range(0, volume.size, 8192), 800)
+    write_pages(device, pages, 8192)
+    node.take_snapshot(volume)
+    node.create(size=node.client.capacity(), fs=None)
+    write_pages(device, pages, 8192)
+    # The pool is now fuller than the reservation allows.
+    node.client.unmount(volume)
+    node.restart()
+    assert node.client.capacity() == 0
+    write_pages(node.client.mount(volume), pages, 8192)
+
+
+@pytest.mark.parametrize("follows_manual", [True, False], ids=["as documented", "without chattr"])
+def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, follows_manual):
+    start_on_disk(node, "btrfs")
+    volume, new = node.create(size=32 * MIB, fs=None), node.add_disk(fs="btrfs")
+    overwrite(node.client.mount(volume), volume.size)
+    node.client.unmount(volume)
+    if follows_manual:
+        manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
+    else:
+        node.shell(f"cp -a mnt/ssd/. {new.path}; sync --file-system {new.path}")
+    node.unmount("mnt/ssd")
+    new.mount(SSD)
+    assert (new.free() - node.client.capacity() < volume.size) == follows_manual
+    node.create(size=node.client.capacity(), fs=None)
+    write_pages(node.client.mount(volume), range(0, volume.size, 128 << 10), 64 << 10)
+
+
+def test_a_restart_does_not_make_a_copy_outdated(node):
+    start_on_disk(node)
+    volume, new = node.write(node.create(), "precious"), node.add_disk()
+    manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
+    node.restart()
+    node.unmount("mnt/ssd")
+    new.mount(SSD)
+    assert node.read(volume) == "precious"
+
+
+def test_a_copy_after_a_shutdown_with_pods_needs_a_confirmation(node):
+    old, new = start_on_disk(node), node.add_disk()
+    volume = node.run_pod(node.create(), "precious")
+    node.reboot()
+    manual.run_section("Replace a disk", POOL=old.path, NEW=new.path)
+    new.mount(SSD)
+    node.start()
+    confirm(node, volume)
+    assert node.read(volume) == "precious"
+
+
+def test_a_second_pass_completes_a_copy_that_was_made_under_a_pod(node):
+    start_on_disk(node)
+    volume = node.run_pod(node.create(), "monday")
+    node.shell("cp -a mnt/ssd copy")
+    node.write(volume, "tuesday")
+    node.shell("cp -au mnt/ssd/. copy")
+    node.pools["default"] = "copy"
+    node.restart()
+    assert node.read(volume) == "tuesday"
+
+
+def test_the_disk_of_a_cloned_vm_can_be_added(node):
+    node.pools["rescue"] = "mnt/rescue"
+    disk, other = start_on_disk(node), node.add_disk()
+    template = {it: it.blocks() for it in (node.root_disk, disk)}
+    theirs = node.write(node.write(node.create(), "first"), "theirs")
+    node.roll_back({other: disk.blocks(), **template})
+    disk.mount(SSD)
+    node.start()
+    ours = node.write(node.create(), "ours")
+    other.mount(ROOT / "mnt/rescue")
+    for _ in range(2):
+        node.wait_until_all_are_ready()
+        assert [node.read(ours), node.read(theirs)] == ["ours", "theirs"]
+        node.restart()
+
+
+@pytest.mark.parametrize("disks", ["both", "system", "data"])
+def test_only_a_rollback_of_the_data_disk_alone_needs_a_confirmation(node, disks):
+    disk = start_on_disk(node)
+    volume = node.run_pod(node.create(), "monday")
+    chosen = {"both": [node.root_disk, disk], "system": [node.root_disk], "data": [disk]}[disks]
+    saved = {it: it.blocks() for it in chosen}
+    node.write(volume, "tuesday")
+    node.roll_back(saved)
+    disk.mount(SSD)
+    node.start()
+    assert manual.confirm_as_advised(node, node.refusal(volume)) == ("default" if disks == "data" else None)
+    assert node.read(volume) == ("tuesday" if disks == "system" else "monday")
+
+
+def test_file_times_in_the_future_or_in_1970_stop_no_volume(node):
+    start_on_disk(node)
+    volume = node.write(node.create(), "precious")
+    for moment in ("next year", "@1000"):
+        node.stop()
+        linux.run("find", SSD, KUBELET, "-exec", "touch", f"--date={moment}", "{}", "+")
+        node.start()
+        assert node.read(volume) == "precious"
