@@ -33,7 +33,7 @@ SHOP = """\
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: db, namespace: shop}
-spec: {storageClassName: loop, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
+spec: {storageClassName: loop, accessModes: [ReadWriteOncePod], resources: {requests: {storage: 50M}}}
 """
 SHOP_POD = """\
 apiVersion: v1
@@ -41,13 +41,18 @@ kind: Pod
 metadata: {name: db, namespace: shop}
 spec:
   terminationGracePeriodSeconds: 0
-  volumes: [{name: data, persistentVolumeClaim: {claimName: db}}]
+  volumes:
+    - {name: data, persistentVolumeClaim: {claimName: db}}
+    - name: scratch
+      ephemeral:
+        volumeClaimTemplate:
+          spec: {storageClassName: loop, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
   containers:
     - name: main
       image: busybox
       imagePullPolicy: Never
       command: [sh, -c, "echo started >> /data/starts; sync /data/starts; sleep infinity"]
-      volumeMounts: [{name: data, mountPath: /data}]
+      volumeMounts: [{name: data, mountPath: /data}, {name: scratch, mountPath: /scratch}]
 """
 
 
@@ -64,7 +69,7 @@ def own_cluster(loop_driver):
 
 
 @pytest.mark.parametrize("sidecars", [False, True], ids=["controllers", "sidecars"])
-def test_one_command_brings_all_pvcs_back_after_a_rebuild(sidecars):
+def test_one_command_brings_all_volumes_back_after_a_rebuild(sidecars):
     create("pending", NODE)
     wait_on(NODE, "pending")
     retained = get("pending")["spec"]["volumeName"]
@@ -75,7 +80,6 @@ def test_one_command_brings_all_pvcs_back_after_a_rebuild(sidecars):
     create("taken", NODE)
     workloads.create("raw", "loop", "16Mi", mode="Block")
     kubectl("create namespace shop")
-    kubectl("apply -f -", input=SHOP)
     assert start_shop() == 1
     wait_on(NODE, "original", "pending", "taken")
     workloads.wait_until_ready("raw")
@@ -107,9 +111,11 @@ def test_one_command_brings_all_pvcs_back_after_a_rebuild(sidecars):
     run(command)
     assert "nothing to change" in run(command)
 
-    for name in ("original", "pending", "taken-before"):
-        workloads.start_pod(name)
-    workloads.start_pod("raw", mode="Block")
+    workloads.start_pod("pending")
+    workloads.create("original", "loop-xfs", "300Mi")
+    # Not the StorageClass that the command has guessed
+    workloads.create("taken-before", "loop-xfs", "16Mi")
+    workloads.create("raw", "loop", "16Mi", mode="Block")
     assert start_shop() == 2
     workloads.wait_until_ready("original", "pending", "taken-before", "raw", seconds=120)
     for name, checksum in written.items():
@@ -124,6 +130,13 @@ def test_one_command_brings_all_pvcs_back_after_a_rebuild(sidecars):
     snapshot("pending")
     grow_pvc("original", "400Mi", pod="original")
 
+    for kind, path, field, count in (
+        ("pv", VOLUMES, "persistentVolumeReclaimPolicy", 6),
+        ("volumesnapshotcontent", CONTENTS, "deletionPolicy", 1),
+    ):
+        recovered = [it["metadata"]["name"] for it in api(path)["items"] if it["spec"][field] == "Retain"]
+        assert len(recovered) == count
+        kubectl(f"patch {kind} {' '.join(recovered)} --type=merge --patch 'spec: {{{field}: Delete}}'")
     kubectl("delete pod,pvc db --namespace shop")
     leftovers.delete_workloads()
     until("only the retained image is left", lambda: [it.stem for it in DATA.glob("*/*.img")] == [retained])
@@ -281,7 +294,7 @@ def rebuild_cluster():
 def start_shop():
     """Starts a pod in another namespace, and returns how many pods its volume has seen."""
     until("the service account", lambda: cluster.read("/api/v1/namespaces/shop/serviceaccounts/default"))
-    kubectl("apply -f -", input=SHOP_POD)
+    kubectl("apply -f -", input=f"{SHOP}---\n{SHOP_POD}")
     kubectl("wait --namespace shop --for=condition=Ready pod/db --timeout=120s")
     return kubectl("exec --namespace shop db -- sh -c 'sync /data/starts; cat /data/starts'").count("started")
 

@@ -48,18 +48,17 @@ const AFTER_HELP: &str = "Run this command where kubectl has an administrator's 
 #[derive(Subcommand)]
 #[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
 pub(crate) enum Recovery {
-    /// Create the PVs, PVCs and snapshots for images that have no object in a rebuilt cluster
+    /// Create the PVs and snapshots for images that have no object in a rebuilt cluster
     ///
-    /// Each image records the PVC or VolumeSnapshot that it was created for. The command creates that
-    /// object, its PV or VolumeSnapshotContent, and its namespace. If the PVC already exists and is
-    /// pending, the command binds the PVC to the image and keeps the PVC's settings.
+    /// Each image records the PVC or VolumeSnapshot that it was created for. The command creates a PV
+    /// that is reserved for that PVC, or recreates the VolumeSnapshot. It creates no PVCs, so apply your
+    /// manifests afterwards. A PVC that already exists and is pending is bound at once.
     ///
     /// If you later bound the volume to another PVC, the image still records its first PVC. Use
     /// --assign for such an image.
     ///
-    /// A new PVC gets the StorageClass that best matches the image's pool, filesystem and `thin`
-    /// setting. The reclaim policy is Delete only if at least one StorageClass matches exactly, all
-    /// exact matches have Delete, and no other image can belong to the PVC. Otherwise it is Retain.
+    /// A PV gets the StorageClass of its PVC, or else the best match for the image's pool, filesystem
+    /// and `thin` setting. All recovered PVs and snapshots have the policy Retain.
     #[command(after_help = AFTER_HELP)]
     RecoverVolumes {
         /// Recover an image, such as pvc-85f0..., under this PVC or VolumeSnapshot name; can be repeated

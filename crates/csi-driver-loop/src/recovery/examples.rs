@@ -126,6 +126,7 @@ impl Facts {
             damaged: false,
             fs: Some("ext4".into()),
             thin: false,
+            single_pod: false,
             created: Some(100),
             claim: Some(user.to_owned()).filter(|user| !user.is_empty()),
         });

@@ -63,6 +63,8 @@ pub(super) struct Image {
     /// None for a raw block volume.
     pub(super) fs: Option<String>,
     pub(super) thin: bool,
+    #[serde(default)]
+    pub(super) single_pod: bool,
     pub(super) created: Option<u64>,
     /// The PVC or VolumeSnapshot, as `namespace/name`.
     pub(super) claim: Option<String>,
@@ -187,7 +189,7 @@ impl Facts {
         ensure!(
             lines.is_empty(),
             "these pools may have images, but cannot be read:{lines}\n`csi-driver-loop list` on the \
-             node shows the reason; if a disk is dead, unmount it first"
+             node shows the reason; if a disk is dead, remove it from /etc/fstab and unmount it first"
         );
         Ok(())
     }

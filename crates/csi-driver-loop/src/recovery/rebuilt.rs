@@ -7,13 +7,10 @@ use std::str::FromStr;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::facts::{Driver, Facts, Image, Listing, Located};
+use super::facts::{Facts, Image, Located};
 use super::object::{Key, Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan};
 use crate::id::{DEFAULT, is_label};
-
-/// On a PVC that this command has created: the image does not record the original StorageClass.
-const GUESSED_CLASS: &str = "csi-identity/storage-class-guessed";
 
 /// The value of `--assign`.
 #[derive(Clone)]
@@ -49,11 +46,6 @@ pub(super) fn plan(
 ) -> anyhow::Result<Plan> {
     // Otherwise an old, retained image could get the PVC of a newer image on a silent node.
     facts.check_readable(|_| true)?;
-    let may_hide_images = |driver: &Driver| {
-        let Listing { images, missing_disks, .. } = &driver.listing;
-        !missing_disks.is_empty() || images.iter().any(|image| image.damaged)
-    };
-    let may_hide_images = facts.drivers.iter().any(may_hide_images);
     let mut plan = Plan::default();
     let mut changes = Vec::new();
     let mut namespaces = BTreeSet::new();
@@ -72,9 +64,7 @@ pub(super) fn plan(
             let change = match key.kind {
                 _ if is_tie => Err(format!("cannot choose between several images for {key}")),
                 _ if index > 0 => Err(format!("{key} belongs to {}", rivals[0].located.image.id)),
-                Kind::Pvc => {
-                    recover_volume(facts, &key, *located, may_hide_images || rivals.len() > 1)
-                }
+                Kind::Pvc => recover_volume(facts, &key, *located),
                 _ => recover_snapshot(facts, &key, *located),
             };
             match change {
@@ -205,38 +195,29 @@ fn candidates<'a>(
     Ok(candidates)
 }
 
-/// The PVC is tied to the PV's name first. Otherwise the PVC could be bound to a new volume meanwhile,
-/// and Kubernetes would delete the recovered volume as a surplus one.
+/// Creates no PVC, because most fields of a PVC are immutable and the image does not record them.
 ///
-/// `may_be_wrong` says that another image may belong to the PVC. Deleting the PVC must then keep the image.
-fn recover_volume(
-    facts: &Facts,
-    key: &Key,
-    from: Located<'_>,
-    may_be_wrong: bool,
-) -> Result<Change, String> {
+/// An existing PVC is tied to the PV's name first. Otherwise it could get a new volume meanwhile.
+fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change, String> {
     let Located { pod, image } = from;
     let name = image_name(&image.id);
     let pvc = facts.get(key);
     if facts.get(&Kind::Pv.key("", name)).is_some() {
         return Err(format!("the PV {name} already exists for another volume"));
     }
-    if let Some(pvc) = pvc {
-        check_pvc(facts, pvc, image)?;
-    }
-    let (class_name, policy) = choose_class(facts, pvc, image)?;
-    let policy = if may_be_wrong { "Retain" } else { policy };
+    check_pvc(facts, key, image)?;
+    let class_name = choose_class(facts, pvc, image)?;
     let class = facts.get(&Kind::StorageClass.key("", class_name));
-    let verb = if pvc.is_some() { "bind the existing" } else { "create" };
+    let verb = if pvc.is_some() { "bind the existing" } else { "create a PV for" };
     let mut change = Change::new(format!(
-        "{verb} {key} with {} ({}, {}, StorageClass {class_name:?}, reclaim policy {policy})",
+        "{verb} {key} with {} ({}, {}, StorageClass {class_name:?}, reclaim policy Retain)",
         image.id,
         quantity(image.size),
         image.fs.as_deref().unwrap_or("raw block"),
     ));
 
     let mut claim_ref = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": key.namespace, "name": key.name});
-    let mut modes = json!(["ReadWriteOnce"]);
+    let mut modes = json!([if image.single_pod { "ReadWriteOncePod" } else { "ReadWriteOnce" }]);
     let size = json!({"storage": quantity(image.size)});
     if let Some(pvc) = pvc {
         let metadata = json!({"annotations": {SELECTED_NODE: pod.node}});
@@ -244,19 +225,6 @@ fn recover_volume(
         // A PVC that is Lost accepts only a PV with its UID.
         claim_ref["uid"] = pvc.uid().into();
         modes = pvc.json["spec"]["accessModes"].clone();
-    } else {
-        let annotations = json!({SELECTED_NODE: pod.node, GUESSED_CLASS: "true"});
-        let pvc = json!({
-            "metadata": {"namespace": key.namespace, "name": key.name, "annotations": annotations},
-            "spec": {
-                "accessModes": modes,
-                "resources": {"requests": size},
-                "storageClassName": class_name,
-                "volumeMode": volume_mode(image),
-                "volumeName": name,
-            },
-        });
-        change.create(Object::new(Kind::Pvc, pvc));
     }
     // The options of another file system would make the mount fail.
     let options =
@@ -272,7 +240,7 @@ fn recover_volume(
             "csi": {"driver": facts.driver, "volumeHandle": image.id, "fsType": image.fs},
             "mountOptions": options,
             "nodeAffinity": facts.affinity(&pod.node),
-            "persistentVolumeReclaimPolicy": policy,
+            "persistentVolumeReclaimPolicy": "Retain",
             "storageClassName": class_name,
             "volumeMode": volume_mode(image),
         },
@@ -281,20 +249,21 @@ fn recover_volume(
     Ok(change)
 }
 
-/// Fails unless an existing PVC can get this image.
-fn check_pvc(facts: &Facts, pvc: &Object, image: &Image) -> Result<(), String> {
-    let key = pvc.key();
+/// Fails unless the PVC, which need not exist yet, can get this image.
+fn check_pvc(facts: &Facts, key: &Key, image: &Image) -> Result<(), String> {
+    let pvc = facts.get(key);
     let is_reserved = |pv: &&Object| {
         let (user, uid) = pv.user();
-        user == key && (uid.is_empty() || uid == pvc.uid())
+        user == *key && (uid.is_empty() || Some(uid) == pvc.map(Object::uid))
     };
-    let volume = match pvc.text("/spec/volumeName") {
+    let volume = match pvc.map_or("", |pvc| pvc.text("/spec/volumeName")) {
         "" => facts.all(Kind::Pv).find(is_reserved).map(Object::name),
         name => Some(name),
     };
     if let Some(other) = volume.filter(|name| *name != image_name(&image.id)) {
         return Err(format!("{key} already has the PV {other}"));
     }
+    let Some(pvc) = pvc else { return Ok(()) };
     if pvc.is_terminating() {
         return Err(format!("{key} is being deleted"));
     }
@@ -304,12 +273,11 @@ fn check_pvc(facts: &Facts, pvc: &Object, image: &Image) -> Result<(), String> {
     }
 }
 
-/// Returns the StorageClass and the reclaim policy. In doubt, the policy is Retain.
 fn choose_class<'a>(
     facts: &'a Facts,
     pvc: Option<&'a Object>,
     image: &Image,
-) -> Result<(&'a str, &'static str), String> {
+) -> Result<&'a str, String> {
     let fit = |class: &Object| {
         let pool = Some(class.text("/parameters/pool")).filter(|pool| !pool.is_empty());
         let is_thin = class.text("/parameters/thin") == "true";
@@ -319,11 +287,6 @@ fn choose_class<'a>(
             is_thin == image.thin,
         ]
     };
-    let deletes = |class: &Object| class.text("/reclaimPolicy") == "Delete";
-    let policy = |deletes| if deletes { "Delete" } else { "Retain" };
-    let exact =
-        Vec::from_iter(facts.own(Kind::StorageClass).filter(|class| fit(class) == [true; 3]));
-    let guessed_policy = policy(!exact.is_empty() && exact.into_iter().all(deletes));
     let Some(pvc) = pvc else {
         let is_default = |class: &Object| {
             class.annotation("storageclass.kubernetes.io/is-default-class") == Some("true")
@@ -331,15 +294,14 @@ fn choose_class<'a>(
         let classes = facts.own(Kind::StorageClass);
         let best = classes.min_by_key(|class| Reverse((fit(class), is_default(class))));
         let best = best.ok_or_else(|| format!("{} has no StorageClass", facts.driver))?;
-        return Ok((best.name(), guessed_policy));
+        return Ok(best.name());
     };
     let name = pvc.text("/spec/storageClassName");
     match facts.get(&Kind::StorageClass.key("", name)) {
         Some(class) if class.driver() != facts.driver => {
             Err(format!("{} has the StorageClass {name} of another driver", pvc.key()))
         }
-        _ if pvc.annotation(GUESSED_CLASS).is_some() => Ok((name, guessed_policy)),
-        class => Ok((name, policy(class.is_some_and(deletes)))),
+        _ => Ok(name),
     }
 }
 
@@ -358,12 +320,7 @@ fn recover_snapshot(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Chang
     {
         return Err(format!("{key} exists with another source"));
     }
-    let policies = facts.own(Kind::SnapshotClass).map(|class| class.text("/deletionPolicy"));
-    let policy = match existing {
-        Some(content) => content.text("/spec/deletionPolicy"),
-        None if BTreeSet::from_iter(policies) == ["Delete"].into() => "Delete",
-        None => "Retain",
-    };
+    let policy = existing.map_or("Retain", |content| content.text("/spec/deletionPolicy"));
     let mut change =
         Change::new(format!("create {key} with {} (deletion policy {policy})", image.id));
     let user = json!({"namespace": key.namespace, "name": key.name});
@@ -416,7 +373,7 @@ mod tests {
     use super::*;
     use crate::recovery::examples::{DRIVER, Edit, check_interruptions, cluster, lines};
 
-    const CREATE: &str = "create PVC default/data with node-1/pvc-1 (16Mi, ext4, ";
+    const CREATE: &str = "create a PV for PVC default/data with node-1/pvc-1 (16Mi, ext4, ";
     const NOTHING: &str = "nothing to change";
 
     /// A new cluster with the StorageClass `loop`, and the image of the PVC `data`.
@@ -545,13 +502,13 @@ mod tests {
     }
 
     #[test]
-    fn a_guessed_storage_class_never_turns_retain_into_delete() {
+    fn a_pv_gets_the_best_storage_class_and_is_always_retained() {
         let cases: [(Edit, &str); 9] = [
-            (|_| {}, r#""loop", reclaim policy Delete"#),
+            (|_| {}, r#""loop", reclaim policy Retain"#),
             (|it| add_class(it, "safe", "Retain", json!({})), r#""loop", reclaim policy Retain"#),
             (
                 |it| add_class(it, "a", "Retain", json!({"thin": "true"})),
-                r#""loop", reclaim policy Delete"#,
+                r#""loop", reclaim policy Retain"#,
             ),
             (
                 |it| it.add_image("node-2/pvc-0", "default/data").created = Some(1),
@@ -563,7 +520,7 @@ mod tests {
                     add_class(it, "ssd", "Delete", json!({"pool": "fast"}));
                     image(it).pool = "fast".into();
                 },
-                r#""ssd", reclaim policy Delete"#,
+                r#""ssd", reclaim policy Retain"#,
             ),
             (|it| _ = add_pending(it, "absent"), r#""absent", reclaim policy Retain"#),
             (
@@ -608,6 +565,20 @@ mod tests {
     }
 
     #[test]
+    fn a_pv_is_reserved_for_the_pvc_that_the_users_manifest_creates() {
+        let mut facts = example();
+        image(&mut facts).single_pod = true;
+        facts.add_image("node-2/pvc-0", "default/data").created = Some(1);
+        recover(&facts).unwrap().changes[0].steps.iter().for_each(|step| facts.apply(step));
+        assert_eq!(facts.all(Kind::Pvc).count(), 0);
+        assert_eq!(
+            facts.edit(Kind::Pv, "pvc-1")["spec"]["accessModes"],
+            json!(["ReadWriteOncePod"])
+        );
+        check(&lines(recover(&facts)), &[NOTHING, "is not bound", "already has the PV pvc-1"]);
+    }
+
+    #[test]
     fn an_interrupted_run_completes() {
         let mut facts = example();
         add_class(&mut facts, "safe", "Retain", json!({}));
@@ -618,11 +589,11 @@ mod tests {
         let pv = |name| &end.get(&Kind::Pv.key("", name)).unwrap().json["spec"];
         assert_eq!(pv("pvc-1")["accessModes"], json!(["ReadWriteOncePod"]));
         assert_eq!(pv("pvc-1")["mountOptions"], json!(["noatime"]));
-        assert_eq!(pv("pvc-1")["persistentVolumeReclaimPolicy"], "Delete");
+        assert_eq!(pv("pvc-1")["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(pv("pvc-2")["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(pv("pvc-2")["volumeMode"], "Block");
         let objects = end.all(Kind::Pv).chain(end.all(Kind::SnapshotContent));
-        let users = Vec::from_iter(objects.map(|it| end.user_of(it).unwrap().key().to_string()));
+        let users = Vec::from_iter(objects.map(|it| it.user().0.to_string()));
         assert_eq!(users, ["PVC default/data", "PVC shop/raw", "VolumeSnapshot shop/monday"]);
     }
 }
