@@ -3,6 +3,7 @@
 The operator follows the manual or skips some of its steps, and does only what a refusal says to get out of trouble.
 """
 
+import json
 import os
 import shutil
 import time
@@ -127,7 +128,12 @@ class Operator:
         image = self.random.choice(self.workload.images)
         self.checks.end_pods([image])
         file, backup = image.file(), BACKUPS / "image"
-        metadata = file.with_suffix(".json").read_bytes()
+        metadata = json.loads(file.with_suffix(".json").read_text())
+        if self._maybe(0.3):
+            # As an earlier version has written it
+            metadata.pop("min_size", None)
+            self._make_space(image.storage.disk, image)
+            file.with_suffix(".json").write_text(json.dumps(metadata))
         linux.run("cp", file, backup)
         with self._handling([image]):
             self._log(f"the image of {image.name} is lost")
@@ -138,7 +144,7 @@ class Operator:
             self._make_space(image.storage.disk, image)
             image.storage.is_copy = True
             if not file.with_suffix(".json").exists():
-                file.with_suffix(".json").write_bytes(metadata)
+                file.with_suffix(".json").write_text(json.dumps(metadata))
             if self._maybe(0.3):
                 manual.run_section("Restore an image", BACKUP=backup, IMAGE=file)
             else:

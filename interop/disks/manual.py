@@ -12,7 +12,7 @@ PAGE = (ROOT / "docs/loop-disks.md").read_text()
 
 
 def run_section(heading: str, **variables: Path) -> None:
-    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    section = PAGE.partition(f"# {heading}\n")[2].partition("\n#")[0]
     [script] = re.findall("^```bash\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
     linux.run("env", *(f"{name}={value}" for name, value in variables.items()), "bash", "-ec", script)
 

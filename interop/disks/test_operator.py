@@ -51,6 +51,43 @@ def test_a_waiting_pod_leaves_an_image_alone_until_it_is_restored(node):
     assert node.read(volume) == "precious"
 
 
+def test_an_image_of_an_earlier_version_keeps_its_size_across_a_reboot(node):
+    node.start()
+    volume = node.create(fs=None)
+    image = ROOT / f"var/lib/loop/volumes/{volume.name}.img"
+    image.with_suffix(".json").write_text('{"fs": null}')
+    node.client.mount(volume)
+    node.reboot()
+    os.truncate(image, MIB)
+    node.start()
+    assert "is incomplete" in node.refusal(volume)
+
+
+def test_an_image_that_is_renamed_back_under_its_pod_needs_no_confirmation(node):
+    start_on_disk(node)
+    volume = node.run_pod(node.create(), "precious")
+    image = SSD / f"volumes/{volume.name}.img"
+    image.rename(SSD / "away")
+    assert "save the data from its pod" in node.refusal(volume)
+    (SSD / "away").rename(image)
+    node.client.unmount(volume)
+    assert node.read(volume) == "precious"
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True], ids=["empty pool", "with a snapshot"])
+def test_a_half_removed_source_does_not_replace_its_copy(node, has_snapshot):
+    start_on_disk(node)
+    if has_snapshot:
+        node.take_snapshot(node.create())
+    new = node.add_disk()
+    manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
+    node.shell(f"cd mnt/ssd; rm -r volumes disk-id {'generation' if has_snapshot else ''}")
+    node.restart()
+    node.unmount("mnt/ssd")
+    new.mount(SSD)
+    assert len(node.client.snapshot_ids()) == has_snapshot
+
+
 def test_data_dir_that_is_moved_under_a_pod_needs_a_confirmation(node):
     node.add_disk("mnt/ssd")
     node.start()
@@ -122,19 +159,22 @@ def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
     write_pages(node.client.mount(volume), pages, 8192)
 
 
-@pytest.mark.parametrize("follows_manual", [True, False], ids=["as documented", "without chattr"])
-def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, follows_manual):
+@pytest.mark.parametrize("way", ["as documented", "without chattr", "repaired"])
+def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, way):
     start_on_disk(node, "btrfs")
     volume, new = node.create(size=32 * MIB, fs=None), node.add_disk(fs="btrfs")
     overwrite(node.client.mount(volume), volume.size)
     node.client.unmount(volume)
-    if follows_manual:
+    if way == "as documented":
         manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
     else:
-        node.shell(f"cp -a mnt/ssd/. {new.path}; sync --file-system {new.path}")
+        node.shell(f"cp -a mnt/ssd/. {new.path}")
+    if way == "repaired":
+        manual.run_section("Btrfs", POOL=new.path)
+    linux.sync(new.path)
     node.unmount("mnt/ssd")
     new.mount(SSD)
-    assert (new.free() - node.client.capacity() < volume.size) == follows_manual
+    assert (new.free() - node.client.capacity() < volume.size) == (way != "without chattr")
     node.create(size=node.client.capacity(), fs=None)
     write_pages(node.client.mount(volume), range(0, volume.size, 128 << 10), 64 << 10)
 

@@ -385,6 +385,19 @@ impl Images {
         self.sync()
     }
 
+    /// Stores the size of a complete image that has grown, or that an earlier version has created.
+    /// Pods have to start on a full or read-only disk too, so the next attach retries a failure.
+    pub(crate) fn record_size(&self, name: &str) {
+        if let Ok(Some(mut image)) = self.get(name)
+            && image.metadata.min_size < Some(image.size)
+        {
+            image.metadata.min_size = Some(image.size);
+            if let Err(error) = self.update(&image) {
+                tracing::debug!(name, error = error.message(), "cannot record the image's size");
+            }
+        }
+    }
+
     /// Deletes an image with this name, also one that is damaged.
     pub(crate) fn delete(&self, name: &str) -> Result<(), Status> {
         let (path, deleted) = (self.file(name, "img"), self.hidden(name, "img.deleted"));

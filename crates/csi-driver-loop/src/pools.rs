@@ -160,16 +160,20 @@ impl Pools {
     /// None only if the image surely does not exist.
     pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<Found>, Status> {
         let Some((store, name)) = self.locate(kind, id)? else { return Ok(None) };
-        let Some(image) = store.images(kind).get(name)? else {
+        let image = store.images(kind).get(name);
+        // The pod of a missing image may have the only copy of the data.
+        if kind == ImageKind::Volume
+            && (matches!(image, Ok(Some(_))) || store.previous_device(name).is_some())
+        {
+            store.check_current(name)?;
+        }
+        let Some(image) = image? else {
             return if store.index.has(kind, name) {
                 Err(store.images(kind).missing(name))
             } else {
                 Ok(None)
             };
         };
-        if kind == ImageKind::Volume {
-            store.check_current(name)?;
-        }
         // A metadata file that was written by hand does not name the disk.
         Ok(Some(Found { store, kind, image: Image { id: id.to_owned(), ..image } }))
     }

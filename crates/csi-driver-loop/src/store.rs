@@ -140,8 +140,11 @@ impl Store {
         for kind in ImageKind::ALL {
             store.images(kind).recover()?;
         }
-        if let Some(record) = observed.own_record().filter(|_| !observed.is_confirmed) {
-            store.index.expect(record);
+        if let Some(record) = observed.own_record() {
+            store.index.expect(record, |key| {
+                !observed.is_confirmed
+                    || observed.images.as_ref().is_some_and(|images| images.contains_key(key))
+            });
         }
         store.index.update()?;
         store.recover_devices(observed, was_copying)?;
@@ -188,10 +191,9 @@ impl Store {
         check_size(size, image.metadata.thin)?;
         let reservation =
             self.space.reserve(if image.metadata.thin { 0 } else { size - image.size })?;
-        let grown = image.grow(size).and_then(|()| {
+        let grown = image.grow(size).inspect(|()| {
             self.index.count_change();
-            image.metadata.min_size = Some(size);
-            self.images(ImageKind::Volume).update(image)
+            self.images(ImageKind::Volume).record_size(&image.name);
         });
         self.index.refresh(ImageKind::Volume, &image.name);
         drop(reservation);

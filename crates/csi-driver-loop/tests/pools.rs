@@ -247,6 +247,7 @@ async fn an_image_that_is_being_written_or_is_incomplete_is_refused() {
         assert!(error.message().contains("another process is writing"), "{error}");
         drop(restore);
         pools.restart(&[]).await;
+        pools.command("confirm-disk default");
         let error = pools.node.snapshot(&volume, "monday").await.unwrap_err();
         assert!(error.message().contains("is incomplete"), "{error}");
         assert_eq!(pools.sh("cat data/volumes/one.img"), "start");

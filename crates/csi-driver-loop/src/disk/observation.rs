@@ -91,8 +91,10 @@ impl Observation {
     fn read_contents(&mut self, host: &Arc<Host>, dir: &Pinned) -> Result<(), Status> {
         self.generation = Generation::read(dir)?;
         let mut id_in_images = None;
+        let mut has_volumes = false;
         for kind in ImageKind::ALL {
-            let Some(images) = Images::open(host, dir, kind, "")? else { break };
+            let Some(images) = Images::open(host, dir, kind, "")? else { continue };
+            has_volumes |= kind == ImageKind::Volume;
             let states = self.images.get_or_insert_default();
             for entry in images.names()?.keys().filter_map(|name| images.entry_or_damaged(name)) {
                 states.insert(kind.key(&entry.name), entry.state());
@@ -107,6 +109,7 @@ impl Observation {
         let recorded = recorded.map(|(disk, _)| disk.clone());
         let candidates = [read_disk_id(dir)?, id_in_generation, id_in_images, recorded];
         self.disk = candidates.into_iter().flatten().find(|id| is_disk(id));
+        self.images.take_if(|_| !has_volumes);
         Ok(())
     }
 }

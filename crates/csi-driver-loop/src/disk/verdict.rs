@@ -1,9 +1,15 @@
 //! Decides whether a pool may use what is in its directory. It does no I/O.
 //!
-//! 1. A pool waits for the disk that the node's records or `/etc/fstab` expect.
-//! 2. A copy of a disk needs the recorded generation and images, none of which was in use.
+//! The first matching row counts, and each refusal names the step that resolves it.
 //!
-//! Each refusal names the step that resolves it.
+//! | the directory | verdict |
+//! |---|---|
+//! | lies under the recorded mount point, which has no disk | missing |
+//! | has lost all its images, and is not a blank disk in the same place | missing |
+//! | has no record, and `/etc/fstab` expects a disk for it | missing |
+//! | has the disk ID of another directory, but none of its images | cloned |
+//! | has an older generation than the record | stale |
+//! | is a copy in which an image is missing, differs or was in use | stale |
 
 use std::path::Path;
 
@@ -52,10 +58,7 @@ pub(crate) fn decide(observed: &Observation) -> Verdict {
             "not on this node: no disk is mounted at {dir}, and {dir}/volumes does not exist"
         ));
     }
-    let is_other_disk = |record: &DiskRecord| {
-        record.dir != observed.pool.dir && record.images.is_some() && !observed.has_image_of(record)
-    };
-    if !observed.is_empty() && observed.own_record().is_some_and(is_other_disk) {
+    if observed.own_record().is_some_and(|record| is_other_disk(observed, record)) {
         return Verdict::Cloned;
     }
     match copy_problem(observed).filter(|_| !observed.is_confirmed) {
@@ -108,6 +111,16 @@ fn why_awaited(observed: &Observation, (disk, record): &KnownDisk) -> Option<Str
     let is_hidden = lacks_images && location.path_on_disk != record.path_on_disk;
     let is_unmounted = record.is_unmounted(location) && (record.has_images || observed.is_empty());
     (is_hidden || is_unmounted).then_some(unmounted)
+}
+
+fn is_other_disk(observed: &Observation, record: &DiskRecord) -> bool {
+    let Some(recorded) = &record.images else { return false };
+    // Any other empty directory may be the start of a copy.
+    let is_empty_clone =
+        observed.is_original() && recorded.values().any(|state| *state != ImageState::Incomplete);
+    record.dir != observed.pool.dir
+        && !observed.has_image_of(record)
+        && (!observed.is_empty() || is_empty_clone)
 }
 
 /// Why the directory may lack data that the recorded disk has.
@@ -296,7 +309,9 @@ mod tests {
                 "accepted",
             ),
             ("the disk of a cloned VM", &[OTHER_POOL, OTHER_IMAGE, NEWER], "cloned"),
-            ("the same with fewer changes", &[OTHER_POOL, OTHER_IMAGE, OLDER], "cloned"),
+            ("the same without images", &[OTHER_POOL, NO_IMAGE, NEWER], "cloned"),
+            ("the start of a copy", &[OTHER_POOL, NO_IMAGE, COPY], "stale"),
+            ("a cloned VM with fewer changes", &[OTHER_POOL, OTHER_IMAGE, OLDER], "cloned"),
             ("a confirmed old copy", &[COPY, OLDER, CONFIRMED], "accepted"),
             ("a confirmed copy under the disk", &[COPY, UNMOUNTED, CONFIRMED], "accepted"),
             ("a used directory in fstab", &[IN_FSTAB], "accepted"),

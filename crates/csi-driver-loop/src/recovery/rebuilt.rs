@@ -150,6 +150,13 @@ fn candidates<'a>(
                 .is_some_and(|it| split_user(&it.user) != Some((&user.namespace, &user.name)))
             {
                 plan.skip(id, format!("--assign has no effect while {} exists", owner.key()));
+            } else if uid.is_empty()
+                && user.kind == Kind::Pvc
+                && facts.get(&user).is_some()
+                && facts.user_of(owner).is_none()
+            {
+                let step = "recreate the PVC with the PV's access mode and at most its size";
+                plan.skip(id, format!("{user} is not bound to {}; {step}", owner.key()));
             } else if facts.user_of(owner).is_none() {
                 plan.notes
                     .push(format!("{} exists and is not bound; it stays as it is", owner.key()));
@@ -576,6 +583,8 @@ mod tests {
             json!(["ReadWriteOncePod"])
         );
         check(&lines(recover(&facts)), &[NOTHING, "is not bound", "already has the PV pvc-1"]);
+        add_pending(&mut facts, "loop");
+        check(&lines(recover(&facts)), &[NOTHING, "recreate the PVC", "already has the PV"]);
     }
 
     #[test]

@@ -26,6 +26,7 @@ impl Store {
         if let Err(error) = image.take_space(self.space.spare()?) {
             tracing::warn!(volume = image.id, error = error.message(), "preallocation failed");
         }
+        self.images(ImageKind::Volume).record_size(&image.name);
         self.index.refresh(ImageKind::Volume, &image.name);
         // The record has to say so before the first write.
         if self.index.used(&image.name) == Use::Idle {
@@ -64,13 +65,6 @@ impl Store {
         if self.index.used(volume) != Use::Unconfirmed {
             return Ok(());
         }
-        // The same file was renamed back.
-        if let Some(attachment) = previous
-            && Attachment::of(&self.images(ImageKind::Volume).path(volume))? == previous
-        {
-            self.index.set_used(volume, Use::Attached(attachment));
-            return self.commit();
-        }
         let first =
             if previous.is_some() { "save the data from its pod, stop the pod, and " } else { "" };
         Err(Status::unavailable(format!(
@@ -83,7 +77,14 @@ impl Store {
     /// The loop device that still shows an earlier image file of a volume.
     pub(crate) fn previous_device(&self, volume: &str) -> Option<Attachment> {
         self.index.refresh(ImageKind::Volume, volume);
-        self.index.previous(volume).filter(|previous| previous.is_current())
+        let previous = self.index.previous(volume).filter(|previous| previous.is_current())?;
+        // The same file may have been renamed back.
+        if Attachment::of(&self.images(ImageKind::Volume).path(volume)).ok() == Some(Some(previous))
+        {
+            self.index.set_used(volume, Use::Attached(previous));
+            return None;
+        }
+        Some(previous)
     }
 
     /// Ends the freezes of copies that still run.
@@ -116,6 +117,7 @@ impl Store {
                 continue;
             };
             self.index.set_used(&name, Use::Attached(attachment));
+            self.images(ImageKind::Volume).record_size(&name);
             let (is_thin, has_fs) = metadata.unwrap_or((true, false));
             if !is_thin {
                 self.thick.keep(&name, &image, device);

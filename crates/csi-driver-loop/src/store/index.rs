@@ -120,8 +120,8 @@ impl Index {
     }
 
     /// Adds the idle images of a record, before the directories are first read.
-    pub(super) fn expect(&self, record: &DiskRecord) {
-        for (key, recorded) in record.all_images() {
+    pub(super) fn expect(&self, record: &DiskRecord, is_expected: impl Fn(&str) -> bool) {
+        for (key, recorded) in record.all_images().filter(|(key, _)| is_expected(key)) {
             if let (Some((kind, name)), ImageState::Idle(size, time)) =
                 (ImageKind::of_key(key), *recorded)
             {

@@ -183,7 +183,9 @@ impl Store {
         match write_disk_id(&self.dir, &id) {
             Ok(()) => {
                 _ = self.identity.disk_id.set(id);
-                self.index.count_change();
+                if self.identity.generation.lock().is_none() {
+                    self.index.count_change();
+                }
             }
             Err(error) => tracing::debug!(pool = self.pool, %error, "cannot give the disk an ID"),
         }
