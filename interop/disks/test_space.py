@@ -51,6 +51,20 @@ def test_new_volumes_leave_the_space_that_a_snapshot_makes_necessary(node, fs, r
 
 
 @REFLINKS
+def test_a_second_snapshot_counts_the_writes_since_the_first(node, fs):
+    node.pools["default"] = "mnt/disk"
+    small_disk(node, "mnt/disk", fs, 80 * MIB)
+    node.start()
+    volume = node.create(size=32 * MIB, fs=None)
+    device = node.client.mount(volume)
+    overwrite(device, volume.size)
+    node.take_snapshot(volume)
+    overwrite(device, volume.size)
+    assert code(node.take_snapshot, volume) == "RESOURCE_EXHAUSTED"
+    overwrite(device, volume.size)
+
+
+@REFLINKS
 def test_each_of_many_restores_at_once_can_be_overwritten(node, fs):
     node.pools["default"] = "mnt/disk"
     small_disk(node, "mnt/disk", fs, 170 * MIB)

@@ -162,6 +162,10 @@ impl Space {
         bytes: u64,
         family: Option<u64>,
     ) -> Result<Reservation<'_>, Status> {
+        if family.is_some() {
+            // Pods may have used up the space that an earlier copy has reserved.
+            self.settle();
+        }
         let bytes = bytes.max(1);
         let (deadline, mut books) = (Instant::now() + PATIENCE, self.ledger.books.lock());
         loop {
@@ -276,6 +280,7 @@ impl Reservation<'_> {
 
     /// Whether the free space still covers this reservation and the needs of all volumes.
     pub(crate) fn is_covered(&self) -> Result<bool, Status> {
+        self.space.settle();
         self.space.free_space().map(|free_space| free_space.taken() <= free_space.free)
     }
 
