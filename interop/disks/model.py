@@ -6,6 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
+from uuid import UUID, uuid4
 
 from disks.client import Snapshot, Volume
 from disks.disk import Disk
@@ -120,8 +121,8 @@ class Image:
     # The size that a clone needs; an expansion that has failed may have grown the image.
     largest_size: int = 0
     exists: bool = False
-    # The same object for all images that were copied from each other
-    family: object = field(default_factory=object)
+    # The same for all images that were copied from each other
+    family: UUID = field(default_factory=uuid4)
     # The clones, restores and snapshots that are being made from this image
     copies: list["Image"] = field(default_factory=list)
     # From the first NodeStageVolume until NodeUnstageVolume has succeeded

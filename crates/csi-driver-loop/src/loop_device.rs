@@ -101,6 +101,11 @@ impl Attachment {
         self.device.attachment() == Some(self)
     }
 
+    /// False if its image is on a disk that returns errors, or if it has been detached.
+    pub(crate) fn is_readable(self) -> bool {
+        read_direct(&self.device.path()).is_ok_and(|length| length > 0) && self.is_current()
+    }
+
     /// Detaches a device whose image cannot be reached.
     pub(crate) fn release(self) -> Result<(), Status> {
         if self.is_current() && !self.device.is_temporary() {
@@ -164,11 +169,6 @@ impl Device {
             SEEN.lock().insert((file.dev(), file.ino()), attachment);
         }
         Ok((device, opened))
-    }
-
-    /// False if its image is on a disk that returns errors.
-    pub(crate) fn is_readable(self) -> bool {
-        read_direct(&self.path()).is_ok()
     }
 
     /// Detaches the device now, or when its last user has closed it.
@@ -315,13 +315,15 @@ mod tests {
     fn a_device_that_went_to_an_image_of_the_same_name_is_not_ours() {
         let [(_first, image), (_second, other)] = [image(), image()];
         let device = attach(&image);
+        let first = Attachment::of(&image).unwrap().unwrap();
         device.detach().unwrap();
         while !device.is_free() && Device::of(&image).unwrap().is_some() {
             std::thread::yield_now();
         }
         let next = attach(&other);
         let found = Device::of(&image).unwrap();
+        let is_readable = first.is_readable();
         next.detach().unwrap();
-        assert!(found.is_none());
+        assert!(found.is_none() && !is_readable);
     }
 }

@@ -168,7 +168,7 @@ impl Store {
             let was_replaced =
                 *state == ImageState::Unconfirmed || !self.images(kind).path(name).exists();
             // A device that returns errors is from before the same disk was reconnected.
-            if previous.is_some_and(|other| other.device.is_readable())
+            if previous.is_some_and(Attachment::is_readable)
                 || (was_replaced && !observed.is_confirmed)
             {
                 self.index.set_used(name, Use::Unconfirmed);
