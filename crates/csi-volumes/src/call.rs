@@ -12,9 +12,9 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 /// The plugin keeps no caller waiting for longer.
-const LONGEST: Duration = Duration::from_secs(120);
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The secrets and the deadline of a call. Use `Call::default()` in a unit test.
 #[derive(Clone)]
@@ -70,12 +70,13 @@ impl Call {
 
     pub(crate) fn new(metadata: &MetadataMap, secrets: HashMap<String, String>) -> Self {
         let header = metadata.get("grpc-timeout").and_then(|value| value.to_str().ok());
-        let timeout = header.and_then(parse_timeout).map_or(LONGEST, |it| it.min(LONGEST));
+        let timeout =
+            header.and_then(parse_timeout).map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
         Self { secrets, timeout, ..Self::default() }
     }
 
     /// How long the service may still wait. The rest of the time is for a response that says why.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn max_wait(&self) -> Duration {
         self.time_left().saturating_sub(self.timeout / 10)
     }
 
@@ -104,7 +105,7 @@ impl Default for Call {
             secrets: HashMap::new(),
             volume_context: HashMap::new(),
             start: Instant::now(),
-            timeout: LONGEST,
+            timeout: MAX_TIMEOUT,
             uninterrupted: Arc::default(),
         }
     }
@@ -125,12 +126,12 @@ pub(crate) struct Pauses<'a> {
 impl Pauses<'_> {
     /// Returns ABORTED with the reason if the caller is about to give up.
     pub(crate) async fn wait(&mut self, reason: impl Into<String>) -> Result<(), Status> {
-        let patience = self.call.patience();
-        if patience.is_zero() {
+        let max_wait = self.call.max_wait();
+        if max_wait.is_zero() {
             return Err(Status::aborted(reason));
         }
-        sleep_until(Instant::now() + self.next.min(patience)).await;
-        self.next = LONGEST_PAUSE.min(self.next * 2);
+        sleep_until(Instant::now() + self.next.min(max_wait)).await;
+        self.next = MAX_PAUSE.min(self.next * 2);
         Ok(())
     }
 }
@@ -168,7 +169,7 @@ mod tests {
             let (timeout, mut request) = (Duration::from_nanos(nanos >> shift), tonic::Request::new(()));
             request.set_timeout(timeout);
             let read = Call::new(request.metadata(), HashMap::new()).timeout;
-            let expected = timeout.min(LONGEST);
+            let expected = timeout.min(MAX_TIMEOUT);
             prop_assert!(read <= expected && expected - read <= expected / 10_000, "{read:?}");
         }
 

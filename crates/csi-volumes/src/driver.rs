@@ -31,9 +31,9 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 /// If the backend does the work by itself, return [`Volume::pending`] until the work is done. The
 /// same rules apply to snapshots.
 ///
-/// If the creating method creates a second volume instead of continuing, the service deletes one of
-/// the two volumes and logs a warning. It waits for the remaining volume, and replaces it if it is
-/// still unfinished after 5 minutes. Each replacement gets twice as long.
+/// If the creating method creates a second volume instead of continuing, the service logs a warning
+/// and [cleans up](Volumes#cleanup) one of the two volumes. It waits for the remaining volume, and
+/// replaces it if it is still unfinished after 5 minutes. Each replacement gets twice as long.
 ///
 /// Outside a container, child processes survive a killed driver and may still run during the retry.
 /// Start them with `csi_node::run` or `setpriv --pdeathsig KILL` to prevent that.
@@ -49,13 +49,21 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 /// | any other code | a final error | retries, but assumes that nothing was created |
 ///
 /// If a creating method returns a code of the last two rows, the service looks the volume or
-/// snapshot up again, and deletes it if it is unfinished. The service also deletes a new volume
-/// whose attributes the driver refuses. If something is left, or if a lookup fails, the service
-/// returns UNAVAILABLE instead of your code. Only INVALID_ARGUMENT and FAILED_PRECONDITION from the
-/// first lookup of a name are returned unchanged. A panic becomes UNAVAILABLE.
+/// snapshot up again, and deletes it if it is unfinished. If something is left, or if a lookup
+/// fails, the service returns UNAVAILABLE instead of your code. Until the process has begun to
+/// create a name, lookups can also return INVALID_ARGUMENT, FAILED_PRECONDITION, UNAUTHENTICATED
+/// and PERMISSION_DENIED. A panic becomes UNAVAILABLE.
 ///
 /// The `?` operator turns a missing file into NOT_FOUND, without the file's name. `csi_node::At`
 /// adds the name, and returns RESOURCE_EXHAUSTED for a full disk.
+///
+/// # Cleanup
+///
+/// CreateVolume deletes a volume only if `find_volume` has shown its ID as missing, unfinished,
+/// pending or failed **in the same call**. So never report a volume that may have data in one of
+/// these states. A volume also stays if it is attached, or if the service remembers it as finished.
+///
+/// If a volume stays after a final error, the error and a warning in the log name its ID.
 #[tonic::async_trait]
 pub trait Volumes: Send + Sync + 'static {
     /// The parameters of a StorageClass: a struct, or `()` if there are none.
@@ -316,13 +324,11 @@ pub trait Attachment: Volumes {
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the outcome is unknown. Return `Ok` if the node has been deleted, or if the
-    /// volume is not attached.
+    /// UNAVAILABLE if the outcome is unknown. Return `Ok` if the volume is not attached, for example
+    /// because the node has been deleted.
     ///
-    /// With remote storage, the service treats NOT_FOUND as `Ok`, and then waits until the node
-    /// disappears from the volume's [nodes](Volume::nodes). So if the backend still lists a deleted
-    /// VM as attached, ControllerUnpublishVolume returns ABORTED until the backend stops listing
-    /// that VM. To avoid this wait, leave deleted VMs out of the nodes.
+    /// With remote storage, pass on the backend's NOT_FOUND. The call then succeeds, unless the
+    /// volume's [nodes](Volume::nodes) still include the node.
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status>;
 
     /// Returns the IDs of the nodes that a volume is attached to.
@@ -383,7 +389,7 @@ pub trait Modification: Volumes {
     ///
     /// INVALID_ARGUMENT for attributes that the backend refuses, and UNAVAILABLE if the outcome is
     /// unknown or the change is still running. After a final error in CreateVolume, the service
-    /// deletes the new volume.
+    /// [deletes or reports](Volumes#cleanup) the new volume.
     async fn modify_volume(
         &self,
         volume: &Volume,

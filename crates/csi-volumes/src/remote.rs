@@ -1,4 +1,4 @@
-//! Storage behind an API: its habits, and its HTTP errors.
+//! Storage behind an API: its settings, and its HTTP errors.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ const MAX_BODY: usize = 512;
 /// the process runs. If the response is lost, the service can only wait for the [`lag`](Self::lag)
 /// before it searches again. A replica that takes over waits only if it has never had a call. So
 /// only the backend can guarantee a single volume, by unique names or by an [idempotency
-/// token](crate::NewVolume::idempotency_token).
+/// token](crate::NewVolume::idempotency_token). Only the first token of a name survives a restart,
+/// so the lag has to cover lists even with tokens.
 ///
 /// # Long-running operations
 ///

@@ -27,9 +27,9 @@ pub struct NewVolume<P = ()> {
     /// The [unfinished](Volume::unfinished) volume that an earlier attempt has left. Continue with
     /// this volume instead of creating another.
     pub unfinished: Option<Volume>,
-    /// A UUID for a backend that recognizes a retried request by a token. The service computes it
-    /// from the name, so it is the same in every process. It changes when the process finds that
-    /// the volume of this token has been deleted.
+    /// A UUID for a backend that recognizes a retried request by a token. The first token of a name
+    /// is the same in every process. After the backend has refused a token, or after its volume is
+    /// deleted, the next token is random and does not survive a restart.
     pub idempotency_token: String,
 }
 

@@ -4,15 +4,16 @@ mod attachment;
 mod attempt;
 mod calls;
 mod creation;
-mod doubts;
 mod expansion;
 mod listing;
+mod machine;
 mod modification;
 mod names;
 mod objects;
 mod outcome;
 mod snapshots;
 mod supervisor;
+mod unconfirmed;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,13 +29,13 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Response, Status};
 
 use self::attachment::Attachments;
-use self::doubts::Doubts;
 use self::listing::Listing;
 use self::modification::Attributes;
 use self::names::Names;
 use self::objects::{Object, usable};
 use self::snapshots::AnySnapshots;
 use self::supervisor::Supervisor;
+use self::unconfirmed::UnconfirmedChanges;
 use crate::parameters::{self, FS_TYPE};
 use crate::volume::bytes;
 use crate::{
@@ -53,6 +54,9 @@ use crate::{
 /// - If a volume with the requested name exists, CreateVolume compares its size, origin, topology
 ///   and volume capabilities with the request, and returns ALREADY_EXISTS if they differ. It does
 ///   not compare parameters.
+/// - If the backend puts a new volume outside the requested topology, CreateVolume returns the
+///   volume with its actual topology, and logs a warning. After a restart, it does so only for a
+///   clone or restore.
 /// - If the driver supports only offline expansion, the service returns FAILED_PRECONDITION instead
 ///   of expanding an attached volume.
 ///
@@ -91,9 +95,10 @@ use crate::{
 ///   because the cluster has only one resizer. Implement `csi_node::Storage::expand`, and call
 ///   [`Plugin::volume_expansion`]. In that setup, also return RESOURCE_EXHAUSTED from `find_volume`
 ///   and `find_snapshot` if the source of a clone or restore is on another node.
-/// - A new volume gets its attributes after it is created. Suppose that the driver restarts between
-///   these steps or loses the response, and the backend refuses the attributes. CreateVolume then
-///   returns UNAVAILABLE until the PVC has a valid VolumeAttributesClass.
+/// - A new volume gets its attributes after it is created. If the backend refuses them, the volume
+///   [can leak](Volumes#cleanup).
+/// - A new process cannot see an earlier creation while the secret is wrong. If the PVC or
+///   VolumeSnapshot is deleted during that time, its volume or snapshot leaks without a report.
 /// - Locks and remembered IDs apply within one process. A former leader can still be in a call when
 ///   the next leader starts.
 /// - The service remembers the ID of a name for 10 minutes. During that time, the backend must not
@@ -112,7 +117,7 @@ pub struct ControllerService<V: Volumes> {
     declared: Declared,
     remote: Option<Remote>,
     supervisor: Supervisor,
-    doubts: Doubts,
+    unconfirmed: UnconfirmedChanges,
     names: Names,
     attachments: Attachments,
     listing: Listing,
@@ -135,7 +140,7 @@ impl<V: Volumes> ControllerService<V> {
             declared: Declared::default(),
             remote: None,
             supervisor: Supervisor::default(),
-            doubts: Doubts::new(Duration::ZERO),
+            unconfirmed: UnconfirmedChanges::new(Duration::ZERO),
             names: Names::default(),
             attachments: Attachments::default(),
             listing: Listing::default(),
@@ -153,7 +158,7 @@ impl<V: Volumes> ControllerService<V> {
     /// Declares that the storage is behind an API that can be slow, lag and hang; see [`Remote`].
     pub fn remote(mut self, remote: Remote) -> Self {
         self.supervisor.time_limit = Some(remote.time_limit);
-        Self { doubts: Doubts::new(remote.lag), remote: Some(remote), ..self }
+        Self { unconfirmed: UnconfirmedChanges::new(remote.lag), remote: Some(remote), ..self }
     }
 
     /// Expands volumes. Volumes in use are expanded too, unless [`Plugin::volume_expansion`] says
@@ -278,7 +283,9 @@ impl<V: Volumes> ControllerService<V> {
         };
         let (is_confirmed, message) = match check.await {
             Ok(()) => (true, String::new()),
-            Err(it) if it.code() == Code::InvalidArgument => (false, it.message().to_owned()),
+            Err(error) if error.code() == Code::InvalidArgument => {
+                (false, error.message().to_owned())
+            }
             Err(error) => return Err(error),
         };
         let confirmed = is_confirmed.then_some(Confirmed {
@@ -295,26 +302,27 @@ impl<V: Volumes> ControllerService<V> {
         request: GetCapacityRequest,
         call: &Call,
     ) -> Result<Response<GetCapacityResponse>, Status> {
-        let (driver, place) = (implemented(&self.capacity)?, request.accessible_topology.as_ref());
+        let (driver, topology) =
+            (implemented(&self.capacity)?, request.accessible_topology.as_ref());
         let (mut space, mut metadata) = (Space::new(0).largest_volume(0), MetadataMap::new());
-        if place.is_none_or(|place| self.can_create_in(place)) {
+        if topology.is_none_or(|topology| self.can_create_in(topology)) {
             let parameters = self.parameters(&request.parameters).ok();
-            let space_there = driver.capacity(parameters.as_ref(), place, call);
+            let space_there = driver.capacity(parameters.as_ref(), topology, call);
             match self.supervisor.lookup("capacity", "", call, space_there).await {
                 Err(refusal) if refusal.code() == Code::NotFound => {
                     // Some clients refuse long metadata.
                     let reason = &refusal.message()[..refusal.message().floor_char_boundary(512)];
                     metadata.insert_bin(NO_CAPACITY, MetadataValue::from_bytes(reason.as_bytes()));
                 }
-                answer => space = answer?,
+                response => space = response?,
             }
         }
-        let answer = GetCapacityResponse {
+        let response = GetCapacityResponse {
             available_capacity: bytes(space.available),
             maximum_volume_size: space.largest_volume.map(bytes),
             ..GetCapacityResponse::default()
         };
-        Ok(Response::from_parts(metadata, answer, Default::default()))
+        Ok(Response::from_parts(metadata, response, Default::default()))
     }
 
     /// A volume that callers may know of, and that the backend is not changing.
@@ -331,7 +339,10 @@ impl<V: Volumes> ControllerService<V> {
         capabilities: &[VolumeCapability],
         class: &HashMap<String, String>,
     ) -> Result<Vec<Access>, Status> {
-        capabilities.iter().map(|it| self.kind.access(it, parameters::fs_type(class))).collect()
+        capabilities
+            .iter()
+            .map(|capability| self.kind.access(capability, parameters::fs_type(class)))
+            .collect()
     }
 
     async fn check_access(
@@ -348,10 +359,10 @@ impl<V: Volumes> ControllerService<V> {
         Ok(())
     }
 
-    /// A place may name only some of this node's segments, such as its zone.
-    fn can_create_in(&self, place: &Topology) -> bool {
+    /// A topology may name only some of this node's segments, such as its zone.
+    fn can_create_in(&self, topology: &Topology) -> bool {
         self.declared.local_topology.as_ref().is_none_or(|here| {
-            place.segments.iter().all(|(key, value)| here.segments.get(key) == Some(value))
+            topology.segments.iter().all(|(key, value)| here.segments.get(key) == Some(value))
         })
     }
 }

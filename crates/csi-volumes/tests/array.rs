@@ -37,6 +37,10 @@ pub(crate) struct State {
     pub(crate) attaches_slowly: bool,
     /// For the next attaches, after they have worked.
     pub(crate) attach_errors: Vec<Status>,
+    /// For each detach, which then changes nothing.
+    pub(crate) detach_error: Option<Status>,
+    /// Where each new volume is, whatever its request says.
+    pub(crate) zone: Option<Topology>,
     /// What the next creation returns, although it leaves a failed volume a second later.
     pub(crate) creation_error: Option<Status>,
     /// Whether the search for a snapshot finds nothing.
@@ -119,14 +123,14 @@ impl Volumes for Array {
             });
             return Err(error);
         }
-        let State { volumes, ids, starts_unfinished, .. } = &mut *self.0.lock();
+        let State { volumes, ids, starts_unfinished, zone, .. } = &mut *self.0.lock();
         if let Some(ids) = ids {
             id = (1..99).map(|it| it.to_string()).find(|id| !volumes.contains_key(id)).unwrap();
             ids.entry(new.name.clone()).or_insert(id.clone());
         }
         let is_last = new.unfinished.is_some() || !new.parameters.contains_key("steps");
         let volume = if is_last && !*starts_unfinished {
-            Volume::finished(&id, new.size).nodes([""; 0])
+            Volume::finished(&id, new.size).nodes([""; 0]).topologies(zone.clone())
         } else {
             Volume::unfinished(&id)
         };
@@ -169,6 +173,7 @@ impl Attachment for Array {
 
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
         self.enter("detach", call).await;
+        self.0.lock().detach_error.clone().map_or(Ok(()), Err)?;
         self.edit(volume, |it| it.nodes.get_or_insert_default().retain(|it| it != node));
         Ok(())
     }

@@ -22,7 +22,7 @@ pub(crate) struct State {
     pub(crate) attached: Vec<(String, String)>,
     pub(crate) speeds: HashMap<String, u32>,
     /// All that the driver was asked to create.
-    pub(crate) orders: Vec<NewVolume<Class>>,
+    pub(crate) requests: Vec<NewVolume<Class>>,
     /// For the next creation.
     pub(crate) fault: Option<Fault>,
     pub(crate) cannot_find: bool,
@@ -73,7 +73,7 @@ impl Volumes for Cloud {
 
     async fn create_volume(&self, new: &NewVolume<Class>, _: &Call) -> Result<Volume, Status> {
         let (id, fault) = (format!("id-{}", new.name), self.state().fault.take());
-        self.state().orders.push(new.clone());
+        self.state().requests.push(new.clone());
         let finished = Volume::finished(&id, new.size).origin(new.origin.clone());
         let (volume, error) = match fault {
             Some(Fault::FailsHalfway(code)) => (Volume::unfinished(&id), Some(code)),

@@ -35,11 +35,11 @@ async fn the_same_name_again_gives_the_same_volume_or_already_exists() {
     ] {
         assert_fails(served.create(wanted).await, Code::AlreadyExists, text);
     }
-    assert_eq!(served.cloud.state().orders.len(), 1);
+    assert_eq!(served.cloud.state().requests.len(), 1);
 }
 
 #[tokio::test]
-async fn the_driver_gets_a_checked_order() {
+async fn the_driver_gets_a_validated_request() {
     let served = Served::start().await;
     let zone = |name| Topology { segments: map("zone", name).into_iter().collect() };
     let (requisite, preferred) = (vec![zone("a"), zone("b")], vec![zone("b")]);
@@ -49,7 +49,7 @@ async fn the_driver_gets_a_checked_order() {
         ..request("a")
     };
     served.create(wanted).await.unwrap();
-    let new = served.cloud.state().orders.remove(0);
+    let new = served.cloud.state().requests.remove(0);
     assert_eq!((new.size, new.fs_type.as_deref()), (300 << 20, Some("xfs")));
     assert_eq!((new.parameters.thin, new.topologies), (true, vec![zone("b"), zone("a")]));
 }
@@ -89,7 +89,7 @@ async fn what_cannot_work_does_not_reach_the_driver() {
     ] {
         assert_fails(served.create(wanted).await, code, text);
     }
-    assert!(served.cloud.state().orders.is_empty());
+    assert!(served.cloud.state().requests.is_empty());
 }
 
 #[tokio::test]
@@ -121,10 +121,10 @@ async fn the_kind_decides_about_access() {
             volume_capabilities,
             ..Default::default()
         };
-        let answer =
+        let response =
             served.client.validate_volume_capabilities(question).await.unwrap().into_inner();
         assert_eq!(
-            [answer.confirmed.is_some(), answer.message.is_empty()],
+            [response.confirmed.is_some(), response.message.is_empty()],
             [is_allowed; 2],
             "{case}"
         );
@@ -159,7 +159,7 @@ async fn an_unfinished_volume_is_hidden_and_made_again() {
         let list = served.client.list_volumes(ListVolumesRequest::default()).await.unwrap();
         assert!(list.get_ref().entries.is_empty());
         assert_eq!(served.create(request("a")).await.unwrap().capacity_bytes, 32 * MIB);
-        assert_eq!(served.cloud.state().orders.len(), 2);
+        assert_eq!(served.cloud.state().requests.len(), 2);
     }
 }
 
@@ -243,7 +243,7 @@ async fn local_volumes_are_on_their_node() {
     for (name, expected) in [("node-1", 100), ("node-2", 0)] {
         let request =
             GetCapacityRequest { accessible_topology: Some(node(name)), ..Default::default() };
-        let answer = served.client.get_capacity(request).await.unwrap();
-        assert_eq!(answer.get_ref().available_capacity, expected);
+        let response = served.client.get_capacity(request).await.unwrap();
+        assert_eq!(response.get_ref().available_capacity, expected);
     }
 }

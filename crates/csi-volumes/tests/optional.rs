@@ -6,8 +6,8 @@ use csi_identity::proto::csi::v1::node_server::Node;
 use super::*;
 
 async fn capabilities(served: &mut Served) -> (Vec<ControllerCapability>, bool) {
-    let answer = served.client.controller_get_capabilities(ControllerGetCapabilitiesRequest {});
-    let all = answer.await.unwrap().into_inner().capabilities.into_iter().map(|it| {
+    let response = served.client.controller_get_capabilities(ControllerGetCapabilitiesRequest {});
+    let all = response.await.unwrap().into_inner().capabilities.into_iter().map(|it| {
         let controller_service_capability::Type::Rpc(rpc) = it.r#type.unwrap();
         rpc.r#type()
     });
@@ -52,8 +52,8 @@ async fn volumes_grow_and_never_shrink() {
     assert_fails(expand(&served, MIB).await, Code::NotFound, "id-a");
     served.create(request("a")).await.unwrap();
     for size in [64 * MIB - 1, MIB] {
-        let answer = expand(&served, size).await.unwrap();
-        assert_eq!((answer.capacity_bytes, answer.node_expansion_required), (64 * MIB, true));
+        let response = expand(&served, size).await.unwrap();
+        assert_eq!((response.capacity_bytes, response.node_expansion_required), (64 * MIB, true));
     }
     assert_fails(expand(&served, 1 << 41).await, Code::OutOfRange, "at most");
 }
@@ -142,8 +142,8 @@ async fn only_a_volume_for_several_nodes_is_attached_to_a_second() {
     detach_all().await;
     served.create(request("a")).await.unwrap();
     for _ in 0..2 {
-        let answer = attach("node-1", Mode::SingleNodeWriter).await.unwrap();
-        assert_eq!(answer.get_ref().publish_context, map("key", "1"));
+        let response = attach("node-1", Mode::SingleNodeWriter).await.unwrap();
+        assert_eq!(response.get_ref().publish_context, map("key", "1"));
     }
     assert_fails(
         attach("node-2", Mode::SingleNodeWriter).await,
@@ -176,11 +176,11 @@ async fn attributes_are_set_on_new_and_existing_volumes() {
 }
 
 #[tokio::test]
-async fn a_class_with_a_wrong_parameter_has_room_so_that_its_claim_gets_the_error() {
+async fn a_class_with_a_wrong_parameter_has_capacity_so_that_its_pvc_gets_the_error() {
     let mut served = Served::start().await;
     for (key, expected) in [("thin", i64::MAX), ("thn", 100)] {
         let request = GetCapacityRequest { parameters: map(key, "true"), ..Default::default() };
-        let answer = served.client.get_capacity(request).await.unwrap();
-        assert_eq!(answer.get_ref().available_capacity, expected);
+        let response = served.client.get_capacity(request).await.unwrap();
+        assert_eq!(response.get_ref().available_capacity, expected);
     }
 }

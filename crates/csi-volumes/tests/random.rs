@@ -1,8 +1,10 @@
 //! A randomized test: the example's driver on a simulated cloud, called as the sidecars call it.
 //!
 //! The cloud is slow, lags, loses responses, returns 429, hangs and fails, while calls overlap and the
-//! driver is killed. The test checks that each name has one volume or snapshot, that nothing leaks or
-//! is detached or deleted by mistake, that each call ends, and that error codes follow the specification.
+//! driver is killed. Zones are full, secrets are wrong, machines are deleted, and an operator imports
+//! and renames volumes. The test checks that each name has one volume or snapshot, that nothing in use
+//! is detached or deleted, that each leak is reported, that work makes progress, and that error codes
+//! follow the specification.
 //!
 //! Time is simulated, so a seed always gives the same history. By default 200 seeds run. For more:
 //! `CLOUD_SEEDS=1-10000 cargo test --release -p csi-volumes random`.
@@ -13,6 +15,7 @@ mod backend;
 mod controller;
 mod plain_driver;
 mod plan;
+mod provisioning;
 mod sidecars;
 mod users;
 

@@ -158,3 +158,67 @@ async fn the_pages_of_a_list_cost_one_list_of_the_backend() {
     }
     assert_eq!((count, &*starting_token, &*array.0.lock().calls), (200, "", &["list"][..]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_that_lands_in_another_zone_is_returned_to_its_request() {
+    let zone = |name: &str| Topology { segments: [("zone".into(), name.into())].into() };
+    for source in [None, from_snapshot("monday")] {
+        let array = Array::default();
+        array.0.lock().zone = Some(zone("a"));
+        array.0.lock().snapshot =
+            Some(Snapshot::finished("monday", "old", 0, std::time::UNIX_EPOCH));
+        let create = async |service: &ControllerService<Array>, wanted| {
+            let message = CreateVolumeRequest {
+                accessibility_requirements: Some(TopologyRequirement {
+                    requisite: vec![zone(wanted)],
+                    preferred: vec![],
+                }),
+                volume_content_source: source.clone(),
+                ..in_pool("a")
+            };
+            let response = service.create_volume(within_15_s(message)).await;
+            response.map(|response| response.into_inner().volume.unwrap().accessible_topology)
+        };
+        let service = array.remote();
+        for _ in 0..2 {
+            assert_eq!(create(&service, "b").await.unwrap(), [zone("a")]);
+        }
+        assert_fails(create(&service, "c").await, Code::AlreadyExists, "another topology");
+        let after_restart = create(&array.remote(), "b").await;
+        match source {
+            Some(_) => assert_eq!(after_restart.unwrap(), [zone("a")]),
+            None => assert_fails(after_restart, Code::AlreadyExists, "fast/a is not deleted"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_detach_from_a_deleted_machine_fails_only_while_the_machine_is_listed() {
+    let array = Array::with_volume();
+    let service = array.remote();
+    attach(&service, "fast/a", "node-1").await.unwrap();
+    array.0.lock().detach_error = Some(Status::not_found("no such server"));
+    assert_fails(detach(&service, "node-1").await, Code::NotFound, "no such server; fast/a");
+    array.delay("detach", Duration::from_secs(2));
+    let unlist = async {
+        sleep(Duration::from_secs(1)).await;
+        array.0.lock().volumes.get_mut("fast/a").unwrap().nodes = Some(Vec::new());
+    };
+    tokio::join!(detach(&service, "node-1"), unlist).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_volume_does_not_hold_up_its_node() {
+    let array = Array::with_volume();
+    array.0.lock().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]).busy(true));
+    let service = array.service().remote(Remote::default().lag(Duration::ZERO).one_call_per_node());
+    let start = Instant::now();
+    let healthy = async {
+        sleep(Duration::from_secs(1)).await;
+        attach(&service, "fast/a", "node-1").await.unwrap();
+        start.elapsed().as_secs()
+    };
+    let (busy, seconds) = tokio::join!(attach(&service, "b", "node-1"), healthy);
+    assert_fails(busy, Code::Aborted, "not yet idle");
+    assert_eq!(seconds, 1);
+}

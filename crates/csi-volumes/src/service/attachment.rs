@@ -20,7 +20,7 @@ use crate::{Access, Call, Volume, Volumes};
 type Context = HashMap<String, String>;
 
 /// How long a node waits for an attach or detach whose call has ended.
-const LONGEST_CHANGE: Duration = Duration::from_secs(300);
+const MAX_NODE_WAIT: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
 pub(super) struct Attachments {
@@ -28,7 +28,7 @@ pub(super) struct Attachments {
     /// On a node, or on a volume and a node.
     nodes: Locks,
     /// By node: the volume whose attach or detach the backend may still work on, and since when.
-    unsettled: Mutex<HashMap<String, (String, Instant)>>,
+    last_changes: Mutex<HashMap<String, (String, Instant)>>,
     /// Whether `attach_volume` has ever returned a publish context. None until it has succeeded.
     has_context: Mutex<Option<bool>>,
     /// The volume and node of each attach with an unknown outcome, unless the storage is remote.
@@ -49,7 +49,8 @@ impl<V: Volumes> ControllerService<V> {
         call.volume_context = request.volume_context;
         let access = self.kind.access(&request.volume_capability.unwrap_or_default(), "")?;
         let _locks = self.lock_attachment(id, node, access.is_multi_node(), call).await?;
-        let volume = with_context(self.volume(id, call).await?, call);
+        let (_node_lock, volume) = self.lock_node(id, node, call).await?;
+        let volume = with_context(usable(id, volume)?, call);
         self.check_access(std::slice::from_ref(&access), Some(&volume), call).await?;
         let nodes = self.nodes(&volume, call).await?;
         let is_repeated = nodes.contains(node);
@@ -72,13 +73,14 @@ impl<V: Volumes> ControllerService<V> {
         let (id, node) = (&request.volume_id, &request.node_id);
         let is_parallel = self.kind.is_multi_node() && !node.is_empty();
         let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
+        let (_node_lock, volume) = self.lock_node(id, node, call).await?;
         // After NOT_FOUND, the VolumeAttachment of a deleted volume would stay.
-        let Some(volume) = self.current::<Volume>(id, call).await? else {
+        let Some(volume) = volume else {
             return Ok(ControllerUnpublishVolumeResponse {});
         };
         let mut nodes = self.nodes_if_present(&volume, call).await?;
         let is_detached = nodes.is_empty();
-        nodes.retain(|it| it == node || node.is_empty());
+        nodes.retain(|attached| attached == node || node.is_empty());
         // The driver may have the rest of an interrupted attach to remove.
         if is_detached && !node.is_empty() && self.remote.is_none() {
             nodes.push(node.clone());
@@ -86,17 +88,17 @@ impl<V: Volumes> ControllerService<V> {
         for node in &nodes {
             let work = async {
                 match driver.detach_volume(&volume, node, call).await {
-                    Err(error)
-                        if error.code() == Code::NotFound
-                            && (is_detached || self.remote.is_some()) =>
-                    {
-                        Ok(())
+                    Err(error) if error.code() != Code::NotFound => Err(error),
+                    Err(_) if is_detached => Ok(()),
+                    Err(error) if self.remote.is_some() => {
+                        self.check_not_listed(id, node, error, call).await
                     }
                     result => result,
                 }
             };
             let confirm = async { self.wait_for_node(id, node, false, call).await.map(drop) };
-            self.occupy(node, id, self.change("detach_volume", id, call, work, confirm)).await?;
+            self.track_change(node, id, self.change("detach_volume", id, call, work, confirm))
+                .await?;
             self.attachments.unknown.lock().remove(&[id.clone(), node.clone()]);
         }
         Ok(ControllerUnpublishVolumeResponse {})
@@ -119,6 +121,25 @@ impl<V: Volumes> ControllerService<V> {
         }
         let lookup = implemented(&self.attachment)?.attached_nodes(volume, call);
         self.supervisor.lookup("attached_nodes", &volume.id, call, lookup).await
+    }
+
+    /// NOT_FOUND from a detach means success, unless the backend still lists a deleted machine.
+    async fn check_not_listed(
+        &self,
+        id: &str,
+        node: &str,
+        error: Status,
+        call: &Call,
+    ) -> Result<(), Status> {
+        let Some(volume) = self.current::<Volume>(id, call).await? else { return Ok(()) };
+        if self.nodes_if_present(&volume, call).await?.iter().all(|attached| attached != node) {
+            return Ok(());
+        }
+        Err(Status::not_found(format!(
+            "{}; {id} is still attached to node {node}; if that machine is deleted, remove the \
+             attachment in the backend",
+            error.message()
+        )))
     }
 
     /// A volume that has just been deleted has no nodes.
@@ -181,7 +202,7 @@ impl<V: Volumes> ControllerService<V> {
                 Ok(())
             };
             let change = self.change("attach_volume", id, call, work, confirm);
-            returned = self.occupy(node, id, change).await?;
+            returned = self.track_change(node, id, change).await?;
             volume = with_context(usable(id, attached)?, call);
         }
         let lookup = driver.publish_context(&volume, node, access, call);
@@ -210,7 +231,7 @@ impl<V: Volumes> ControllerService<V> {
             let Some(volume) = self.wait_until::<Volume>(id, call, &goal, |_| true).await? else {
                 return Ok(None);
             };
-            if self.nodes_if_present(&volume, call).await?.iter().any(|it| it == node)
+            if self.nodes_if_present(&volume, call).await?.iter().any(|attached| attached == node)
                 == is_attached
             {
                 return Ok(Some(volume));
@@ -219,7 +240,7 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Copies of the volume may go on. Other attaches and detaches wait for their turn, because
+    /// Clones and snapshots may continue. Other attaches and detaches wait for their turn, because
     /// Kubernetes makes them for many nodes at once, and doubles its backoff after each ABORTED.
     async fn lock_attachment(
         &self,
@@ -231,26 +252,51 @@ impl<V: Volumes> ControllerService<V> {
         let Attachments { volumes, nodes, .. } = &self.attachments;
         let unchanged = self.declared.locks.share(id, Duration::ZERO).await?;
         let volume = match &self.remote {
-            Some(_) if is_parallel => volumes.share(id, call.patience()).await?,
-            _ => volumes.lock(id, call.patience()).await?,
+            Some(_) if is_parallel => volumes.share(id, call.max_wait()).await?,
+            _ => volumes.lock(id, call.max_wait()).await?,
         };
-        if !self.has_one_call_per_node() || node.is_empty() {
-            let pair = nodes.lock(&format!("{id} and node {node}"), call.patience()).await?;
-            return Ok([unchanged, volume, pair]);
+        let pair = nodes.lock(&format!("{id} and node {node}"), call.max_wait()).await?;
+        Ok([unchanged, volume, pair])
+    }
+
+    /// Returns the idle volume, and the node's lock if the driver needs it. While the call waits
+    /// for the volume, the node stays free for other volumes.
+    async fn lock_node(
+        &self,
+        id: &str,
+        node: &str,
+        call: &Call,
+    ) -> Result<(Option<Lock>, Option<Volume>), Status> {
+        let Attachments { nodes, last_changes, .. } = &self.attachments;
+        let key = format!("node {node}");
+        loop {
+            let volume = self.current::<Volume>(id, call).await?;
+            if !self.has_one_call_per_node() || node.is_empty() || volume.is_none() {
+                return Ok((None, volume));
+            }
+            if let Ok(lock) = nodes.try_lock(&key)
+                && !last_changes.lock().contains_key(node)
+            {
+                return Ok((Some(lock), volume));
+            }
+            let lock = nodes.lock(&key, call.max_wait()).await?;
+            self.wait_for_last_change(node, call).await?;
+            // The volume may have changed while the call waited for the node.
+            if self.unconfirmed.remaining_lag(id).is_zero() {
+                let volume = Volume::find(self, id, call).await?;
+                if !volume.as_ref().is_some_and(Volume::is_busy) {
+                    return Ok((Some(lock), volume));
+                }
+            }
         }
-        // The node stays free for other volumes meanwhile.
-        self.doubts.wait(id, call).await?;
-        let turn = nodes.lock(&format!("node {node}"), call.patience()).await?;
-        self.wait_until_settled(node, call).await?;
-        Ok([unchanged, volume, turn])
     }
 
     fn has_one_call_per_node(&self) -> bool {
         self.remote.as_ref().is_some_and(|remote| remote.has_one_call_per_node)
     }
 
-    /// Runs an attach or detach, which can go on in the backend after its call has ended.
-    async fn occupy<R>(
+    /// Runs an attach or detach, which can continue in the backend after its call has ended.
+    async fn track_change<R>(
         &self,
         node: &str,
         id: &str,
@@ -259,31 +305,32 @@ impl<V: Volumes> ControllerService<V> {
         if !self.has_one_call_per_node() {
             return change.await;
         }
-        let unsettled = &self.attachments.unsettled;
-        let note = || unsettled.lock().insert(node.to_owned(), (id.to_owned(), Instant::now()));
+        let last_changes = &self.attachments.last_changes;
+        let record =
+            || last_changes.lock().insert(node.to_owned(), (id.to_owned(), Instant::now()));
         // In case of a panic.
-        note();
+        record();
         let result = change.await;
         if result.as_ref().err().is_none_or(is_refusal) {
-            unsettled.lock().remove(node);
+            last_changes.lock().remove(node);
         } else {
-            note();
+            record();
         }
         result
     }
 
-    /// Waits for the end of the last change on a node. One stuck volume must not block it for good.
-    async fn wait_until_settled(&self, node: &str, call: &Call) -> Result<(), Status> {
-        let unsettled = &self.attachments.unsettled;
-        let last = unsettled.lock().get(node).cloned();
-        if let Some((id, _)) = last.filter(|(_, since)| since.elapsed() < LONGEST_CHANGE)
+    /// Waits for the end of the last change on a node. One stuck volume must not block the node forever.
+    async fn wait_for_last_change(&self, node: &str, call: &Call) -> Result<(), Status> {
+        let last_changes = &self.attachments.last_changes;
+        let last = last_changes.lock().get(node).cloned();
+        if let Some((id, _)) = last.filter(|(_, since)| since.elapsed() < MAX_NODE_WAIT)
             && let Err(error) = self.current::<Volume>(&id, call).await
             // The secrets of this call may not be for that volume.
             && !is_final(&error)
         {
             return Err(Status::aborted(format!("waiting for node {node}: {}", error.message())));
         }
-        unsettled.lock().remove(node);
+        last_changes.lock().remove(node);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Which step answers which gRPC call.
+//! Maps each gRPC call to its handler.
 
 use std::collections::HashMap;
 

@@ -1,25 +1,35 @@
 //! CreateVolume: the volume of this name if there is one, and otherwise a new one.
 
+use std::collections::{BTreeSet, HashMap};
+
 use csi_identity::proto::csi::v1::{
     CreateVolumeRequest, CreateVolumeResponse, Topology, TopologyRequirement,
 };
 use tonic::{Code, Status};
 
-use super::ControllerService;
-use super::attempt::{Attempt, Order};
-use super::names::History;
-use super::objects::{Object, State, failure};
-use super::outcome::{is_final, undone};
+use super::attempt::{CreateRequest, hash};
+use super::machine::{Fingerprint, Provenance};
+use super::outcome::transient;
+use super::{ControllerService, implemented};
 use crate::kind::{Range, smallest};
-use crate::{Access, Call, NewVolume, Origin, Volume, Volumes};
+use crate::{Access, Call, NewVolume, Origin, Snapshot, Volume, Volumes};
 
-struct VolumeOrder<'a, V: Volumes> {
+struct VolumeRequest<'a, V: Volumes> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     new: NewVolume<V::Parameters>,
     range: Range,
     /// Where the volume has to be accessible. Empty for anywhere.
     requisite: Vec<Topology>,
+    attributes: HashMap<String, String>,
+    fingerprint: Fingerprint,
+    /// Set by `prepare` for a clone or restore.
+    source: Option<Source>,
+}
+
+enum Source {
+    Volume(Volume),
+    Snapshot(Snapshot),
 }
 
 impl<V: Volumes> ControllerService<V> {
@@ -28,53 +38,24 @@ impl<V: Volumes> ControllerService<V> {
         request: CreateVolumeRequest,
         call: &Call,
     ) -> Result<CreateVolumeResponse, Status> {
-        let attributes = request.mutable_parameters.clone();
-        let mut order = VolumeOrder::read(self, request, call)?;
-        self.check_attributes(&attributes)?;
-        let NewVolume { name, origin, .. } = &order.new;
-        let mut attempt = Attempt::begin(self, name, origin.id(), call).await?;
-        let mut volume: Volume = attempt.obtain(&mut order).await?;
-        let history = attempt.history();
-        if let State::Failed(reason) = volume.state() {
-            let error = failure::<Volume>(&volume.id, reason);
-            let is_known = history == History::Returned;
-            return Err(if is_known { error } else { attempt.discard(&volume.id, error).await });
-        }
-        let completed = async {
-            order.grow_copy(&mut volume, history).await?;
-            // For a known idempotency token, a backend returns the volume of an earlier request.
-            if !attempt.has_created || self.remote.is_some() {
-                order.check_same(&volume).await?;
-            }
-            if attributes.is_empty() {
-                return Ok(());
-            }
-            self.set_attributes(&volume, &attributes, call).await
-        };
-        match completed.await {
-            Ok(()) => attempt.deliver(true),
-            Err(error) if !is_final(&error) || error.code() == Code::AlreadyExists => {
-                return Err(error);
-            }
-            Err(error) if history == History::New => {
-                return Err(attempt.discard(&volume.id, error).await);
-            }
-            Err(error) => return Err(undone(error, None)),
-        }
-        volume.context.extend(self.driver.volume_context(&order.new));
+        let name = request.name.clone();
+        let mut request = VolumeRequest::read(self, request, call)?;
+        let origin = request.new.origin.clone();
+        let mut volume = self.find_or_create(&name, origin.id(), &mut request, call).await?;
+        volume.context.extend(self.driver.volume_context(&request.new));
         // The provisioner deletes a clone or restore whose response does not name its source.
-        let volume = volume.origin(order.new.origin);
-        let volume = volume.into_message(self.declared.local_topology.as_ref());
+        let volume = volume.origin(origin).into_message(self.declared.local_topology.as_ref());
         Ok(CreateVolumeResponse { volume: Some(volume) })
     }
 }
 
-impl<'a, V: Volumes> VolumeOrder<'a, V> {
+impl<'a, V: Volumes> VolumeRequest<'a, V> {
     fn read(
         service: &'a ControllerService<V>,
         request: CreateVolumeRequest,
         call: &'a Call,
     ) -> Result<Self, Status> {
+        let fingerprint = fingerprint(&request);
         let mut new = NewVolume::new(request.name, 0, service.parameters(&request.parameters)?);
         new.access = service.access(&request.volume_capabilities, &request.parameters)?;
         new.fs_type = file_system(&new.access)?;
@@ -91,34 +72,48 @@ impl<'a, V: Volumes> VolumeOrder<'a, V> {
         new.topologies = match &service.declared.local_topology {
             Some(here) => vec![here.clone()],
             None => {
-                let others = requisite.iter().filter(|place| !preferred.contains(place));
+                let others = requisite.iter().filter(|topology| !preferred.contains(topology));
                 preferred.iter().chain(others).cloned().collect()
             }
         };
-        Ok(Self { service, call, new, range, requisite })
+        let attributes = request.mutable_parameters;
+        service.check_attributes(&attributes)?;
+        Ok(Self { service, call, new, range, requisite, attributes, fingerprint, source: None })
     }
 
     /// Some backends give a clone or restore the size of its source.
-    async fn grow_copy(&self, volume: &mut Volume, history: History) -> Result<(), Status> {
+    async fn grow_to_request(
+        &self,
+        volume: &mut Volume,
+        provenance: Provenance,
+    ) -> Result<(), Status> {
         let Self { service, call, new, range, .. } = self;
-        let is_our_copy = new.origin != Origin::Empty
+        let is_being_created = new.origin != Origin::Empty
             && volume.origin.as_ref().is_none_or(|origin| *origin == new.origin)
-            && !self.is_elsewhere(volume)
-            && match history {
-                History::New => true,
-                History::Unknown => service.remote.is_some(),
-                History::Returned => false,
-            };
-        if !(is_our_copy && range.needs_more_than(volume.size) && service.expansion.is_some()) {
+            && self.accepts_topology(volume, provenance)
+            && !provenance.was_returned
+            && (provenance.creator.is_some() || provenance.is_unused || service.remote.is_some());
+        if !(is_being_created && range.needs_more_than(volume.size) && service.expansion.is_some())
+        {
             return Ok(());
         }
         match service.check_detached(volume, call).await {
-            // It is in use, so its creation has ended long ago.
+            // The volume is in use, so its creation has ended long ago.
             Err(error) if error.code() == Code::FailedPrecondition => return Ok(()),
             checked => checked?,
         }
         volume.size = service.grow(volume, service.kind.size(*range, volume.size)?, call).await?;
         Ok(())
+    }
+
+    /// A backend may choose the zone itself, mostly for a clone or restore. Such a volume would leak
+    /// if we refused it, and the next volume would be in the same zone.
+    fn accepts_topology(&self, volume: &Volume, provenance: Provenance) -> bool {
+        !self.is_elsewhere(volume)
+            || match provenance.creator {
+                Some(creator) => creator.requisite_topology == self.fingerprint.requisite_topology,
+                None => self.new.origin != Origin::Empty,
+            }
     }
 
     fn is_elsewhere(&self, volume: &Volume) -> bool {
@@ -129,31 +124,64 @@ impl<'a, V: Volumes> VolumeOrder<'a, V> {
     }
 
     /// Fails with ALREADY_EXISTS unless this is a repeated call.
-    async fn check_same(&self, volume: &Volume) -> Result<(), Status> {
+    async fn check_same(&self, volume: &Volume, provenance: Provenance) -> Result<(), Status> {
         let Self { service, call, new, range, .. } = self;
         let difference = match service.check_access(&new.access, Some(volume), call).await {
             _ if !range.allows(volume.size) => format!("another size: {} bytes", volume.size),
-            _ if volume.origin.as_ref().is_some_and(|it| *it != new.origin) => {
+            _ if volume.origin.as_ref().is_some_and(|origin| *origin != new.origin) => {
                 "another source".to_owned()
             }
-            _ if self.is_elsewhere(volume) => {
+            _ if !self.accepts_topology(volume, provenance) => {
                 format!("another topology: {:?}", volume.topologies[0].segments)
             }
             Err(refusal) if refusal.code() == Code::InvalidArgument => {
                 format!("other capabilities: {}", refusal.message())
             }
-            checked => return checked.map_err(|error| undone(error, None)),
+            checked => return checked.map_err(|error| transient(error, None)),
         };
         Err(Status::already_exists(format!("{} already exists with {difference}", volume.id)))
     }
 }
 
 #[tonic::async_trait]
-impl<V: Volumes> Order<Volume> for VolumeOrder<'_, V> {
-    async fn id(&self) -> Result<Option<String>, Status> {
+impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
+    fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    async fn search(&self) -> Result<Option<String>, Status> {
         let Self { service, call, new, .. } = self;
         let search = service.driver.volume_id_for(new, call);
         service.supervisor.lookup("volume_id", &new.name, call, search).await
+    }
+
+    async fn prepare(&mut self) -> Result<(), Status> {
+        let Self { service, call, new, range, requisite, source, .. } = self;
+        service.check_access(&new.access, None, call).await?;
+        if !requisite.is_empty()
+            && !requisite.iter().any(|topology| service.can_create_in(topology))
+        {
+            return Err(Status::resource_exhausted("the volume's topology excludes this node"));
+        }
+        let cannot = |verb| Err(Status::invalid_argument(format!("the driver cannot {verb}")));
+        *source = match &new.origin {
+            Origin::Empty => None,
+            Origin::Volume(_) if service.clones.is_none() => return cannot("clone volumes"),
+            Origin::Volume(id) => Some(Source::Volume(service.volume(id, call).await?)),
+            Origin::Snapshot(_) if service.snapshots.is_none() => {
+                return cannot("restore snapshots");
+            }
+            Origin::Snapshot(id) => {
+                Some(Source::Snapshot(service.restorable_snapshot(id, call).await?))
+            }
+        };
+        let content = match source {
+            None => smallest(new.fs_type.as_deref()),
+            Some(Source::Volume(volume)) => volume.size,
+            Some(Source::Snapshot(snapshot)) => snapshot.size,
+        };
+        new.size = service.kind.size(*range, content)?;
+        Ok(())
     }
 
     async fn create(
@@ -161,40 +189,63 @@ impl<V: Volumes> Order<Volume> for VolumeOrder<'_, V> {
         unfinished: Option<Volume>,
         token: String,
     ) -> Result<Volume, Status> {
-        let Self { service, call, new, range, requisite } = self;
-        service.check_access(&new.access, None, call).await?;
-        if !requisite.is_empty() && !requisite.iter().any(|place| service.can_create_in(place)) {
-            return Err(Status::resource_exhausted("the volume's topology excludes this node"));
-        }
-        (new.unfinished, new.idempotency_token) = (unfinished, token);
-        let cannot = |verb| Status::invalid_argument(format!("the driver cannot {verb}"));
-        let (volume, snapshot);
-        let (method, work) = match new.origin.clone() {
-            Origin::Empty => {
-                new.size = service.kind.size(*range, smallest(new.fs_type.as_deref()))?;
-                ("create_volume", service.driver.create_volume(new, call))
+        let Self { service, call, new, source, .. } = self;
+        new.unfinished = unfinished;
+        new.idempotency_token = token;
+        let (method, work) = match source {
+            None => ("create_volume", service.driver.create_volume(new, call)),
+            Some(Source::Volume(volume)) => {
+                ("clone_volume", implemented(&service.clones)?.clone_volume(new, volume, call))
             }
-            Origin::Volume(id) => {
-                let driver = service.clones.as_ref().ok_or_else(|| cannot("clone volumes"))?;
-                volume = service.volume(&id, call).await?;
-                new.size = service.kind.size(*range, volume.size)?;
-                ("clone_volume", driver.clone_volume(new, &volume, call))
-            }
-            Origin::Snapshot(id) => {
-                let driver =
-                    service.snapshots.as_ref().ok_or_else(|| cannot("restore snapshots"))?;
-                snapshot = service.restorable_snapshot(&id, call).await?;
-                new.size = service.kind.size(*range, snapshot.size)?;
-                ("restore_snapshot", driver.restore(new, &snapshot, call))
+            Some(Source::Snapshot(snapshot)) => {
+                ("restore_snapshot", implemented(&service.snapshots)?.restore(new, snapshot, call))
             }
         };
         service.creation(method, &new.name, call, work).await
     }
+
+    async fn finish(&self, volume: &mut Volume, provenance: Provenance) -> Result<(), Status> {
+        self.grow_to_request(volume, provenance).await?;
+        // For a known idempotency token, a backend returns the volume of an earlier request.
+        if !provenance.is_new || self.service.remote.is_some() {
+            self.check_same(volume, provenance).await?;
+        }
+        if self.is_elsewhere(volume) {
+            let topology = &volume.topologies[0].segments;
+            tracing::warn!(
+                id = volume.id,
+                ?topology,
+                "the volume is outside the requested topology"
+            );
+        }
+        if self.attributes.is_empty() {
+            return Ok(());
+        }
+        self.service.set_attributes(volume, &self.attributes, self.call).await
+    }
 }
 
-/// Whether a node can be in both. One of them may have fewer segments, such as only a region.
+/// The order of the requisite topologies has no meaning, and can change in a retry.
+fn fingerprint(request: &CreateVolumeRequest) -> Fingerprint {
+    let TopologyRequirement { requisite, preferred } =
+        request.accessibility_requirements.clone().unwrap_or_default();
+    let requisite: BTreeSet<_> = requisite.iter().map(|topology| &topology.segments).collect();
+    let fields = (
+        preferred.first().map(|topology| &topology.segments),
+        request.capacity_range,
+        &request.volume_capabilities,
+        &request.volume_content_source,
+    );
+    let maps = [&request.parameters, &request.mutable_parameters, &request.secrets];
+    Fingerprint { requisite_topology: hash(requisite, &[]), other_fields: hash(fields, &maps) }
+}
+
+/// Whether a node can be in both topologies. A topology may have fewer segments, such as only a region.
 fn overlap(first: &Topology, second: &Topology) -> bool {
-    first.segments.iter().all(|(key, value)| second.segments.get(key).is_none_or(|it| it == value))
+    first
+        .segments
+        .iter()
+        .all(|(key, value)| second.segments.get(key).is_none_or(|other| other == value))
 }
 
 /// The one filesystem that all uses need, if any needs one.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use csi_identity::proto::csi::v1::{ControllerModifyVolumeRequest, ControllerModifyVolumeResponse};
 use tonic::Status;
 
-use super::objects::unconfirmed;
+use super::objects::no_confirmation;
 use super::{ControllerService, implemented};
 use crate::parameters::parse;
 use crate::{Call, Modification, Volume, Volumes};
@@ -32,7 +32,7 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<(), Status> {
         let work = implemented(&self.modification)?.set(volume, class, call);
-        self.change("modify_volume", &volume.id, call, work, unconfirmed()).await
+        self.change("modify_volume", &volume.id, call, work, no_confirmation()).await
     }
 
     pub(super) fn check_attributes(&self, class: &Class) -> Result<(), Status> {

@@ -1,103 +1,83 @@
-//! What this process remembers about the names of new volumes and snapshots.
+//! Keeps the record and the idempotency tokens of each name between calls.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::mem::take;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use tonic::Status;
 
-/// Twice the longest backoff of the sidecars.
-const LIFETIME: Duration = Duration::from_secs(600);
+use super::machine::{ID_LIFETIME, Record};
+
+/// How long we expect a retry. It has to exceed any `--retry-interval-max` of the sidecars.
+const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The kind of an object, and its name.
-pub(super) type Key = (&'static str, String);
+type Key = (&'static str, String);
 
 #[derive(Default)]
-pub(super) struct Names(Mutex<HashMap<Key, (Instant, Record)>>);
+pub(super) struct Names(Mutex<HashMap<Key, Stored>>);
 
-#[derive(Default)]
-pub(super) struct Record {
-    pub(super) id: Option<String>,
-    /// When the driver has returned `id`, as long as no lookup has shown it.
-    pub(super) unseen_since: Option<Instant>,
-    pub(super) history: History,
-    /// Whether the driver was asked to create the object.
-    pub(super) was_requested: bool,
-    /// The driver would create a second object if it got the unfinished one, so we wait until then.
-    pub(super) waits_until: Option<Instant>,
-    /// A second object that the driver has created for the name, and that has to be deleted.
-    pub(super) duplicate: Option<String>,
-    /// The error to return after the object is deleted. The error never causes a deletion.
-    pub(super) last_error: Option<Status>,
-    /// Whether a caller has the ID and waits for this very object to become ready.
-    pub(super) is_awaited: bool,
-    /// The last object that had the name. A stale list may still show it.
-    pub(super) former_id: Option<String>,
-    /// The number of idempotency tokens that are used up.
-    pub(super) used_tokens: u32,
+struct Stored {
+    record: Record,
+    salt: u64,
+    expires: Instant,
 }
 
-/// Whether a caller has got the ID.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum History {
-    #[default]
-    Unknown,
-    /// Surely not: this process has created the object, or has seen it unfinished.
-    New,
-    Returned,
+/// A name that a call works on. Dropping the entry stores its record, also after a panic.
+pub(super) struct Entry<'a> {
+    names: &'a Names,
+    pub(super) record: Record,
+    pub(super) tokens: Tokens,
+}
+
+pub(super) struct Tokens {
+    key: Key,
+    salt: u64,
 }
 
 impl Names {
-    /// The caller has to hold the lock on the name until it has called [`put`](Self::put).
-    pub(super) fn take(&self, key: &Key) -> Record {
-        let entry = self.0.lock().remove(key).filter(|(used, _)| used.elapsed() < LIFETIME);
-        entry.map(|(_, record)| record).unwrap_or_default()
-    }
-
-    pub(super) fn put(&self, key: Key, record: Record) {
-        let mut names = self.0.lock();
-        if names.len() == names.capacity() {
-            names.retain(|_, (used, _)| used.elapsed() < LIFETIME);
-        }
-        names.insert(key, (Instant::now(), record));
+    /// The caller has to hold the lock on the name until it drops the entry.
+    pub(super) fn entry(&self, kind: &'static str, name: &str) -> Entry<'_> {
+        let key = (kind, name.to_owned());
+        let (record, salt) = match self.0.lock().remove(&key) {
+            Some(stored) if Instant::now() < stored.expires => (stored.record, stored.salt),
+            _ => (Record::default(), RandomState::new().hash_one(name)),
+        };
+        Entry { names: self, record, tokens: Tokens { key, salt } }
     }
 
     /// The ID no longer belongs to any remembered name. Some backends give it to the next object.
     pub(super) fn release(&self, kind: &str, id: &str) {
-        let is_id = |known: &Option<String>| known.as_deref() == Some(id);
-        for (_, (_, record)) in self.0.lock().iter_mut().filter(|(key, _)| key.0 == kind) {
-            record.duplicate.take_if(|duplicate| duplicate == id);
-            if is_id(&record.id) {
-                record.forget();
-            }
-            record.is_awaited &= !is_id(&record.former_id);
+        for (_, stored) in self.0.lock().iter_mut().filter(|(key, _)| key.0 == kind) {
+            stored.record.release(id);
         }
     }
 }
 
-impl Record {
-    /// The object no longer exists.
-    pub(super) fn forget(&mut self) {
-        *self = Self {
-            former_id: self.id.take(),
-            used_tokens: self.used_tokens + 1,
-            duplicate: self.duplicate.take(),
-            last_error: self.last_error.take(),
-            is_awaited: self.is_awaited,
-            ..Self::default()
-        };
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let expires = now + if self.record.is_done() { ID_LIFETIME } else { RETRY_LIFETIME };
+        let stored = Stored { record: take(&mut self.record), salt: self.tokens.salt, expires };
+        let mut names = self.names.0.lock();
+        if names.len() == names.capacity() {
+            names.retain(|_, stored| now < stored.expires);
+        }
+        names.insert(take(&mut self.tokens.key), stored);
     }
+}
 
-    pub(super) fn must_wait(&self) -> bool {
-        self.waits_until.is_some_and(|end| Instant::now() < end)
-    }
-
-    /// A new process starts with the first token again. The backend then returns the deleted objects
-    /// one after the other, until the process has reached the current token.
-    pub(super) fn token(&self, (kind, name): &Key) -> String {
-        let mut bytes = Sha256::digest(format!("{kind} {} {name}", self.used_tokens));
+impl Tokens {
+    /// The first token is the same in every process. Later tokens are random, because a new process
+    /// would otherwise have to try each spent token again.
+    pub(super) fn get(&self, spent_tokens: u32) -> String {
+        let (kind, name) = &self.key;
+        let number =
+            if spent_tokens == 0 { 0 } else { self.salt.wrapping_add(spent_tokens.into()) };
+        let mut bytes = Sha256::digest(format!("{kind} {number} {name}"));
         // The version and variant of a random UUID, which some backends check.
         bytes[6] = bytes[6] & 0x0f | 0x40;
         bytes[8] = bytes[8] & 0x3f | 0x80;
@@ -108,21 +88,36 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
+
+    fn token(names: &Names, spent_tokens: u32) -> String {
+        names.entry("volume", "pvc-1").tokens.get(spent_tokens)
+    }
 
     /// Two versions of a driver have to agree on the token during a rolling update.
     #[test]
-    fn the_token_never_changes() {
-        let token = Record::default().token(&("volume", "pvc-1".to_owned()));
-        assert_eq!(token, "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
+    fn the_first_token_never_changes() {
+        assert_eq!(token(&Names::default(), 0), "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_later_token_survives_a_long_backoff_but_no_restart() {
+        let names = Names::default();
+        let second = token(&names, 1);
+        advance(Duration::from_secs(3600)).await;
+        assert_eq!(token(&names, 1), second);
+        assert_ne!(token(&names, 2), second);
+        assert_ne!(token(&Names::default(), 1), second);
     }
 
     #[tokio::test(start_paused = true)]
     async fn old_names_do_not_pile_up() {
         let names = Names::default();
         for number in 0..10_000 {
-            names.put(("volume", number.to_string()), Record::default());
-            tokio::time::advance(LIFETIME / 100).await;
+            names.entry("volume", &number.to_string());
+            advance(RETRY_LIFETIME / 100).await;
         }
         assert!(names.0.lock().len() < 500);
     }

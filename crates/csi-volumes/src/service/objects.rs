@@ -5,19 +5,19 @@ use tonic::{Code, Status};
 
 use super::outcome::{is_final, is_refusal};
 use super::{ControllerService, implemented};
+use crate::call::Pauses;
 use crate::{Call, Snapshot, Volume, Volumes};
 
 /// A volume or a snapshot.
 #[tonic::async_trait]
 pub(super) trait Object: Clone + Send + Sync + 'static {
     const KIND: &str;
-    const CAN_BE_ATTACHED: bool;
-    /// Whether its creation can still fail after a caller has got its ID.
-    const CAN_FAIL_LATE: bool;
+    const IS_SNAPSHOT: bool;
 
     fn id(&self) -> &str;
     fn state(&self) -> State<'_>;
-    /// Whether the backend is at work on it.
+    fn is_ready(&self) -> bool;
+    /// Whether the backend is changing the object.
     fn is_busy(&self) -> bool;
 
     async fn find<V: Volumes>(
@@ -26,7 +26,7 @@ pub(super) trait Object: Clone + Send + Sync + 'static {
         call: &Call,
     ) -> Result<Option<Self>, Status>;
 
-    /// Fails if it must not be deleted.
+    /// Fails if the object must not be deleted.
     async fn check_unused<V: Volumes>(
         &self,
         service: &ControllerService<V>,
@@ -55,7 +55,7 @@ impl<V: Volumes> ControllerService<V> {
         id: &str,
         call: &Call,
     ) -> Result<Option<T>, Status> {
-        self.doubts.wait(id, call).await?;
+        self.unconfirmed.wait(id, call).await?;
         match T::find(self, id, call).await? {
             Some(found) if found.is_busy() => self.wait_until(id, call, "idle", |_| true).await,
             found => Ok(found),
@@ -68,21 +68,34 @@ impl<V: Volumes> ControllerService<V> {
         id: &str,
         call: &Call,
         goal: &str,
-        mut is_reached: impl FnMut(Option<&T>) -> bool,
+        is_reached: impl Fn(Option<&T>) -> bool,
     ) -> Result<Option<T>, Status> {
         let mut pauses = call.pauses();
         loop {
-            let reason = match T::find(self, id, call).await {
-                Ok(found)
-                    if is_reached(found.as_ref()) && !found.as_ref().is_some_and(T::is_busy) =>
-                {
-                    return Ok(found);
-                }
-                Ok(_) => format!("{} {id} is not yet {goal}", T::KIND),
-                Err(error) if is_final(&error) => return Err(error),
-                Err(error) => format!("cannot check whether {id} is {goal}: {}", error.message()),
+            let found = self.find_with_retries(id, call, goal, &mut pauses).await?;
+            if is_reached(found.as_ref()) && !found.as_ref().is_some_and(T::is_busy) {
+                return Ok(found);
+            }
+            pauses.wait(format!("{} {id} is not yet {goal}", T::KIND)).await?;
+        }
+    }
+
+    /// Repeats a lookup after transient errors.
+    pub(super) async fn find_with_retries<T: Object>(
+        &self,
+        id: &str,
+        call: &Call,
+        goal: &str,
+        pauses: &mut Pauses<'_>,
+    ) -> Result<Option<T>, Status> {
+        loop {
+            let error = match T::find(self, id, call).await {
+                Err(error) if !is_final(&error) => error,
+                result => return result,
             };
-            pauses.wait(reason).await?;
+            pauses
+                .wait(format!("cannot check whether {id} is {goal}: {}", error.message()))
+                .await?;
         }
     }
 
@@ -96,19 +109,19 @@ impl<V: Volumes> ControllerService<V> {
         work: impl Future<Output = Result<R, Status>>,
         confirm: impl Future<Output = Result<(), Status>>,
     ) -> Result<R, Status> {
-        let mut doubt = self.doubts.begin(subject);
+        let mut change = self.unconfirmed.begin(subject);
         let result = self.supervisor.change(method, subject, call, work).await;
         self.listing.clear();
         match &result {
             Err(error) if !is_refusal(error) => return result,
             Ok(_) if self.remote.is_some() => {
-                doubt.accepted = Some(Instant::now());
+                change.accepted = Some(Instant::now());
                 confirm.await?;
                 self.listing.clear();
             }
             _ => {}
         }
-        doubt.dismiss();
+        change.confirm();
         result
     }
 
@@ -120,9 +133,9 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let result = self.change(method, name, call, work, unconfirmed()).await;
+        let result = self.change(method, name, call, work, no_confirmation()).await;
         // Even a refusal can come from an operation that has left a failed object.
-        result.inspect_err(|_| drop(self.doubts.begin(name)))
+        result.inspect_err(|_| drop(self.unconfirmed.begin(name)))
     }
 
     /// DeleteVolume and DeleteSnapshot.
@@ -139,12 +152,12 @@ impl<V: Volumes> ControllerService<V> {
 
     /// Deletes an object unless it is in use. Succeeds if it does not exist.
     pub(super) async fn remove<T: Object>(&self, id: &str, call: &Call) -> Result<(), Status> {
-        let is_guarded = self.remote.is_some() || T::CAN_BE_ATTACHED && self.attachment.is_some();
+        let is_guarded = self.remote.is_some() || !T::IS_SNAPSHOT && self.attachment.is_some();
         match self.current::<T>(id, call).await {
             Ok(None) => return Ok(()),
             Ok(Some(found)) => found.check_unused(self, call).await?,
             Err(error) if is_guarded || !is_final(&error) => return Err(error),
-            // It is too damaged to be found, and there is nothing to check.
+            // The object is too damaged to be found, and there is nothing to check.
             Err(_) => {}
         }
         let delete = async {
@@ -153,27 +166,28 @@ impl<V: Volumes> ControllerService<V> {
                 result => result,
             }
         };
-        let gone =
-            async { self.wait_until::<T>(id, call, "deleted", |it| it.is_none()).await.map(drop) };
+        let gone = async {
+            self.wait_until::<T>(id, call, "deleted", |found| found.is_none()).await.map(drop)
+        };
         self.change(&format!("delete_{}", T::KIND), id, call, delete, gone).await
     }
 }
 
 /// For a change that no lookup shows.
-pub(super) async fn unconfirmed() -> Result<(), Status> {
+pub(super) async fn no_confirmation() -> Result<(), Status> {
     Ok(())
 }
 
-pub(super) fn failure<T: Object>(id: &str, reason: &str) -> Status {
-    Status::internal(format!("{} {id} has failed: {reason}", T::KIND))
+pub(super) fn failure(kind: &str, id: &str, reason: &str) -> Status {
+    Status::internal(format!("{kind} {id} has failed: {reason}"))
 }
 
 /// An object that callers may know of.
 pub(super) fn usable<T: Object>(id: &str, found: Option<T>) -> Result<T, Status> {
     if let Some(State::Failed(reason)) = found.as_ref().map(T::state) {
-        return Err(failure::<T>(id, reason));
+        return Err(failure(T::KIND, id, reason));
     }
-    let found = found.filter(|it| it.state() == State::Created);
+    let found = found.filter(|found| found.state() == State::Created);
     found.ok_or_else(|| Status::not_found(format!("{} {id} not found", T::KIND)))
 }
 
@@ -184,8 +198,7 @@ fn state(is_created: bool, failure: Option<&str>) -> State<'_> {
 #[tonic::async_trait]
 impl Object for Volume {
     const KIND: &str = "volume";
-    const CAN_BE_ATTACHED: bool = true;
-    const CAN_FAIL_LATE: bool = false;
+    const IS_SNAPSHOT: bool = false;
 
     fn id(&self) -> &str {
         &self.id
@@ -197,6 +210,10 @@ impl Object for Volume {
 
     fn is_busy(&self) -> bool {
         self.is_busy
+    }
+
+    fn is_ready(&self) -> bool {
+        self.is_finished
     }
 
     async fn find<V: Volumes>(
@@ -230,8 +247,7 @@ impl Object for Volume {
 #[tonic::async_trait]
 impl Object for Snapshot {
     const KIND: &str = "snapshot";
-    const CAN_BE_ATTACHED: bool = false;
-    const CAN_FAIL_LATE: bool = true;
+    const IS_SNAPSHOT: bool = true;
 
     fn id(&self) -> &str {
         &self.id
@@ -243,6 +259,10 @@ impl Object for Snapshot {
 
     fn is_busy(&self) -> bool {
         self.is_pending
+    }
+
+    fn is_ready(&self) -> bool {
+        self.is_finished
     }
 
     async fn find<V: Volumes>(

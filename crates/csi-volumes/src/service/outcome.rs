@@ -15,8 +15,8 @@ pub(super) fn is_refusal(error: &Status) -> bool {
     is_final(error) && !matches!(error.code(), Code::Internal | Code::Unknown | Code::DataLoss)
 }
 
-/// The transient error of a creation that may have left something. `cause` is why it has stayed.
-pub(super) fn undone(error: Status, cause: Option<Status>) -> Status {
+/// Makes an error transient, because the creation may have left something. `cause` says why.
+pub(super) fn transient(error: Status, cause: Option<Status>) -> Status {
     match cause.filter(|cause| cause.message() != error.message()) {
         Some(cause) => Status::unavailable(format!("{}; {}", error.message(), cause.message())),
         None => Status::unavailable(error.message()),

@@ -9,9 +9,9 @@ use csi_identity::proto::csi::v1::{
 };
 use tonic::{Code, Status};
 
-use super::attempt::{Attempt, Order};
-use super::names::History;
-use super::objects::{Object, State, failure, usable};
+use super::attempt::{CreateRequest, hash};
+use super::machine::{Fingerprint, Provenance};
+use super::objects::{Object, usable};
 use super::{ControllerService, implemented};
 use crate::pages::page;
 use crate::parameters::parse;
@@ -23,31 +23,13 @@ impl<V: Volumes> ControllerService<V> {
         request: CreateSnapshotRequest,
         call: &Call,
     ) -> Result<CreateSnapshotResponse, Status> {
-        let (name, source) = (&request.name, &request.source_volume_id);
-        let mut order = implemented(&self.snapshots)?.order(self, &request, call)?;
-        let mut attempt = Attempt::begin(self, name, Some(source), call).await?;
-        let mut snapshot = attempt.obtain(&mut *order).await?;
-        let error = match snapshot.state() {
-            State::Failed(reason) => Some(failure::<Snapshot>(&snapshot.id, reason)),
-            _ if attempt.has_created || snapshot.volume_id == *source => None,
-            _ => Some(Status::already_exists(format!(
-                "{} already exists with another source",
-                snapshot.id
-            ))),
-        };
-        match (error, attempt.history()) {
-            (None, _) => {}
-            (Some(error), History::New) if !snapshot.is_cut() => {
-                return Err(attempt.discard(&snapshot.id, error).await);
-            }
-            // It must stay if a caller has its ID, and would leak otherwise. So the caller gets the
-            // ID now, and the error when it asks again.
-            (Some(_), History::Unknown) if !snapshot.is_cut() => {
-                snapshot = Snapshot::uploading(snapshot.id, source, 0, SystemTime::now());
-            }
-            (Some(error), _) => return Err(error),
+        let CreateSnapshotRequest { name, source_volume_id: source, .. } = &request;
+        let mut request = implemented(&self.snapshots)?.read(self, &request, call)?;
+        let mut snapshot = self.find_or_create(name, Some(source), &mut *request, call).await?;
+        // The caller gets the ID of a failed snapshot now, and the error in its retry.
+        if !snapshot.is_cut() {
+            snapshot = Snapshot::uploading(snapshot.id, source, 0, SystemTime::now());
         }
-        attempt.deliver(snapshot.is_finished);
         Ok(CreateSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
@@ -89,10 +71,12 @@ impl<V: Volumes> ControllerService<V> {
                 found => Vec::from_iter(found?),
             },
         };
-        snapshots.retain(|it| it.is_cut() && source.is_none_or(|id| it.volume_id == id));
+        snapshots.retain(|snapshot| {
+            snapshot.is_cut() && source.is_none_or(|id| snapshot.volume_id == id)
+        });
         let (snapshots, next_token) =
-            page(snapshots, |it| &it.id, &request.starting_token, request.max_entries)?;
-        let snapshots = snapshots.into_iter().map(|it| Some(it.into_message()));
+            page(snapshots, |snapshot| &snapshot.id, &request.starting_token, request.max_entries)?;
+        let snapshots = snapshots.into_iter().map(|snapshot| Some(snapshot.into_message()));
         let entries = snapshots.map(|snapshot| list_snapshots_response::Entry { snapshot });
         Ok(ListSnapshotsResponse { entries: entries.collect(), next_token })
     }
@@ -107,25 +91,41 @@ impl<V: Volumes> ControllerService<V> {
         if snapshot.is_finished {
             return Ok(snapshot);
         }
-        let is_uploaded =
-            |it: Option<&Snapshot>| it.is_none_or(|it| it.is_finished || !it.is_cut());
+        let is_uploaded = |found: Option<&Snapshot>| {
+            found.is_none_or(|found| found.is_finished || !found.is_cut())
+        };
         usable(id, self.wait_until(id, call, "ready", is_uploaded).await?)
     }
 }
 
-struct SnapshotOrder<'a, V: Snapshots> {
+struct SnapshotRequest<'a, V: Snapshots> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     new: NewSnapshot<V::SnapshotParameters>,
-    source: &'a str,
+    message: &'a CreateSnapshotRequest,
+    /// Set by `prepare`.
+    source: Option<Volume>,
 }
 
 #[tonic::async_trait]
-impl<V: Snapshots> Order<Snapshot> for SnapshotOrder<'_, V> {
-    async fn id(&self) -> Result<Option<String>, Status> {
-        let Self { service, call, new, source } = self;
-        let search = service.driver.snapshot_id_for(new, source, call);
+impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
+    fn fingerprint(&self) -> Fingerprint {
+        let CreateSnapshotRequest { source_volume_id, parameters, secrets, .. } = self.message;
+        Fingerprint {
+            requisite_topology: 0,
+            other_fields: hash(source_volume_id, &[parameters, secrets]),
+        }
+    }
+
+    async fn search(&self) -> Result<Option<String>, Status> {
+        let Self { service, call, new, message, .. } = self;
+        let search = service.driver.snapshot_id_for(new, &message.source_volume_id, call);
         service.supervisor.lookup("snapshot_id", &new.name, call, search).await
+    }
+
+    async fn prepare(&mut self) -> Result<(), Status> {
+        self.source = Some(self.service.volume(&self.message.source_volume_id, self.call).await?);
+        Ok(())
     }
 
     async fn create(
@@ -133,23 +133,31 @@ impl<V: Snapshots> Order<Snapshot> for SnapshotOrder<'_, V> {
         unfinished: Option<Snapshot>,
         token: String,
     ) -> Result<Snapshot, Status> {
-        let Self { service, call, new, source } = self;
-        (new.unfinished, new.idempotency_token) = (unfinished, token);
-        let volume = service.volume(source, call).await?;
-        let work = service.driver.create_snapshot(new, &volume, call);
+        let Self { service, call, new, source, .. } = self;
+        new.unfinished = unfinished;
+        new.idempotency_token = token;
+        let source = source.as_ref().expect("the machine prepares each creation");
+        let work = service.driver.create_snapshot(new, source, call);
         service.creation("create_snapshot", &new.name, call, work).await
+    }
+
+    async fn finish(&self, snapshot: &mut Snapshot, provenance: Provenance) -> Result<(), Status> {
+        if provenance.is_new || snapshot.volume_id == self.message.source_volume_id {
+            return Ok(());
+        }
+        Err(Status::already_exists(format!("{} already exists with another source", snapshot.id)))
     }
 }
 
 /// [`Snapshots`] without the driver's type for their parameters.
 #[tonic::async_trait]
 pub(super) trait AnySnapshots<V: Volumes>: Send + Sync {
-    fn order<'a>(
+    fn read<'a>(
         &self,
         service: &'a ControllerService<V>,
         request: &'a CreateSnapshotRequest,
         call: &'a Call,
-    ) -> Result<Box<dyn Order<Snapshot> + 'a>, Status>;
+    ) -> Result<Box<dyn CreateRequest<Snapshot> + 'a>, Status>;
     async fn find(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
     async fn delete(&self, id: &str, call: &Call) -> Result<(), Status>;
     async fn restore(
@@ -162,14 +170,14 @@ pub(super) trait AnySnapshots<V: Volumes>: Send + Sync {
 
 #[tonic::async_trait]
 impl<V: Snapshots> AnySnapshots<V> for V {
-    fn order<'a>(
+    fn read<'a>(
         &self,
         service: &'a ControllerService<V>,
         request: &'a CreateSnapshotRequest,
         call: &'a Call,
-    ) -> Result<Box<dyn Order<Snapshot> + 'a>, Status> {
+    ) -> Result<Box<dyn CreateRequest<Snapshot> + 'a>, Status> {
         let new = NewSnapshot::new(&request.name, parse(&request.parameters, &[])?);
-        Ok(Box::new(SnapshotOrder { service, call, new, source: &request.source_volume_id }))
+        Ok(Box::new(SnapshotRequest { service, call, new, message: request, source: None }))
     }
 
     async fn find(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status> {

@@ -17,7 +17,7 @@ use crate::Call;
 
 const STUCK_AFTER: Duration = Duration::from_secs(120);
 /// A lookup can begin after the deadline, such as in the cleanup of a failed creation.
-const SHORTEST_LOOKUP: Duration = Duration::from_secs(5);
+const MIN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The name of our part in the readiness of the plugin.
 const PART: &str = "controller calls";
 
@@ -63,7 +63,7 @@ impl Supervisor {
         call: &Call,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        self.run(method, subject, call, Some(call.time_left().max(SHORTEST_LOOKUP)), work).await
+        self.run(method, subject, call, Some(call.time_left().max(MIN_LOOKUP_TIMEOUT)), work).await
     }
 
     pub(super) async fn change<T>(

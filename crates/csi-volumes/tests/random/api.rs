@@ -24,8 +24,11 @@ impl Cloud {
         method: Method,
         path: &[&str],
         data: &Value,
-        _: &Map,
+        secrets: &Map,
     ) -> Result<T> {
+        if secrets.get("token").is_some_and(|token| token == "wrong") {
+            return Err(http_error(401, "wrong token"));
+        }
         let (backend, data) = (self.backend.clone(), data.clone());
         // A request that was sent arrives even if the driver is killed.
         let response = tokio::spawn(deliver(backend, method, path.join("/"), data));

@@ -15,6 +15,10 @@ use super::plan::Plan;
 
 type Response = Result<Value, (u16, &'static str)>;
 
+/// A zone that never has free space, and the error for it.
+pub(super) const FULL_ZONE: &str = "c";
+pub(super) const ZONE_IS_FULL: &str = "zone c is full";
+
 const PAGE: usize = 50;
 const ATTACH_LIMIT: usize = 3;
 
@@ -35,7 +39,14 @@ struct State {
     /// By ID: each version with the time at which it begins, which may be in the future.
     items: BTreeMap<String, Vec<(Instant, Option<Item>)>>,
     /// The first response for each idempotency token.
-    tokens: BTreeMap<String, Value>,
+    tokens: BTreeMap<String, Response>,
+    /// By name: the token that a new process sends.
+    first_tokens: BTreeMap<String, Value>,
+    /// The IDs that a PV or VolumeSnapshotContent refers to.
+    referenced: BTreeSet<String>,
+    /// The IDs that the service has reported as possible leaks.
+    reported: BTreeSet<String>,
+    deleted_servers: BTreeSet<String>,
     /// Volume and node for each attachment that a pod uses.
     in_use: BTreeSet<(String, String)>,
     locked_servers: BTreeMap<String, Instant>,
@@ -50,6 +61,8 @@ pub(super) struct Item {
     pub(super) size: u64,
     pub(super) servers: Vec<String>,
     created: f64,
+    #[serde(skip)]
+    pub(super) has_first_token: bool,
     zone: Value,
     snapshot: Value,
     volume: Value,
@@ -77,7 +90,11 @@ impl Backend {
 
     /// Whether a fault with this probability happens now.
     pub(super) fn fails(&self, probability: f64) -> bool {
-        self.0.rng.lock().f64() < probability && self.0.start.elapsed() < self.plan().trouble
+        self.0.rng.lock().f64() < probability && self.has_faults()
+    }
+
+    pub(super) fn has_faults(&self) -> bool {
+        self.0.start.elapsed() < self.plan().trouble
     }
 
     pub(super) fn log(&self, line: String) {
@@ -102,6 +119,63 @@ impl Backend {
         _ = if is_in_use { in_use.insert(pair) } else { in_use.remove(&pair) };
     }
 
+    pub(super) fn set_referenced(&self, id: &str, is_referenced: bool) {
+        let referenced = &mut self.0.state.lock().referenced;
+        _ = if is_referenced { referenced.insert(id.into()) } else { referenced.remove(id) };
+    }
+
+    pub(super) fn report_leak(&self, id: &str) {
+        self.0.state.lock().reported.insert(id.into());
+    }
+
+    /// The volumes of the server still list it.
+    pub(super) fn delete_server(&self, server: &str) {
+        self.log(format!("{server} is deleted"));
+        self.0.state.lock().deleted_servers.insert(server.into());
+    }
+
+    /// Changes an item without the driver, after its running change. It has `status` for some time.
+    pub(super) fn edit(
+        &self,
+        id: &str,
+        status: &'static str,
+        time: Duration,
+        change: impl FnOnce(&mut Item),
+    ) {
+        self.log(format!("{id}: {status}"));
+        let mut state = self.0.state.lock();
+        let versions = state.items.get_mut(id).unwrap();
+        let Some((last, Some(mut item))) = versions.last().cloned() else { return };
+        let start = last.max(Instant::now());
+        change(&mut item);
+        versions
+            .extend([(start, Some(Item { status, ..item.clone() })), (start + time, Some(item))]);
+    }
+
+    pub(super) fn has_had_status(&self, id: &str, status: &str) -> bool {
+        self.0.state.lock().items[id]
+            .iter()
+            .flat_map(|(_, item)| item)
+            .any(|item| item.status == status)
+    }
+
+    /// The item as a lookup shows it.
+    pub(super) fn shown(&self, id: &str) -> Option<Item> {
+        self.0.state.lock().item(id, self.plan().lookup_lag)
+    }
+
+    /// The items that will remain, and that the service has not reported.
+    pub(super) fn unreported(&self) -> Vec<Item> {
+        let state = self.0.state.lock();
+        state.finally().filter(|item| !state.reported.contains(&item.id)).cloned().collect()
+    }
+
+    /// Checks that the name has no item except the one that the caller knows.
+    pub(super) fn check_only(&self, name: &str, known: Option<&str>, invariant: &'static str) {
+        let is_other = |item: &Item| item.name == name && Some(&*item.id) != known;
+        self.check(!self.unreported().iter().any(is_other), invariant);
+    }
+
     /// The item as it really is.
     pub(super) fn now(&self, id: &str) -> Option<Item> {
         self.0.state.lock().item(id, Duration::ZERO)
@@ -116,9 +190,9 @@ impl Backend {
         let (state, plan) = (&mut *self.0.state.lock(), self.plan());
         let not_found = (404, "not found");
         match (method.as_str(), &Vec::from_iter(path.split('/'))[..]) {
-            ("GET", [kind]) => Ok(state.list(kind, data, plan.list_lag)),
+            ("GET", [kind]) => Ok(state.list(kind, data, plan)),
             ("GET", [_, id]) => Ok(json!(state.item(id, plan.lookup_lag).ok_or(not_found)?)),
-            ("POST", [kind]) => self.create(state, kind, data),
+            ("POST", [kind]) => self.create_once(state, kind, data),
             (method, [_, id, action @ ..]) => {
                 let item = state.item(id, Duration::ZERO).ok_or(not_found)?;
                 self.change(state, item, action.first().unwrap_or(&method), data)
@@ -127,11 +201,26 @@ impl Backend {
         }
     }
 
+    fn create_once(&self, state: &mut State, kind: &str, data: &Value) -> Response {
+        let token = data["token"].as_str().filter(|_| self.plan().has_tokens);
+        if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
+            return response.clone();
+        }
+        let response = self.create(state, kind, data);
+        if response.is_ok() || self.plan().remembers_refusals {
+            state.tokens.extend(token.map(|token| (token.to_owned(), response.clone())));
+        }
+        response
+    }
+
     fn create(&self, state: &mut State, kind: &str, data: &Value) -> Response {
         let (plan, is_volume) = (self.plan(), kind == "volumes");
-        let token = data["token"].as_str().filter(|_| plan.has_tokens);
-        if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
-            return Ok(response.clone());
+        let name = data["name"].as_str().unwrap().to_owned();
+        let first_token = state.first_tokens.entry(name.clone()).or_insert(data["token"].clone());
+        let has_first_token = plan.has_tokens && *first_token == data["token"];
+        let mut zone = data["zone"].clone();
+        if zone == FULL_ZONE {
+            return Err((403, ZONE_IS_FULL));
         }
         if self.fails(plan.quota) {
             return Err((403, "the quota is used up"));
@@ -143,8 +232,8 @@ impl Backend {
                 return Err((409, "the snapshot is not ready"));
             }
             size = if !is_volume || plan.ignores_restore_size { source.size } else { size };
+            zone = if !is_volume || plan.restores_in_source_zone { source.zone } else { zone };
         }
-        let name = data["name"].as_str().unwrap().to_owned();
         let is_unique = state.finally().all(|item| item.name != name);
         self.check(
             is_unique || plan.allows_brief_duplicates,
@@ -157,14 +246,13 @@ impl Backend {
             size,
             servers: Vec::new(),
             created: 1.0,
-            zone: data["zone"].clone(),
+            has_first_token,
+            zone,
             snapshot: data["snapshot"].clone(),
             volume: data["volume"].clone(),
         };
         let time = self.up_to(if is_volume { plan.creation } else { plan.upload });
-        let response = state.begin(item.clone(), "creating", time, Some(item));
-        state.tokens.extend(token.map(|token| (token.to_owned(), response.clone())));
-        Ok(response)
+        Ok(state.begin(item.clone(), "creating", time, Some(item)))
     }
 
     fn change(&self, state: &mut State, item: Item, action: &str, data: &Value) -> Response {
@@ -175,12 +263,19 @@ impl Backend {
             _ => return Err((423, "the volume is locked")),
         }
         let server = data["server"].as_str().unwrap_or_default().to_owned();
+        if state.deleted_servers.contains(&server) {
+            return Err((404, "no such server"));
+        }
         if plan.locks_servers && state.locked_servers.get(&server).is_some_and(|end| *end > now) {
             return Err((423, "the server is locked"));
         }
         let status = match action {
             "DELETE" => {
                 self.check(item.servers.is_empty(), "nothing attached is deleted");
+                self.check(
+                    !state.referenced.contains(&item.id),
+                    "nothing that Kubernetes refers to is deleted",
+                );
                 return Ok(state.begin(item, "deleting", time, None));
             }
             "PATCH" if data["iops"].as_u64() > Some(10_000) => return Err((400, "too many IOPS")),
@@ -229,9 +324,15 @@ impl State {
         self.items.values().filter_map(|versions| versions.last()?.1.as_ref())
     }
 
-    fn list(&self, kind: &str, query: &Value, lag: Duration) -> Value {
+    fn list(&self, kind: &str, query: &Value, plan: &Plan) -> Value {
+        // Only the first token survives a restart. For other items, the declared lag has to be true.
+        let lag = |id: &str| {
+            let has_first_token = self.items[id][0].1.as_ref().unwrap().has_first_token;
+            let has_token = has_first_token || plan.restart == 0.0;
+            if has_token { plan.list_lag } else { plan.list_lag.min(plan.declared_lag()) }
+        };
         let ids = self.items.keys().filter(|id| id.starts_with(&kind[..3]));
-        let items = ids.filter_map(|id| self.item(id, lag));
+        let items = ids.filter_map(|id| self.item(id, lag(id)));
         let items =
             items.filter(|item| query["name"].as_str().is_none_or(|name| item.name == name));
         let (items, page) = (Vec::from_iter(items), query["page"].as_u64().unwrap_or(1) as usize);

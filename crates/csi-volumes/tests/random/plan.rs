@@ -10,6 +10,8 @@ pub(super) struct Plan {
     pub(super) pvcs: u64,
     /// The time limit of the sidecars.
     pub(super) timeout: Duration,
+    /// The first and the longest backoff of the sidecars.
+    pub(super) backoff: [Duration; 2],
     /// Faults and restarts stop after this time.
     pub(super) trouble: Duration,
 
@@ -23,6 +25,9 @@ pub(super) struct Plan {
     pub(super) list_lag: Duration,
     pub(super) lookup_lag: Duration,
     pub(super) has_tokens: bool,
+    /// Whether a token that was refused gets the same refusal again.
+    pub(super) remembers_refusals: bool,
+    pub(super) restores_in_source_zone: bool,
     pub(super) locks_servers: bool,
     pub(super) ignores_restore_size: bool,
 
@@ -35,6 +40,12 @@ pub(super) struct Plan {
     pub(super) failure: f64,
     pub(super) quota: f64,
     pub(super) restart: f64,
+    pub(super) full_zone: f64,
+    pub(super) wrong_secret: f64,
+    pub(super) deleted_machine: f64,
+    pub(super) stuck_volume: f64,
+    /// That an operator imports a volume, or causes another CreateVolume for a used volume.
+    pub(super) operator: f64,
 
     /// Whether a second volume may exist for a name until CreateVolume succeeds.
     pub(super) allows_brief_duplicates: bool,
@@ -45,7 +56,7 @@ impl Plan {
         let rng = &mut Rng::with_seed(seed);
         let list_lag = seconds(rng, [0.0, 0.0, 2.0, 8.0, 40.0]);
         let (lost, hanging) = (chance(rng), chance(rng) / 4.0);
-        Self {
+        let plan = Self {
             seed,
             pvcs: rng.u64(1..=4),
             timeout: seconds(rng, [10.0, 15.0, 15.0, 60.0]),
@@ -67,7 +78,34 @@ impl Plan {
             failure: chance(rng),
             quota: chance(rng),
             restart: chance(rng),
+            backoff: rng
+                .choice([[1, 300], [1, 300], [1, 1800], [900, 1800]])
+                .unwrap()
+                .map(Duration::from_secs),
+            remembers_refusals: rng.bool(),
+            restores_in_source_zone: rng.bool(),
+            full_zone: chance(rng),
+            wrong_secret: chance(rng),
+            deleted_machine: chance(rng),
+            stuck_volume: chance(rng) * 2.0,
+            operator: chance(rng) * 3.0,
             allows_brief_duplicates: false,
+        };
+        if rng.u8(..6) == 0 { plan.responsive() } else { plan }
+    }
+
+    /// A cloud that attaches and detaches at once, so that any delay comes from the service.
+    pub(super) fn responsive(&self) -> Self {
+        Self {
+            latency: Duration::from_millis(10),
+            change: Duration::ZERO,
+            list_lag: Duration::ZERO,
+            lookup_lag: Duration::ZERO,
+            rate_limit: 0.0,
+            lost_response: 0.0,
+            hanging_lookup: 0.0,
+            hanging_change: 0.0,
+            ..self.clone()
         }
     }
 
@@ -82,6 +120,8 @@ impl Plan {
             hanging_change: 0.0,
             failure: 0.0,
             restart: 0.0,
+            wrong_secret: 0.0,
+            stuck_volume: 0.0,
             allows_brief_duplicates: true,
             ..self
         }
@@ -93,7 +133,7 @@ impl Plan {
     }
 
     pub(super) fn simpler(&self) -> Vec<Self> {
-        let changes: [fn(&mut Self); 13] = [
+        let changes: [fn(&mut Self); 20] = [
             |plan| plan.pvcs = (plan.pvcs - 1).max(1),
             |plan| plan.rate_limit = 0.0,
             |plan| (plan.lost_response, plan.lost_creation) = (0.0, 0.0),
@@ -107,6 +147,13 @@ impl Plan {
             |plan| plan.upload = Duration::ZERO,
             |plan| plan.change = Duration::ZERO,
             |plan| plan.locks_servers = false,
+            |plan| plan.remembers_refusals = false,
+            |plan| plan.restores_in_source_zone = false,
+            |plan| plan.full_zone = 0.0,
+            |plan| plan.wrong_secret = 0.0,
+            |plan| plan.deleted_machine = 0.0,
+            |plan| plan.stuck_volume = 0.0,
+            |plan| plan.operator = 0.0,
         ];
         let changed = changes.into_iter().map(|change| {
             let mut plan = self.clone();

@@ -9,7 +9,7 @@ use csi_identity::proto::csi::v1::controller_server::Controller;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use super::api::Cloud;
@@ -25,8 +25,21 @@ type Method<Q, R> =
     ) -> Pin<Box<dyn Future<Output = Result<Response<R>, Status>> + Send + 'a>>;
 
 /// The longest timeout, a change that hangs, and a cleanup.
-const LONGEST_CALL: Duration = Duration::from_secs(180);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
+pub(super) const LONGEST_CALL: Duration = Duration::from_secs(180);
+
+/// The status of a volume that the cloud does not release for a long time.
+pub(super) const STUCK: &str = "maintenance";
+
+macro_rules! rpc {
+    ($method:ident $(, $code:ident)*) => {
+        &super::sidecars::Rpc {
+            name: stringify!($method),
+            method: |service, request| service.$method(request),
+            final_codes: &[$(tonic::Code::$code),*],
+        }
+    };
+}
+pub(super) use rpc;
 
 #[derive(Clone)]
 pub(super) struct Sidecars {
@@ -52,13 +65,19 @@ pub(super) fn is_final(error: &Status) -> bool {
     !matches!(error.code(), Code::Aborted | Code::Unavailable | Code::DeadlineExceeded)
 }
 
-pub(super) async fn backoff(failures: u32) {
-    sleep(Duration::from_secs(1 << failures.min(9)).min(LONGEST_BACKOFF)).await;
+/// The ID that an error reports as a possible leak.
+pub(super) fn reported_leak(error: &Status) -> Option<&str> {
+    error.message().split_once(" is not deleted")?.0.rsplit(' ').next()
 }
 
 impl Sidecars {
     pub(super) fn new(backend: Backend, plan: Plan, start: Start) -> Self {
         Self { backend, plan, start, process: Arc::default() }
+    }
+
+    pub(super) async fn backoff(&self, failures: u32) {
+        let [first, longest] = self.plan.backoff;
+        sleep((first * (1 << failures.min(11))).min(longest)).await;
     }
 
     /// The call goes on in the driver after the caller has given up.
@@ -78,12 +97,18 @@ impl Sidecars {
             calls.spawn(async move {
                 let result = timeout(LONGEST_CALL, method(&*service, request)).await;
                 backend.check(result.is_ok(), "each call ends");
+                if let Ok(Err(error)) = &result
+                    && let Some(id) = reported_leak(error)
+                {
+                    backend.report_leak(id);
+                }
                 _ = result.map(|result| sender.send(result));
             });
         });
         if self.backend.fails(self.plan.restart) {
             tokio::spawn(self.clone().kill());
         }
+        let start = Instant::now();
         let result = match timeout(self.plan.timeout, response).await {
             Ok(Ok(result)) => result.map(Response::into_inner),
             Ok(Err(_)) => Err(Status::unavailable("the driver was killed")),
@@ -94,6 +119,15 @@ impl Sidecars {
             Err(error) => format!("{:?}: {}", error.code(), error.message()),
         };
         self.backend.log(format!("{} {subject}: {outcome}", rpc.name));
+        if let Some((id, _node)) = subject.split_once(' ')
+            && self.plan == self.plan.responsive()
+        {
+            let is_quick = start.elapsed() < Duration::from_secs(2);
+            self.backend.check(
+                is_quick || self.backend.has_had_status(id, STUCK),
+                "a stuck volume delays no other volume",
+            );
+        }
         let is_allowed =
             |error: &Status| !is_final(error) || rpc.final_codes.contains(&error.code());
         let is_allowed = result.as_ref().err().is_none_or(is_allowed);
@@ -112,7 +146,7 @@ impl Sidecars {
             if let Ok(response) = self.call(rpc, subject, message.clone()).await {
                 return Some(response);
             }
-            backoff(failures).await;
+            self.backoff(failures).await;
         }
         None
     }
@@ -125,7 +159,7 @@ impl Sidecars {
     }
 
     /// Mostly in the middle of a request. The next call starts a new process.
-    async fn kill(self) {
+    pub(super) async fn kill(self) {
         let longest =
             if self.backend.fails(0.7) { self.plan.latency * 4 } else { self.plan.timeout };
         sleep(self.backend.up_to(longest)).await;

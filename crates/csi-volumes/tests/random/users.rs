@@ -8,27 +8,15 @@ use csi_identity::proto::csi::v1::*;
 use fastrand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tonic::Code::{FailedPrecondition, Internal, InvalidArgument, ResourceExhausted};
+use tonic::Code;
 
 use super::backend::Item;
-use super::sidecars::{Rpc, Sidecars, backoff, is_final};
+use super::provisioning::{NO_LEAK, ONE_FOR_EACH_NAME, Provisioning, TRUE_SUCCESS};
+use super::sidecars::{STUCK, Sidecars, is_final, rpc};
 use crate::{MIB, from_snapshot, map, range, request, used_as};
 
-/// After the end of the faults.
-const RECOVERY: Duration = Duration::from_secs(3 * 3600);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const FOR_EVER: u32 = u32::MAX;
-const TRUE_SUCCESS: &str = "a call succeeds only when the cloud has done its work";
-
-macro_rules! rpc {
-    ($method:ident $(, $code:ident)*) => {
-        &Rpc {
-            name: stringify!($method),
-            method: |service, request| service.$method(request),
-            final_codes: &[$($code),*],
-        }
-    };
-}
 
 pub(super) async fn run(sidecars: &Sidecars) {
     let (backend, mut pvcs) = (&sidecars.backend, JoinSet::new());
@@ -37,11 +25,12 @@ pub(super) async fn run(sidecars: &Sidecars) {
         let rng = Rng::with_seed(plan.seed * 10 + number);
         pvcs.spawn(User { sidecars: sidecars.clone(), rng }.pvc(format!("pvc-{number}"), None));
     }
-    let has_ended = timeout(plan.trouble + RECOVERY, pvcs.join_all()).await.is_ok();
+    let recovery = plan.backoff[0] * 200 + plan.backoff[1] * 36;
+    let has_ended = timeout(plan.trouble + recovery, pvcs.join_all()).await.is_ok();
     backend.check(has_ended, "all work ends after the faults");
-    sleep(RECOVERY).await;
+    sleep(recovery).await;
     backend.log(format!("left: {:?}", backend.finally()));
-    backend.check(backend.finally().is_empty(), "nothing is left at the end");
+    backend.check(backend.unreported().is_empty(), "nothing is left at the end");
 }
 
 struct User {
@@ -58,70 +47,45 @@ impl User {
         Box::pin(async move {
             let is_shared = self.rng.u8(..4) == 0;
             let mode = if is_shared { Mode::MultiNodeReaderOnly } else { Mode::SingleNodeWriter };
-            let Some(volume) = self.create(&name, from.as_ref(), mode).await else { return };
-            let (id, mut work) = (volume.volume_id, JoinSet::new());
+            let size = from.as_ref().map_or(0, |snapshot| snapshot.size_bytes) + 320 * MIB;
+            let message = CreateVolumeRequest {
+                capacity_range: range(size),
+                volume_capabilities: vec![used_as("", mode)],
+                volume_content_source: from
+                    .as_ref()
+                    .and_then(|source| from_snapshot(&source.snapshot_id)),
+                ..request(&name)
+            };
+            let Self { sidecars, rng } = self.fork();
+            let mut provisioning = Provisioning { sidecars, rng, message };
+            self.pause().await;
+            let Some(id) = provisioning.run(self.patience()).await else { return };
+            let mut work = JoinSet::new();
             for node in &NODES[..if is_shared { 3 } else { 1 }] {
                 work.spawn(self.fork().pods(id.clone(), is_shared.then_some(node), mode));
             }
             if self.rng.bool() {
-                work.spawn(self.fork().edit(id.clone(), volume.capacity_bytes + 64 * MIB));
+                work.spawn(self.fork().edit(id.clone(), size + 64 * MIB));
             }
             if from.is_none() && self.rng.bool() {
                 work.spawn(self.fork().snapshot(format!("snapshot-of-{name}"), id.clone()));
             }
             work.join_all().await;
+            if self.rng.f64() < self.sidecars.backend.plan().operator {
+                provisioning.repeat(&id).await;
+            }
+            self.sidecars.backend.set_referenced(&id, false);
             self.sidecars.retry(rpc!(delete_volume), &id, delete(&id), FOR_EVER).await;
             self.check(self.finally(&id).is_none(), TRUE_SUCCESS);
         })
     }
 
-    /// None if the PVC is deleted before it has a volume.
-    async fn create(&mut self, name: &str, from: Option<&Snapshot>, mode: Mode) -> Option<Volume> {
-        let size = from.map_or(0, |it| it.size_bytes) + 320 * MIB;
-        let mut message = CreateVolumeRequest {
-            capacity_range: range(size),
-            volume_capabilities: vec![used_as("", mode)],
-            volume_content_source: from.and_then(|it| from_snapshot(&it.snapshot_id)),
-            ..request(name)
-        };
-        if let Some(iops) = self.rng.choice([None, None, Some("100"), Some("99999")]).unwrap() {
-            message.mutable_parameters = map("iops", iops);
-        }
-        let (patience, mut failures) = (self.patience(), 0);
-        self.pause().await;
-        loop {
-            let rpc = rpc!(create_volume, InvalidArgument, ResourceExhausted, Internal);
-            match self.sidecars.call(rpc, name, message.clone()).await {
-                Ok(CreateVolumeResponse { volume }) => {
-                    let (volume, named) = (volume?, self.named(name));
-                    self.check(named.len() == 1, "one volume or snapshot for each name");
-                    let is_ready = |it: Item| it.status == "available" && it.size >= size as u64;
-                    let now = self.sidecars.backend.now(&volume.volume_id);
-                    self.check(now.is_some_and(is_ready), TRUE_SUCCESS);
-                    // The response is lost on its way to the PV.
-                    if self.rng.u8(..5) > 0 {
-                        return Some(volume);
-                    }
-                }
-                Err(error) if is_final(&error) => {
-                    self.check(self.named(name).is_empty(), "nothing leaks after a final error");
-                    if failures >= patience {
-                        return None;
-                    }
-                }
-                Err(_) => {}
-            }
-            backoff(failures).await;
-            failures += 1;
-            // Somebody corrects the VolumeAttributesClass.
-            if failures == 8 {
-                message.mutable_parameters.clear();
-            }
-        }
-    }
-
     /// Pods use the volume one after the other, on this node or on any.
     async fn pods(mut self, id: String, node: Option<&'static &'static str>, mode: Mode) {
+        let backend = self.sidecars.backend.clone();
+        if node.is_none() && backend.fails(backend.plan().deleted_machine) {
+            self.pod_on_deleted_machine(&id, mode).await;
+        }
         for _ in 0..self.rng.u8(..3) {
             let index = self.rng.usize(..NODES.len());
             let (node, other) =
@@ -143,9 +107,31 @@ impl User {
                 }
                 self.pause().await;
                 self.sidecars.backend.set_in_use(&id, node, false);
+                if backend.fails(backend.plan().stuck_volume) {
+                    backend.edit(&id, STUCK, Duration::from_secs(200), |_| {});
+                }
             }
             self.detach(&id, node).await;
         }
+    }
+
+    /// The cloud lists the machine until an operator sees the error and removes the attachment.
+    async fn pod_on_deleted_machine(&self, id: &str, mode: Mode) {
+        let (backend, node) = (&self.sidecars.backend, format!("spot-for-{id}"));
+        self.attach(id, &node, mode, FOR_EVER).await;
+        backend.delete_server(&node);
+        for failures in 0.. {
+            let rpc = rpc!(controller_unpublish_volume, NotFound);
+            match self.sidecars.call(rpc, &format!("{id} {node}"), detach(id, &node)).await {
+                Ok(_) => break,
+                Err(error) if error.code() == Code::NotFound => {
+                    backend.edit(id, "detaching", Duration::ZERO, |item| item.servers.clear());
+                }
+                Err(_) => self.check(failures < 30, "a detach from a deleted machine ends"),
+            }
+            self.sidecars.backoff(failures).await;
+        }
+        self.check(self.finally(id).is_none_or(|item| item.servers.is_empty()), TRUE_SUCCESS);
     }
 
     async fn attach(&self, id: &str, node: &str, mode: Mode, attempts: u32) -> bool {
@@ -164,10 +150,8 @@ impl User {
     }
 
     async fn detach(&self, id: &str, node: &str) {
-        let (volume_id, node_id) = (id.into(), node.into());
-        let message = ControllerUnpublishVolumeRequest { volume_id, node_id, ..Default::default() };
         let rpc = rpc!(controller_unpublish_volume);
-        self.sidecars.retry(rpc, &format!("{id} {node}"), message, FOR_EVER).await;
+        self.sidecars.retry(rpc, &format!("{id} {node}"), detach(id, node), FOR_EVER).await;
         let mut versions = self.sidecars.backend.now(id).into_iter().chain(self.finally(id));
         self.check(versions.all(|item| item.servers.iter().all(|it| it != node)), TRUE_SUCCESS);
     }
@@ -193,19 +177,24 @@ impl User {
 
     /// Takes a snapshot, restores it if it becomes ready, and deletes it.
     async fn snapshot(mut self, name: String, source_volume_id: String) {
-        let message =
+        let backend = self.sidecars.backend.clone();
+        let mut message =
             CreateSnapshotRequest { name: name.clone(), source_volume_id, ..Default::default() };
+        if backend.fails(backend.plan().wrong_secret) {
+            message.secrets = map("token", "wrong");
+        }
         let (patience, mut known) = (self.patience().min(12), None::<Snapshot>);
         self.pause().await;
         for failures in 0.. {
-            let rpc = rpc!(create_snapshot, ResourceExhausted, Internal);
+            let rpc = rpc!(create_snapshot, ResourceExhausted, Internal, Unauthenticated);
             match self.sidecars.call(rpc, &name, message.clone()).await {
                 Ok(CreateSnapshotResponse { snapshot }) => {
                     let snapshot = snapshot.unwrap();
                     let is_same =
                         known.as_ref().is_none_or(|it| it.snapshot_id == snapshot.snapshot_id);
-                    let is_only = is_same && self.named(&name).len() == 1;
-                    self.check(is_only, "one volume or snapshot for each name");
+                    self.check(is_same, ONE_FOR_EACH_NAME);
+                    backend.check_only(&name, Some(&snapshot.snapshot_id), ONE_FOR_EACH_NAME);
+                    backend.set_referenced(&snapshot.snapshot_id, true);
                     let status =
                         self.sidecars.backend.now(&snapshot.snapshot_id).map(|it| it.status);
                     self.check(!snapshot.ready_to_use || status == Some("available"), TRUE_SUCCESS);
@@ -214,21 +203,29 @@ impl User {
                     }
                 }
                 Err(error) if is_final(&error) => {
-                    let is_known = known.is_some() || self.named(&name).is_empty();
-                    self.check(is_known, "nothing leaks after a final error");
+                    backend.check_only(
+                        &name,
+                        known.as_ref().map(|known| &*known.snapshot_id),
+                        NO_LEAK,
+                    );
+                    message.secrets.clear();
                     if failures >= patience {
                         break;
                     }
                 }
-                Err(_) => {}
+                Err(_) => self.check(
+                    message.secrets.is_empty() || failures < 20,
+                    "a wrong secret is a final error",
+                ),
             }
-            backoff(failures).await;
+            self.sidecars.backoff(failures).await;
         }
         let Some(snapshot) = known else { return };
         let id = snapshot.snapshot_id.clone();
         if snapshot.ready_to_use {
             self.fork().pvc(format!("pvc-from-{name}"), Some(snapshot)).await;
         }
+        backend.set_referenced(&id, false);
         let message = DeleteSnapshotRequest { snapshot_id: id.clone(), ..Default::default() };
         self.sidecars.retry(rpc!(delete_snapshot), &id, message, FOR_EVER).await;
         self.check(self.finally(&id).is_none(), TRUE_SUCCESS);
@@ -247,10 +244,6 @@ impl User {
         sleep(Duration::from_secs(self.rng.choice([0, 0, 1, 20]).unwrap())).await;
     }
 
-    fn named(&self, name: &str) -> Vec<Item> {
-        self.sidecars.backend.finally().into_iter().filter(|item| item.name == name).collect()
-    }
-
     fn finally(&self, id: &str) -> Option<Item> {
         self.sidecars.backend.finally().into_iter().find(|item| item.id == id)
     }
@@ -262,4 +255,12 @@ impl User {
 
 fn delete(id: &str) -> DeleteVolumeRequest {
     DeleteVolumeRequest { volume_id: id.into(), ..Default::default() }
+}
+
+fn detach(id: &str, node: &str) -> ControllerUnpublishVolumeRequest {
+    ControllerUnpublishVolumeRequest {
+        volume_id: id.into(),
+        node_id: node.into(),
+        ..Default::default()
+    }
 }

@@ -9,8 +9,8 @@ use tonic::Status;
 
 use crate::Call;
 
-pub(super) struct Doubts {
-    pub(super) lag: Duration,
+pub(super) struct UnconfirmedChanges {
+    lag: Duration,
     /// Another process may have changed anything until then, such as the leader of a standby replica.
     first_call: OnceLock<Instant>,
     /// The name or ID and the time of each change with an unknown outcome.
@@ -18,33 +18,40 @@ pub(super) struct Doubts {
 }
 
 /// A change in progress. Its outcome is unknown if it is dropped, which includes a panic.
-pub(super) struct Doubt<'a> {
-    doubts: &'a Doubts,
+pub(super) struct Change<'a> {
+    unconfirmed: &'a UnconfirmedChanges,
     subject: Option<&'a str>,
     /// When the backend has accepted the change.
     pub(super) accepted: Option<Instant>,
 }
 
-impl Doubts {
+impl UnconfirmedChanges {
     pub(super) fn new(lag: Duration) -> Self {
         Self { lag, first_call: OnceLock::new(), changes: Mutex::default() }
     }
 
-    pub(super) fn begin<'a>(&'a self, subject: &'a str) -> Doubt<'a> {
-        Doubt { doubts: self, subject: Some(subject), accepted: None }
+    pub(super) fn begin<'a>(&'a self, subject: &'a str) -> Change<'a> {
+        Change { unconfirmed: self, subject: Some(subject), accepted: None }
+    }
+
+    /// How long lookups of this name or ID may still be stale.
+    pub(super) fn remaining_lag(&self, subject: &str) -> Duration {
+        let changes = self.changes.lock();
+        let last =
+            changes.iter().filter(|(changed, _)| changed == subject).map(|(_, time)| *time).max();
+        let first_call = *self.first_call.get_or_init(Instant::now);
+        self.lag.saturating_sub(last.unwrap_or(first_call).elapsed())
     }
 
     /// Waits until lookups of this name or ID can be trusted.
     pub(super) async fn wait(&self, subject: &str, call: &Call) -> Result<(), Status> {
-        let last = self.changes.lock().iter().filter(|it| it.0 == subject).map(|it| it.1).max();
-        let first_call = *self.first_call.get_or_init(Instant::now);
-        let wait = self.lag.saturating_sub(last.unwrap_or(first_call).elapsed());
+        let wait = self.remaining_lag(subject);
         if wait.is_zero() {
             return Ok(());
         }
-        let patience = call.patience();
-        sleep(wait.min(patience)).await;
-        if wait > patience {
+        let max_wait = call.max_wait();
+        sleep(wait.min(max_wait)).await;
+        if wait > max_wait {
             let reason = format!("waiting until the backend shows the last change of {subject}");
             return Err(Status::aborted(reason));
         }
@@ -52,18 +59,18 @@ impl Doubts {
     }
 }
 
-impl Doubt<'_> {
+impl Change<'_> {
     /// The outcome is known.
-    pub(super) fn dismiss(mut self) {
+    pub(super) fn confirm(mut self) {
         self.subject = None;
     }
 }
 
-impl Drop for Doubt<'_> {
+impl Drop for Change<'_> {
     fn drop(&mut self) {
         let Some(subject) = self.subject else { return };
-        let mut changes = self.doubts.changes.lock();
+        let mut changes = self.unconfirmed.changes.lock();
         changes.push((subject.to_owned(), self.accepted.unwrap_or_else(Instant::now)));
-        changes.retain(|(_, time)| time.elapsed() < self.doubts.lag);
+        changes.retain(|(_, time)| time.elapsed() < self.unconfirmed.lag);
     }
 }

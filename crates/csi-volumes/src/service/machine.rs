@@ -1,0 +1,548 @@
+//! The creation of a volume or snapshot, as a state machine without I/O.
+//!
+//! A [`Record`] lasts from call to call. A [`Machine`] runs one call: it returns an [`Action`], and
+//! gets the result as an [`Event`].
+//!
+//! **The record never permits a deletion.** Between two calls, an operator or another replica may
+//! start to use a volume. The driver's response permits none either, because an idempotency token
+//! can return an old volume. The only evidence is [`Machine::unused`].
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::objects::{State, failure};
+use super::outcome::{is_final, is_refusal, transient};
+
+/// How long we trust that a remembered ID belongs to its name. Some backends reuse IDs.
+pub(super) const ID_LIFETIME: Duration = Duration::from_secs(600);
+/// How long a new object may be missing in lookups, even if the driver declares less lag.
+const MIN_VISIBILITY_DELAY: Duration = Duration::from_secs(30);
+/// How long we wait for a stalled object. Each replacement gets twice as long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// What this process knows about one name.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    progress: Progress,
+    /// The last request that the driver got for a new object. None if it has left nothing.
+    creator: Option<Fingerprint>,
+    /// A final error, which its request gets as soon as nothing is left.
+    deferred_error: Option<DeferredError>,
+    /// The number of objects that had this name and no longer exist.
+    predecessors: u32,
+    spent_tokens: u32,
+}
+
+#[derive(Debug, Default)]
+enum Progress {
+    /// We know of no object.
+    #[default]
+    Absent,
+    Exists {
+        id: String,
+        stage: Stage,
+        last_seen: Instant,
+    },
+    /// A snapshot disappeared while a caller waited for it. Another snapshot would have other data.
+    Lost {
+        id: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The driver has returned the ID, but no lookup has shown the object.
+    Invisible,
+    Incomplete,
+    /// The driver creates a duplicate instead of continuing, so we only wait.
+    Stalled {
+        until: Instant,
+    },
+    /// The object has been complete, so it may have data.
+    Complete,
+    /// A caller has the ID.
+    Returned {
+        is_ready: bool,
+    },
+}
+
+#[derive(Debug)]
+struct DeferredError {
+    request: Fingerprint,
+    error: Status,
+    spends_token: bool,
+}
+
+/// Hashes that tell a retry from another request for the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    pub(super) requisite_topology: u64,
+    pub(super) other_fields: u64,
+}
+
+/// What does not change during a call.
+pub(super) struct Context {
+    pub(super) kind: &'static str,
+    /// A failed volume was never usable. A snapshot can fail after a caller has got its ID.
+    pub(super) is_snapshot: bool,
+    /// The lag of remote storage. None for other storage.
+    pub(super) lag: Option<Duration>,
+    pub(super) request: Fingerprint,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Action {
+    /// Ask the driver for the ID of the name.
+    Search,
+    /// Lock the ID until the call ends, and look it up.
+    Find(String),
+    /// Look the ID up again after a pause.
+    Poll(String),
+    /// Check that the request is possible, and look up its source.
+    Prepare,
+    /// Call the driver, with the unfinished object if the last lookup has shown one.
+    Create {
+        spent_tokens: u32,
+    },
+    /// Compare the object with the request, and set its size and attributes.
+    Finish(String, Provenance),
+    /// Delete the object, so that the call can return the error.
+    Delete(String, Status),
+    FindDuplicate(String),
+    DeleteDuplicate(String),
+    /// Return the object. This action and the next three actions end the call.
+    Return,
+    /// Return a failed snapshot as not ready, so that Kubernetes gets its ID and can delete it.
+    ReturnNotReady,
+    Fail(Status),
+    /// Return the error, and warn that the object may leak.
+    ReportLeak(String, Status),
+}
+
+#[derive(Debug)]
+pub(super) enum Event<'a> {
+    Searched(Option<String>),
+    Found(Option<Observation<'a>>),
+    Created(String, Observation<'a>),
+    Done,
+    Error(Status),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Observation<'a> {
+    pub(super) state: State<'a>,
+    pub(super) is_busy: bool,
+}
+
+/// Where a complete object comes from.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Provenance {
+    /// Whether the driver's creating method has returned the object in this call.
+    pub(super) is_new: bool,
+    /// Whether this call has proof that the object has no data.
+    pub(super) is_unused: bool,
+    /// Whether an earlier call has returned the object.
+    pub(super) was_returned: bool,
+    /// The request for which this process has created the object.
+    pub(super) creator: Option<Fingerprint>,
+}
+
+pub(super) struct Machine<'a> {
+    record: &'a mut Record,
+    context: Context,
+    phase: Phase,
+    /// The result of the search in this phase, after it has run.
+    search: Option<Option<String>>,
+    /// The IDs that cannot have data: a lookup in this call has shown them as missing or incomplete,
+    /// and the call has held their locks since.
+    unused: Vec<String>,
+}
+
+/// Why the call looks the object up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    BeforeCreation,
+    AfterCreation,
+    AfterError,
+}
+
+impl Record {
+    /// Whether a caller has the complete object, so that no retry is expected.
+    pub(super) fn is_done(&self) -> bool {
+        self.stage() == Some(Stage::Returned { is_ready: true })
+    }
+
+    /// A response with the ID is on its way to a caller who is still waiting.
+    pub(super) fn mark_returned(&mut self, is_ready: bool) {
+        if let Progress::Exists { stage, .. } = &mut self.progress {
+            *stage = Stage::Returned { is_ready };
+        }
+    }
+
+    /// A caller has deleted the object with this ID, or the ID now belongs to another name.
+    pub(super) fn release(&mut self, released: &str) {
+        if let Progress::Exists { id, .. } | Progress::Lost { id } = &self.progress
+            && id == released
+        {
+            self.forget();
+        }
+    }
+
+    /// The object no longer exists, but its token would still return it.
+    fn forget(&mut self) {
+        self.progress = Progress::Absent;
+        self.creator = None;
+        self.predecessors += 1;
+        self.spent_tokens += 1;
+    }
+
+    fn remember(&mut self, id: &str, stage: Stage, now: Instant) {
+        self.progress = Progress::Exists { id: id.to_owned(), stage, last_seen: now };
+    }
+
+    fn id(&self) -> Option<String> {
+        let Progress::Exists { id, .. } = &self.progress else { return None };
+        Some(id.clone())
+    }
+
+    fn stage(&self) -> Option<Stage> {
+        let Progress::Exists { stage, .. } = self.progress else { return None };
+        Some(stage)
+    }
+
+    fn is_older_than(&self, age: Duration, now: Instant) -> bool {
+        matches!(self.progress, Progress::Exists { last_seen, .. } if now - last_seen > age)
+    }
+
+    fn was_complete(&self) -> bool {
+        self.stage() == Some(Stage::Complete) || self.was_returned()
+    }
+
+    fn was_returned(&self) -> bool {
+        matches!(self.stage(), Some(Stage::Returned { .. }))
+    }
+}
+
+impl<'a> Machine<'a> {
+    /// Also returns the first action.
+    pub(super) fn start(record: &'a mut Record, context: Context) -> (Self, Action) {
+        let machine = Self {
+            record,
+            context,
+            phase: Phase::BeforeCreation,
+            search: None,
+            unused: Vec::new(),
+        };
+        let action = machine.look_up();
+        (machine, action)
+    }
+
+    /// Returns the next action, after `action` has ended with `event`.
+    pub(super) fn next(&mut self, action: Action, event: Event<'_>, now: Instant) -> Action {
+        use Action::*;
+        use Event::*;
+        match (action, event) {
+            (Search, Searched(id)) => self.on_searched(id),
+            (Find(id) | Poll(id), Found(None)) => self.on_missing(id, now),
+            (Find(id) | Poll(id), Found(Some(object))) => self.on_found(id, object, now),
+            (Search | Find(_) | Poll(_), Error(error)) => self.on_lookup_error(error),
+
+            (Prepare, Done) => {
+                if self.record.id().is_none() || self.record.creator.is_none() {
+                    self.record.creator = Some(self.context.request);
+                }
+                Create { spent_tokens: self.record.spent_tokens }
+            }
+            (Create { .. }, Created(id, object)) => self.on_created(id, object, now),
+            (Finish(..), Done) => Return,
+            (Prepare | Create { .. } | Finish(..), Error(error)) if !is_final(&error) => {
+                Fail(error)
+            }
+            (Prepare, Error(error)) => self.clean_up(error, false),
+            (Create { .. }, Error(error)) => {
+                // Some backends repeat a refusal for the same token.
+                let spends_token = is_refusal(&error) && error.code() != Code::Unauthenticated;
+                self.clean_up(error, spends_token)
+            }
+            (Finish(id, _), Error(error)) => self.on_finish_error(id, error),
+
+            (Delete(_, error), Done) => {
+                self.record.forget();
+                Fail(error)
+            }
+            (Delete(_, error), Error(cause)) => {
+                self.defer(error.clone(), false);
+                Fail(transient(error, Some(cause)))
+            }
+
+            (FindDuplicate(id), Found(Some(object)))
+                if self.unused.contains(&id) || self.is_unusable(object) =>
+            {
+                DeleteDuplicate(id)
+            }
+            (FindDuplicate(_), Found(None)) | (DeleteDuplicate(_), Done) => self.look_up(),
+            (FindDuplicate(id) | DeleteDuplicate(id), _) => {
+                let reason =
+                    format!("the driver has created two {}s for one name", self.context.kind);
+                ReportLeak(id, Status::aborted(reason))
+            }
+            (action, event) => unreachable!("{action:?} cannot end with {event:?}"),
+        }
+    }
+
+    /// A remembered ID comes first, because the search may use a stale list.
+    fn look_up(&self) -> Action {
+        self.record.id().map_or(Action::Search, Action::Find)
+    }
+
+    fn on_searched(&mut self, id: Option<String>) -> Action {
+        if self.record.id().is_some() && self.record.id() != id {
+            self.record.progress = Progress::Absent;
+        }
+        self.search = Some(id.clone());
+        id.map_or_else(|| self.on_absent(), Action::Find)
+    }
+
+    fn on_missing(&mut self, id: String, now: Instant) -> Action {
+        let delay = self.context.lag.unwrap_or_default().max(MIN_VISIBILITY_DELAY);
+        match self.record.stage() {
+            Some(Stage::Invisible) if !self.record.is_older_than(delay, now) => {
+                return Action::Poll(id);
+            }
+            Some(Stage::Returned { is_ready: false }) => {
+                self.record.progress = Progress::Lost { id: id.clone() }
+            }
+            Some(_) => self.record.forget(),
+            None => self.unused.push(id.clone()),
+        }
+        if self.phase == Phase::AfterCreation {
+            let reason = format!("{} {id} was deleted during its creation", self.context.kind);
+            return Action::Fail(Status::aborted(reason));
+        }
+        if self.search.is_none() { Action::Search } else { self.on_absent() }
+    }
+
+    /// Neither the remembered ID nor the name has an object.
+    fn on_absent(&mut self) -> Action {
+        if let Some(deferred) = &self.record.deferred_error {
+            self.record.spent_tokens += u32::from(deferred.spends_token);
+            self.record.creator = None;
+        }
+        match (self.take_error(), &self.record.progress) {
+            (Some(error), _) => Action::Fail(error),
+            (None, Progress::Lost { id }) => {
+                Action::Fail(failure(self.context.kind, id, "it disappeared before it was ready"))
+            }
+            (None, _) => Action::Prepare,
+        }
+    }
+
+    fn on_found(&mut self, id: String, object: Observation<'_>, now: Instant) -> Action {
+        if self.phase == Phase::BeforeCreation
+            && self.search.is_none()
+            && self.record.is_older_than(ID_LIFETIME, now)
+        {
+            return Action::Search;
+        }
+        if self.is_unusable(object) && !self.record.was_complete() && !self.unused.contains(&id) {
+            self.unused.push(id.clone());
+        }
+        let stage = self.advance(&id, object, now);
+        let is_waiting = matches!(stage, Stage::Stalled { until } if now < until);
+        if object.is_busy || is_waiting && object.state == State::Unfinished {
+            return Action::Poll(id);
+        }
+        let kind = self.context.kind;
+        let is_unused = self.unused.contains(&id);
+        match (object.state, self.phase, self.take_error()) {
+            (State::Failed(reason), _, error) => {
+                self.on_failed(error.unwrap_or_else(|| failure(kind, &id, reason)), id)
+            }
+            (State::Unfinished, Phase::AfterError, Some(error)) if is_unused => {
+                Action::Delete(id, error)
+            }
+            // The object stays for the retry.
+            (_, Phase::AfterError, Some(error)) => Action::Fail(transient(error, None)),
+            (State::Created, ..) => self.finish(id),
+            (State::Unfinished, ..) if is_unused && matches!(stage, Stage::Stalled { .. }) => {
+                let error = Status::aborted(format!("{kind} {id} was not finished in time"));
+                Action::Delete(id, error)
+            }
+            (State::Unfinished, Phase::BeforeCreation, _) => Action::Prepare,
+            (State::Unfinished, ..) => self.still_unfinished(&id),
+        }
+    }
+
+    fn on_failed(&self, error: Status, id: String) -> Action {
+        if self.unused.contains(&id) {
+            Action::Delete(id, error)
+        } else if self.record.was_returned() {
+            Action::Fail(error)
+        } else if self.context.is_snapshot {
+            Action::ReturnNotReady
+        } else {
+            Action::ReportLeak(id, error)
+        }
+    }
+
+    /// A final error would tell Kubernetes that no object exists, which we do not know.
+    fn on_lookup_error(&self, error: Status) -> Action {
+        use Code::*;
+        if let (Phase::AfterError, Some(deferred)) = (self.phase, &self.record.deferred_error) {
+            return Action::Fail(transient(deferred.error.clone(), Some(error)));
+        }
+        let has_begun = self.record.id().is_some() || self.record.creator.is_some();
+        Action::Fail(match error.code() {
+            // The same error would have stopped the calls of an earlier process.
+            InvalidArgument | FailedPrecondition | Unauthenticated | PermissionDenied
+                if !has_begun =>
+            {
+                error
+            }
+            _ if is_final(&error) => transient(error, None),
+            _ => error,
+        })
+    }
+
+    fn on_created(&mut self, id: String, object: Observation<'_>, now: Instant) -> Action {
+        let kind = self.context.kind;
+        if id.is_empty() {
+            return Action::Fail(Status::internal(format!(
+                "the driver has created a {kind} without an ID"
+            )));
+        }
+        self.phase = Phase::AfterCreation;
+        let is_remote = self.context.lag.is_some();
+        match (self.record.id(), self.search.clone().flatten()) {
+            (Some(earlier), _) if earlier != id => {
+                return self.on_duplicate(earlier, id, object, now);
+            }
+            (None, _) if is_remote => self.record.remember(&id, Stage::Invisible, now),
+            (None, None) if object.state != State::Created => {
+                self.record.remember(&id, Stage::Invisible, now)
+            }
+            // A stale list may also show a predecessor.
+            (None, Some(expected)) if expected != id && self.record.predecessors == 0 => {
+                self.advance(&id, object, now);
+                let reason = format!(
+                    "the driver has created {kind} {id}, but would look for it as {expected}; its \
+                     method {kind}_id has to return the same ID"
+                );
+                return Action::ReportLeak(id, Status::internal(reason));
+            }
+            _ => _ = self.advance(&id, object, now),
+        }
+        match object.state {
+            _ if is_remote || object.is_busy => Action::Find(id),
+            State::Created => self.finish(id),
+            State::Unfinished => self.still_unfinished(&id),
+            State::Failed(reason) => self.clean_up(failure(kind, &id, reason), false),
+        }
+    }
+
+    /// Keeps the object that may have data, or else the object that will be ready first.
+    fn on_duplicate(
+        &mut self,
+        earlier: String,
+        later: String,
+        object: Observation<'_>,
+        now: Instant,
+    ) -> Action {
+        if self.record.was_complete() {
+            return Action::FindDuplicate(later);
+        }
+        if object.state == State::Created {
+            self.record.remember(&later, Stage::Complete, now);
+            return Action::FindDuplicate(earlier);
+        }
+        let until = now + STALL_TIMEOUT * (1 << self.record.predecessors.min(10));
+        self.record.remember(&earlier, Stage::Stalled { until }, now);
+        Action::FindDuplicate(later)
+    }
+
+    fn on_finish_error(&self, id: String, error: Status) -> Action {
+        let is_unused = self.unused.contains(&id);
+        match error.code() {
+            Code::AlreadyExists if self.record.was_returned() => Action::Fail(error),
+            Code::AlreadyExists
+                if is_unused && self.record.creator == Some(self.context.request) =>
+            {
+                let reason = format!(
+                    "the new {} does not fit its request: {}",
+                    self.context.kind,
+                    error.message()
+                );
+                Action::Delete(id, Status::internal(reason))
+            }
+            Code::AlreadyExists => Action::ReportLeak(id, error),
+            _ if is_unused => Action::Delete(id, error),
+            // No retry can succeed, and Kubernetes would retry a transient error forever.
+            Code::InvalidArgument | Code::OutOfRange => Action::ReportLeak(id, error),
+            _ => Action::Fail(transient(error, None)),
+        }
+    }
+
+    /// Looks for what a failed creation has left.
+    fn clean_up(&mut self, error: Status, spends_token: bool) -> Action {
+        self.defer(error, spends_token);
+        self.phase = Phase::AfterError;
+        self.search = None;
+        self.look_up()
+    }
+
+    fn defer(&mut self, error: Status, spends_token: bool) {
+        self.record.deferred_error =
+            Some(DeferredError { request: self.context.request, error, spends_token });
+    }
+
+    /// Only remote storage needs a later call to return an error. Other storage tries again instead.
+    fn take_error(&mut self) -> Option<Status> {
+        let DeferredError { request, error, .. } = self.record.deferred_error.take()?;
+        let is_remote_retry = self.context.lag.is_some() && request == self.context.request;
+        (self.phase == Phase::AfterError || is_remote_retry).then_some(error)
+    }
+
+    /// Records the stage of the object. A complete object never becomes incomplete again.
+    fn advance(&mut self, id: &str, object: Observation<'_>, now: Instant) -> Stage {
+        let stage = match (self.record.stage(), object.state) {
+            (Some(stage @ Stage::Returned { .. }), _) => stage,
+            (_, State::Created) => Stage::Complete,
+            (None | Some(Stage::Invisible), _) => Stage::Incomplete,
+            (Some(stage), _) => stage,
+        };
+        self.record.remember(id, stage, now);
+        stage
+    }
+
+    /// Whether the driver says that the object has never been complete.
+    fn is_unusable(&self, object: Observation<'_>) -> bool {
+        match object.state {
+            State::Created => false,
+            State::Unfinished => true,
+            State::Failed(_) => !self.context.is_snapshot,
+        }
+    }
+
+    fn finish(&self, id: String) -> Action {
+        let is_new = self.phase == Phase::AfterCreation;
+        let is_unused = self.unused.contains(&id);
+        Action::Finish(
+            id,
+            Provenance {
+                is_new,
+                is_unused,
+                was_returned: self.record.was_returned(),
+                creator: self.record.creator,
+            },
+        )
+    }
+
+    fn still_unfinished(&self, id: &str) -> Action {
+        Action::Fail(Status::aborted(format!("{} {id} is still being created", self.context.kind)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

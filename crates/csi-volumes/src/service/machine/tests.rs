@@ -1,0 +1,176 @@
+//! The table of transitions.
+//!
+//! A row is a list of `EVENT > ACTION`. The event `call` starts a call, and `other-call` starts a
+//! call with another request. `wait SECONDS` lets time pass.
+
+use super::*;
+
+const REQUESTED: &str = "call > search, no-id > prepare, done > create 0";
+const ACCEPTED: &str = "REQUESTED, created a pending > find a";
+const RESUMED: &str = "call > search, id a > find a, unfinished > prepare, done > create 0";
+const EXISTING: &str = "call > search, id a > find a, complete > finish a";
+const REFUSED: &str = "REQUESTED, ResourceExhausted > search, Aborted > fail Unavailable";
+const STALLED: &str = "RESUMED, created b unfinished > find-duplicate b";
+
+#[rustfmt::skip]
+const REMOTE_VOLUMES: &[(&str, &str)] = &[
+    ("a slow creation", "ACCEPTED, missing > poll a, pending > poll a, complete > finish a, done > return"),
+    ("a retry needs no list", "ACCEPTED, Aborted > fail Aborted, call > find a, missing > poll a"),
+    ("a lost response keeps the token", "REQUESTED, Unavailable > fail Unavailable, REQUESTED"),
+    ("an empty ID", "REQUESTED, created  complete > fail Internal"),
+    ("a step is left", "ACCEPTED, unfinished > fail Aborted, call > find a, unfinished > prepare"),
+
+    // Deletions
+    ("refused attributes", "ACCEPTED, pending > poll a, complete > finish a, InvalidArgument > delete a, done > fail InvalidArgument"),
+    ("a token may return a used volume", "ACCEPTED, complete > finish a, FailedPrecondition > fail Unavailable"),
+    ("a lagging lookup proves nothing", "ACCEPTED, missing > poll a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
+    ("evidence ends with its call", "ACCEPTED, pending > poll a, Aborted > fail Aborted, call > find a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
+    ("a transient error deletes nothing", "ACCEPTED, pending > poll a, complete > finish a, Unavailable > fail Unavailable"),
+    ("a new volume does not fit", "ACCEPTED, pending > poll a, complete > finish a, AlreadyExists > delete a, done > fail Internal"),
+    ("another request does not fit", "ACCEPTED, Aborted > fail Aborted, other-call > find a, pending > poll a, complete > finish a, AlreadyExists > leak a AlreadyExists"),
+    ("a returned volume does not fit", "EXISTING, done > return, other-call > find a, complete > finish a, AlreadyExists > fail AlreadyExists"),
+    ("a failed volume is replaced", "ACCEPTED, failed > delete a, done > fail Internal, call > search, no-id > prepare, done > create 1"),
+    ("a slow deletion", "ACCEPTED, failed > delete a, Aborted > fail Unavailable, call > find a, pending > poll a, missing > search, no-id > fail Internal"),
+    ("a failed volume recovers", "ACCEPTED, failed > delete a, Aborted > fail Unavailable, call > find a, complete > finish a"),
+    ("a complete volume fails", "EXISTING, Aborted > fail Aborted, call > find a, pending > poll a, failed > leak a Internal"),
+    ("a returned volume fails", "EXISTING, done > return, call > find a, failed > fail Internal"),
+    ("a refusal leaves a failed volume", "REFUSED, call > search, id a > find a, failed > delete a, done > fail ResourceExhausted"),
+
+    // Tokens and refusals
+    ("the token of a deleted volume", "ACCEPTED, wait 31, missing > fail Aborted, call > search, no-id > prepare, done > create 1"),
+    ("a spent token and a long backoff", "ACCEPTED, Aborted > fail Aborted, wait 1800, call > find a, missing > search, no-id > prepare, done > create 1"),
+    ("a retry gets its refusal once", "REFUSED, call > search, no-id > fail ResourceExhausted, call > search, no-id > prepare, done > create 1"),
+    ("another request gets no old refusal", "REFUSED, other-call > search, no-id > prepare, done > create 1"),
+    ("an HTTP 500 keeps the token", "REQUESTED, Internal > search, no-id > fail Internal, REQUESTED"),
+    ("an HTTP 401 keeps the token", "REQUESTED, Unauthenticated > search, no-id > fail Unauthenticated, REQUESTED"),
+    ("a missing source keeps the token", "call > search, no-id > prepare, NotFound > search, no-id > fail NotFound, REQUESTED"),
+
+    // Lookups
+    ("a wrong secret", "call > search, Unauthenticated > fail Unauthenticated, call > search, PermissionDenied > fail PermissionDenied"),
+    ("a secret expires", "REQUESTED, Unavailable > fail Unavailable, call > search, Unauthenticated > fail Unavailable"),
+    ("a failed search", "call > search, Internal > fail Unavailable"),
+    ("an old ID may be reused", "ACCEPTED, Aborted > fail Aborted, wait 601, call > find a, failed > search, no-id > prepare"),
+    ("an old ID is confirmed", "EXISTING, Aborted > fail Aborted, wait 601, call > find a, failed > search, id a > find a, failed > leak a Internal"),
+];
+
+#[rustfmt::skip]
+const OTHER_VOLUMES: &[(&str, &str)] = &[
+    ("a creation needs no second lookup", "REQUESTED, created a complete > finish a, done > return"),
+    ("the ID was free", "call > search, id a > find a, missing > prepare, done > create 0, created a complete > finish a, InvalidArgument > delete a"),
+    ("a response proves nothing", "REQUESTED, created a complete > finish a, InvalidArgument > leak a InvalidArgument"),
+    ("a failed response is checked", "REQUESTED, created a failed > find a, failed > delete a, done > fail Internal"),
+    ("an unexpected ID", "call > search, id a > find a, missing > prepare, done > create 0, created b complete > leak b Internal, call > find b"),
+    ("a step is left", "RESUMED, created a unfinished > fail Aborted"),
+    ("an error leaves a part", "RESUMED, Internal > find a, unfinished > delete a, done > fail Internal"),
+    ("an error leaves a whole volume", "RESUMED, Internal > find a, complete > fail Unavailable"),
+    ("a retry tries again", "REFUSED, call > search, no-id > prepare"),
+    ("a returned volume looks unfinished", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, Internal > find a, unfinished > fail Unavailable"),
+
+    // Duplicates
+    ("the later volume is complete", "RESUMED, created b complete > find-duplicate a, complete > delete-duplicate a, done > find b"),
+    ("the earlier volume stalls", "STALLED, unfinished > delete-duplicate b, done > find a, unfinished > poll a, wait 301, unfinished > delete a, done > fail Aborted"),
+    ("a duplicate may have data", "STALLED, complete > leak b Aborted, call > find a"),
+    ("a duplicate is not deleted later", "STALLED, unfinished > delete-duplicate b, Unavailable > leak b Aborted, call > find a"),
+    ("a returned volume is no duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
+];
+
+#[rustfmt::skip]
+const SNAPSHOTS: &[(&str, &str)] = &[
+    ("it fails before it is cut", "ACCEPTED, pending > poll a, failed > delete a"),
+    ("a caller may have its ID", "ACCEPTED, failed > return-not-ready, call > find a, failed > fail Internal"),
+    ("a refusal proves nothing", "REQUESTED, AlreadyExists > search, id a > find a, failed > return-not-ready"),
+    ("it disappears", "EXISTING, done > return, wait 1800, call > find a, missing > search, no-id > fail Internal, call > search, no-id > fail Internal"),
+];
+
+#[test]
+fn transitions() {
+    let remote = Some(Duration::from_secs(10));
+    for (table, is_snapshot, lag) in
+        [(REMOTE_VOLUMES, false, remote), (OTHER_VOLUMES, false, None), (SNAPSHOTS, true, remote)]
+    {
+        for (title, row) in table {
+            check(title, row, is_snapshot, lag);
+        }
+    }
+}
+
+fn check(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
+    let context = |other_fields| {
+        let request = Fingerprint { requisite_topology: 0, other_fields };
+        Context { kind: "object", is_snapshot, lag, request }
+    };
+    let mut record = Record::default();
+    let mut now = Instant::now();
+    let (mut machine, mut action) = Machine::start(&mut record, context(0));
+    for step in steps(row) {
+        if let Some(seconds) = step.strip_prefix("wait ") {
+            now += Duration::from_secs(seconds.parse().unwrap());
+            continue;
+        }
+        let (input, expected) = step.split_once(" > ").unwrap();
+        match input {
+            "call" => (machine, action) = Machine::start(&mut record, context(0)),
+            "other-call" => (machine, action) = Machine::start(&mut record, context(1)),
+            _ => action = machine.next(action, event(input), now),
+        }
+        assert_eq!(describe(&action), expected, "{title}: after {input}");
+        if expected.starts_with("return") {
+            machine.record.mark_returned(!is_snapshot);
+        }
+    }
+}
+
+fn steps(row: &str) -> Vec<&str> {
+    let expand = |step| match step {
+        "REQUESTED" => steps(REQUESTED),
+        "ACCEPTED" => steps(ACCEPTED),
+        "RESUMED" => steps(RESUMED),
+        "EXISTING" => steps(EXISTING),
+        "REFUSED" => steps(REFUSED),
+        "STALLED" => steps(STALLED),
+        _ => vec![step],
+    };
+    row.split(", ").flat_map(expand).collect()
+}
+
+fn event(text: &str) -> Event<'static> {
+    if let Some(code) = (1..=16).map(Code::from).find(|code| format!("{code:?}") == text) {
+        return Event::Error(Status::new(code, text));
+    }
+    match Vec::from_iter(text.split(' '))[..] {
+        ["done"] => Event::Done,
+        ["no-id"] => Event::Searched(None),
+        ["id", id] => Event::Searched(Some(id.into())),
+        ["created", id, state] => Event::Created(id.into(), observation(state)),
+        ["missing"] => Event::Found(None),
+        _ => Event::Found(Some(observation(text))),
+    }
+}
+
+fn observation(text: &str) -> Observation<'static> {
+    let state = match text {
+        "complete" => State::Created,
+        "unfinished" | "pending" => State::Unfinished,
+        "failed" => State::Failed("broken"),
+        _ => panic!("unknown event {text}"),
+    };
+    Observation { state, is_busy: text == "pending" }
+}
+
+fn describe(action: &Action) -> String {
+    match action {
+        Action::Search => "search".into(),
+        Action::Find(id) => format!("find {id}"),
+        Action::Poll(id) => format!("poll {id}"),
+        Action::Prepare => "prepare".into(),
+        Action::Create { spent_tokens } => format!("create {spent_tokens}"),
+        Action::Finish(id, _) => format!("finish {id}"),
+        Action::Delete(id, _) => format!("delete {id}"),
+        Action::FindDuplicate(id) => format!("find-duplicate {id}"),
+        Action::DeleteDuplicate(id) => format!("delete-duplicate {id}"),
+        Action::Return => "return".into(),
+        Action::ReturnNotReady => "return-not-ready".into(),
+        Action::Fail(error) => format!("fail {:?}", error.code()),
+        Action::ReportLeak(id, error) => format!("leak {id} {:?}", error.code()),
+    }
+}

@@ -1,0 +1,178 @@
+//! The CreateVolume calls for one PVC, with a scheduler, and an operator who interferes.
+
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::*;
+use fastrand::Rng;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use super::backend::{FULL_ZONE, Item, ZONE_IS_FULL};
+use super::controller::ZONE;
+use super::sidecars::{LONGEST_CALL, Sidecars, is_final, reported_leak, rpc};
+use crate::{MIB, map, range};
+
+pub(super) const TRUE_SUCCESS: &str = "a call succeeds only when the cloud has done its work";
+pub(super) const ONE_FOR_EACH_NAME: &str = "one volume or snapshot for each name";
+pub(super) const NO_LEAK: &str = "nothing leaks after a final error";
+
+/// The failures after which somebody corrects the VolumeAttributesClass.
+const CORRECTION: u32 = 8;
+/// For a deletion, a spent token, a creation and a resize, each of which can outlast its call.
+const MAX_RETRIES: u32 = 8;
+
+pub(super) struct Provisioning {
+    pub(super) sidecars: Sidecars,
+    pub(super) rng: Rng,
+    pub(super) message: CreateVolumeRequest,
+}
+
+impl Provisioning {
+    /// Returns the ID in the PV. None if the PVC is deleted first, after `patience` failures.
+    pub(super) async fn run(&mut self, patience: u32) -> Option<String> {
+        let (backend, name) = (self.sidecars.backend.clone(), self.message.name.clone());
+        let plan = backend.plan();
+        self.choose_zone();
+        self.choose_attributes();
+        if backend.fails(plan.full_zone) {
+            self.message.accessibility_requirements = in_zone(FULL_ZONE);
+        }
+        if backend.fails(plan.wrong_secret) {
+            self.message.secrets = map("token", "wrong");
+        }
+        let (mut imported, mut retries) = (None, 0);
+        for failures in 0.. {
+            let rpc = rpc!(
+                create_volume,
+                InvalidArgument,
+                ResourceExhausted,
+                Internal,
+                Unauthenticated,
+                AlreadyExists
+            );
+            match self.sidecars.call(rpc, &name, self.message.clone()).await {
+                Ok(CreateVolumeResponse { volume }) => {
+                    let id = volume?.volume_id;
+                    backend.check_only(&name, Some(&id), ONE_FOR_EACH_NAME);
+                    let size = self.message.capacity_range?.required_bytes as u64;
+                    let is_ready = |item: Item| item.status == "available" && item.size >= size;
+                    backend.check(backend.now(&id).is_some_and(is_ready), TRUE_SUCCESS);
+                    // Otherwise the response is lost on its way to the PV.
+                    if self.rng.u8(..5) > 0 {
+                        backend.set_referenced(&id, true);
+                        return Some(id);
+                    }
+                }
+                Err(error) => {
+                    self.check_error(&error);
+                    if is_final(&error) && failures >= patience {
+                        break;
+                    }
+                    self.react_to(&error);
+                    retries += u32::from(failures > CORRECTION && !backend.has_faults());
+                    backend.check(
+                        retries <= MAX_RETRIES,
+                        "a creation needs few retries after the faults",
+                    );
+                }
+            }
+            if imported.is_none() && backend.fails(plan.operator / 3.0) {
+                imported = self.import().await;
+            }
+            self.sidecars.backoff(failures).await;
+            if failures + 1 == CORRECTION {
+                self.message.mutable_parameters.clear();
+            }
+        }
+        imported
+    }
+
+    /// CreateVolume comes again for a used volume, as after a restore of etcd. It may differ.
+    pub(super) async fn repeat(&mut self, id: &str) {
+        let backend = self.sidecars.backend.clone();
+        if self.rng.bool() && backend.now(id).is_some_and(|item| item.has_first_token) {
+            backend.edit(id, "renaming", Duration::ZERO, |item| item.name = "database".into());
+            sleep(backend.plan().list_lag).await;
+        }
+        if backend.plan().restart > 0.0 {
+            self.sidecars.clone().kill().await;
+        }
+        for failures in 0..4 {
+            match self.rng.u8(..6) {
+                0 => self.choose_zone(),
+                1 => self.message.capacity_range = range(1024 * MIB),
+                _ => self.choose_attributes(),
+            }
+            let rpc = rpc!(create_volume, InvalidArgument, AlreadyExists);
+            if let Ok(response) =
+                self.sidecars.call(rpc, &self.message.name, self.message.clone()).await
+            {
+                backend.check(response.volume.unwrap().volume_id == id, ONE_FOR_EACH_NAME);
+            }
+            self.sidecars.backoff(failures).await;
+        }
+        sleep(LONGEST_CALL).await;
+    }
+
+    fn check_error(&self, error: &Status) {
+        let backend = &self.sidecars.backend;
+        if is_final(error) {
+            backend.check_only(&self.message.name, None, NO_LEAK);
+            let has_reason = error.code() == Code::InvalidArgument;
+            backend.check(
+                has_reason || reported_leak(error).is_none(),
+                "only refused attributes leave a volume",
+            );
+        }
+        let is_own = match error.code() {
+            Code::ResourceExhausted if error.message() == ZONE_IS_FULL => {
+                self.is_in_full_zone() || backend.plan().remembers_refusals
+            }
+            Code::InvalidArgument => !self.message.mutable_parameters.is_empty(),
+            Code::Unauthenticated => !self.message.secrets.is_empty(),
+            code => code != Code::AlreadyExists,
+        };
+        backend.check(is_own, "a refusal applies to its request");
+    }
+
+    fn react_to(&mut self, error: &Status) {
+        match error.code() {
+            Code::Unauthenticated => self.message.secrets.clear(),
+            Code::ResourceExhausted => self.choose_zone(),
+            // The pod is replaced, and gets another node.
+            _ if self.is_in_full_zone() && self.rng.bool() => self.choose_zone(),
+            _ => {}
+        }
+    }
+
+    /// An operator finds the volume of the pending PVC in the cloud's console, and writes a PV for it.
+    async fn import(&self) -> Option<String> {
+        let backend = &self.sidecars.backend;
+        sleep(LONGEST_CALL).await;
+        let Item { id, .. } =
+            backend.finally().into_iter().find(|item| item.name == self.message.name)?;
+        backend.shown(&id).filter(|item| item.status == "available")?;
+        backend.log(format!("an operator imports {id}"));
+        backend.set_referenced(&id, true);
+        Some(id)
+    }
+
+    fn choose_zone(&mut self) {
+        self.message.accessibility_requirements =
+            self.rng.choice([None, Some("a"), Some("b")]).unwrap().and_then(in_zone);
+    }
+
+    fn choose_attributes(&mut self) {
+        let iops = self.rng.choice([None, None, Some("100"), Some("99999")]).unwrap();
+        self.message.mutable_parameters = iops.map(|iops| map("iops", iops)).unwrap_or_default();
+    }
+
+    fn is_in_full_zone(&self) -> bool {
+        self.message.accessibility_requirements == in_zone(FULL_ZONE)
+    }
+}
+
+fn in_zone(zone: &str) -> Option<TopologyRequirement> {
+    let requisite = vec![Topology { segments: [(ZONE.into(), zone.into())].into() }];
+    Some(TopologyRequirement { preferred: requisite.clone(), requisite })
+}
