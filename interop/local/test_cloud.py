@@ -179,8 +179,29 @@ def test_refusals_of_the_cloud_have_their_grpc_codes(start):
     assert cloud.attach(first, secrets={"token": "wrong"}) == "UNAUTHENTICATED"
     assert [cloud.attach(first), cloud.attach(second)] == ["OK", "RESOURCE_EXHAUSTED"]
     assert [cloud.detach(first), cloud.attach(second)] == ["OK", "OK"]
+
+
+def test_refused_attributes_delete_only_a_volume_that_cannot_have_data(start):
+    cloud = start()
+    id = cloud.existing()
+    code, message = cloud.create("old", mutable_parameters={"iops": "99999"})
+    assert code == "INVALID_ARGUMENT" and f"{id} is not deleted" in message
+    cloud.backend.set(create_seconds=1.5)
     assert cloud.create(mutable_parameters={"iops": "99999"})[0] == "INVALID_ARGUMENT"
-    assert cloud.each("name") == ["first", "second"]
+    assert cloud.each("id") == [id]
+
+
+@pytest.mark.needs("openssl version")
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_https_api_needs_a_trusted_certificate(is_trusted, start, folder, monkeypatch):
+    subject = "-subj /CN=cloud -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE"
+    commands = f"openssl req -x509 -newkey ed25519 -nodes -keyout key -out crt {subject} && cat key crt > pem"
+    subprocess.run(commands, shell=True, cwd=folder, capture_output=True, check=True)
+    if is_trusted:
+        monkeypatch.setenv("SSL_CERT_FILE", str(folder / "crt"))
+    code, response = start(f"--tls={folder}/pem").create()
+    assert code == ("OK" if is_trusted else "UNAVAILABLE"), response
+    assert is_trusted or "invalid peer certificate" in response
 
 
 def test_ids_and_names_are_escaped_in_urls(start):

@@ -11,7 +11,7 @@ pub(crate) type Map = std::collections::HashMap<String, String>;
 
 #[derive(Clone, clap::Args)]
 pub(crate) struct Cloud {
-    /// Call the cloud at this URL
+    /// Call the cloud at this HTTP or HTTPS URL; for a private CA, set SSL_CERT_FILE
     #[arg(long, value_name = "URL")]
     api: reqwest::Url,
     /// Use this token for calls whose secret has no key `token`

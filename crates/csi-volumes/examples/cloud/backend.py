@@ -26,6 +26,7 @@ import os
 import re
 import secrets
 import signal
+import ssl
 import subprocess
 import threading
 import time
@@ -41,7 +42,7 @@ from urllib.parse import parse_qsl, urlsplit
 Json = dict[str, Any]
 PAGE_SIZE, MAX_IOPS = 50, 10_000
 # Options that PUT /mock cannot change
-FIXED = {"address", "port", "token", "by_id", "servers"}
+FIXED = {"address", "port", "token", "tls", "by_id", "servers"}
 
 
 def parse_options() -> argparse.Namespace:
@@ -58,6 +59,7 @@ def parse_options() -> argparse.Namespace:
     option("--address", str, "127.0.0.1", "IP", "listen on this address")
     option("--port", int, 8080, "PORT", "listen on this port; 0 chooses a free port")
     option("--token", str, "test-token", "TOKEN", "accept this bearer token")
+    option("--tls", Path, None, "FILE", "serve HTTPS with the key and the certificate in this PEM file")
     option("--by-id", Path, None, "DIR", "attach volumes as loop devices at DIR/SERVER/ID; needs root")
     text = "have these servers [default: node-1=a node-2=a]"
     servers = [("node-1", "a"), ("node-2", "a")]
@@ -369,8 +371,13 @@ def main() -> None:
         ThreadingHTTPServer((options.address, options.port), Handler) as listener,
     ):
         cloud = Handler.cloud = Cloud(options, Disks(Path(files), options.by_id))
+        if options.tls:
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            tls.load_cert_chain(options.tls)
+            listener.socket = tls.wrap_socket(listener.socket, server_side=True, do_handshake_on_connect=False)
+        scheme = "https" if options.tls else "http"
         with suppress(KeyboardInterrupt):
-            print(f"listening on http://{options.address}:{listener.server_port}", flush=True)
+            print(f"listening on {scheme}://{options.address}:{listener.server_port}", flush=True)
             listener.serve_forever()
         # Never released, so that no job attaches another device.
         cloud.lock.acquire()
