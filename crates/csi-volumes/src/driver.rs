@@ -59,11 +59,14 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 ///
 /// # Cleanup
 ///
-/// CreateVolume deletes a volume only if `find_volume` has shown its ID as missing, unfinished,
-/// pending or failed **in the same call**. So never report a volume that may have data in one of
-/// these states. A volume also stays if it is attached, or if the service remembers it as finished.
+/// CreateVolume deletes a volume only if `find_volume` has shown it as unfinished, pending or
+/// [failed](Volume::failed) **in the same call**. Unless the storage is remote, it is also enough
+/// that the ID was missing. So never report a volume that may have data in one of these states. A
+/// volume also stays if it is attached, or if the service remembers it as finished.
 ///
-/// If a volume stays after a final error, the error and a warning in the log name its ID.
+/// If a finished volume stays because `modify_volume` or `expand_volume` fails, the error and a
+/// warning in the log name its ID. INVALID_ARGUMENT and OUT_OF_RANGE remain final, and other final
+/// codes become UNAVAILABLE.
 #[tonic::async_trait]
 pub trait Volumes: Send + Sync + 'static {
     /// The parameters of a StorageClass: a struct, or `()` if there are none.

@@ -25,7 +25,7 @@ const MAX_BODY: usize = 512;
 /// the process runs. If the response is lost, the service can only wait for the [`lag`](Self::lag)
 /// before it searches again. A replica that takes over waits only if it has never had a call. So
 /// only the backend can guarantee a single volume, by unique names or by an [idempotency
-/// token](crate::NewVolume::idempotency_token). Only the first token of a name survives a restart,
+/// token](crate::NewVolume::idempotency_token). Refusals and restarts can change the token,
 /// so the lag has to cover lists even with tokens.
 ///
 /// # Long-running operations

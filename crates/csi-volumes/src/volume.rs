@@ -69,6 +69,9 @@ impl Volume {
 
     /// A volume whose creation has failed. CreateVolume **deletes it** and returns the reason, and the
     /// next attempt creates another volume. Never use it for a volume that may have data.
+    ///
+    /// With remote storage, the service deletes only a volume that this process has requested or
+    /// has seen unfinished. Otherwise the error asks the operator to delete the volume.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }

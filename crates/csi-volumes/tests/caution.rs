@@ -44,6 +44,8 @@ async fn a_name_does_not_get_the_volume_that_has_its_former_id() {
 async fn a_volume_that_has_recovered_is_not_deleted_later() {
     let array = Array::default();
     let service = array.remote();
+    put(&array, Volume::pending("fast/a"));
+    assert_fails(create(&service, in_pool("a")).await, Code::Aborted, "not yet created");
     put(&array, Volume::failed("fast/a", "offline").nodes(["node-1"]));
     assert_fails(create(&service, in_pool("a")).await, Code::Unavailable, "still attached");
     put(&array, Volume::finished("fast/a", 32 << 20).nodes([""; 0]));

@@ -49,6 +49,7 @@ struct Page {
 fn volume(item: Item) -> Volume {
     let volume = match &*item.status {
         "creating" | "deleting" => Volume::pending(item.id),
+        // The service deletes a failed volume. In this cloud, only a creation can end with `error`.
         "error" => Volume::failed(item.id, "the cloud could not create it"),
         // The others are attaching, detaching and resizing.
         status => Volume::finished(item.id, item.size).busy(status != "available"),

@@ -78,6 +78,12 @@ impl<V: Volumes> ControllerService<V> {
                     attempt.find(id).await
                 }
                 Action::Delete(id, _) | Action::DeleteDuplicate(id) => {
+                    tracing::info!(
+                        name,
+                        id,
+                        "deleting a {} that was incomplete in this call",
+                        T::KIND
+                    );
                     self.remove::<T>(id, call).await.map(done)
                 }
                 Action::Return | Action::ReturnNotReady => break,
@@ -167,7 +173,7 @@ fn observe(object: &impl Object) -> Observation<'_> {
 fn report_leak(kind: &str, name: &str, id: &str, error: &Status) -> Status {
     let message = format!(
         "{}; {kind} {id} is not deleted, because it may have data; delete it in the backend if \
-         nothing uses it",
+         nothing in Kubernetes refers to it",
         error.message()
     );
     tracing::warn!(name, id, "a {kind} may leak: {message}");

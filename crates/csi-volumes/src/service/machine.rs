@@ -3,7 +3,7 @@
 //! A [`Record`] lasts from call to call. A [`Machine`] runs one call: it returns an [`Action`], and
 //! gets the result as an [`Event`].
 //!
-//! **The record never permits a deletion.** Between two calls, an operator or another replica may
+//! **The record alone never permits a deletion.** Between two calls, an operator or another replica may
 //! start to use a volume. The driver's response permits none either, because an idempotency token
 //! can return an old volume. The only evidence is [`Machine::unused`].
 
@@ -60,7 +60,7 @@ enum Stage {
     Stalled {
         until: Instant,
     },
-    /// The object has been complete, so it may have data.
+    /// The object may have been complete, and so may have data.
     Complete,
     /// A caller has the ID.
     Returned {
@@ -158,6 +158,8 @@ pub(super) struct Machine<'a> {
     /// The IDs that cannot have data: a lookup in this call has shown them as missing or incomplete,
     /// and the call has held their locks since.
     unused: Vec<String>,
+    /// Whether an earlier request with the current token may have succeeded.
+    is_token_in_use: bool,
 }
 
 /// Why the call looks the object up.
@@ -216,6 +218,11 @@ impl Record {
         matches!(self.progress, Progress::Exists { last_seen, .. } if now - last_seen > age)
     }
 
+    /// Whether this process has requested or seen the object.
+    fn has_begun(&self) -> bool {
+        self.stage().is_some() || self.creator.is_some()
+    }
+
     fn was_complete(&self) -> bool {
         self.stage() == Some(Stage::Complete) || self.was_returned()
     }
@@ -233,6 +240,7 @@ impl<'a> Machine<'a> {
             context,
             phase: Phase::BeforeCreation,
             search: None,
+            is_token_in_use: false,
             unused: Vec::new(),
         };
         let action = machine.look_up();
@@ -250,6 +258,7 @@ impl<'a> Machine<'a> {
             (Search | Find(_) | Poll(_), Error(error)) => self.on_lookup_error(error),
 
             (Prepare, Done) => {
+                self.is_token_in_use = self.record.has_begun();
                 if self.record.id().is_none() || self.record.creator.is_none() {
                     self.record.creator = Some(self.context.request);
                 }
@@ -263,7 +272,11 @@ impl<'a> Machine<'a> {
             (Prepare, Error(error)) => self.clean_up(error, false),
             (Create { .. }, Error(error)) => {
                 // Some backends repeat a refusal for the same token.
-                let spends_token = is_refusal(&error) && error.code() != Code::Unauthenticated;
+                let spends_token = match error.code() {
+                    Code::AlreadyExists => true,
+                    Code::Unauthenticated => false,
+                    _ => is_refusal(&error) && !self.is_token_in_use,
+                };
                 self.clean_up(error, spends_token)
             }
             (Finish(id, _), Error(error)) => self.on_finish_error(id, error),
@@ -283,10 +296,11 @@ impl<'a> Machine<'a> {
                 DeleteDuplicate(id)
             }
             (FindDuplicate(_), Found(None)) | (DeleteDuplicate(_), Done) => self.look_up(),
-            (FindDuplicate(id) | DeleteDuplicate(id), _) => {
+            (FindDuplicate(id) | DeleteDuplicate(id), event) => {
+                let cause = if let Error(cause) = event { Some(cause) } else { None };
                 let reason =
                     format!("the driver has created two {}s for one name", self.context.kind);
-                ReportLeak(id, Status::aborted(reason))
+                ReportLeak(id, transient(Status::aborted(reason), cause))
             }
             (action, event) => unreachable!("{action:?} cannot end with {event:?}"),
         }
@@ -315,6 +329,8 @@ impl<'a> Machine<'a> {
                 self.record.progress = Progress::Lost { id: id.clone() }
             }
             Some(_) => self.record.forget(),
+            // An API can return a spurious 404, and then the old object for its token.
+            None if self.context.lag.is_some() => {}
             None => self.unused.push(id.clone()),
         }
         if self.phase == Phase::AfterCreation {
@@ -345,6 +361,11 @@ impl<'a> Machine<'a> {
             && self.record.is_older_than(ID_LIFETIME, now)
         {
             return Action::Search;
+        }
+        // Many clouds have one error state for failed creations and for damaged volumes.
+        let has_failed = matches!(object.state, State::Failed(_));
+        if has_failed && self.context.lag.is_some() && !self.record.has_begun() {
+            self.record.remember(&id, Stage::Complete, now);
         }
         if self.is_unusable(object) && !self.record.was_complete() && !self.unused.contains(&id) {
             self.unused.push(id.clone());
@@ -393,9 +414,10 @@ impl<'a> Machine<'a> {
         if let (Phase::AfterError, Some(deferred)) = (self.phase, &self.record.deferred_error) {
             return Action::Fail(transient(deferred.error.clone(), Some(error)));
         }
-        let has_begun = self.record.id().is_some() || self.record.creator.is_some();
+        let has_begun = self.record.has_begun();
         Action::Fail(match error.code() {
-            // The same error would have stopped the calls of an earlier process.
+            // Such a request has most likely never worked, and a transient error would block the
+            // deletion of its VolumeSnapshot.
             InvalidArgument | FailedPrecondition | Unauthenticated | PermissionDenied
                 if !has_begun =>
             {
@@ -478,9 +500,10 @@ impl<'a> Machine<'a> {
             }
             Code::AlreadyExists => Action::ReportLeak(id, error),
             _ if is_unused => Action::Delete(id, error),
+            _ if self.record.was_returned() => Action::Fail(transient(error, None)),
             // No retry can succeed, and Kubernetes would retry a transient error forever.
             Code::InvalidArgument | Code::OutOfRange => Action::ReportLeak(id, error),
-            _ => Action::Fail(transient(error, None)),
+            _ => Action::ReportLeak(id, transient(error, None)),
         }
     }
 

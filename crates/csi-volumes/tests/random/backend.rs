@@ -152,6 +152,11 @@ impl Backend {
             .extend([(start, Some(Item { status, ..item.clone() })), (start + time, Some(item))]);
     }
 
+    pub(super) fn delete_by_hand(&self, id: &str) {
+        self.log(format!("an operator deletes {id}"));
+        self.0.state.lock().items.get_mut(id).unwrap().push((Instant::now(), None));
+    }
+
     pub(super) fn has_had_status(&self, id: &str, status: &str) -> bool {
         self.0.state.lock().items[id]
             .iter()

@@ -93,6 +93,10 @@ impl Provisioning {
         if self.rng.bool() && backend.now(id).is_some_and(|item| item.has_first_token) {
             backend.edit(id, "renaming", Duration::ZERO, |item| item.name = "database".into());
             sleep(backend.plan().list_lag).await;
+        } else if self.rng.f64() < backend.plan().failure {
+            // The disk is damaged.
+            backend.edit(id, "error", Duration::ZERO, |item| item.status = "error");
+            sleep(backend.plan().list_lag).await;
         }
         if backend.plan().restart > 0.0 {
             self.sidecars.clone().kill().await;
@@ -103,7 +107,7 @@ impl Provisioning {
                 1 => self.message.capacity_range = range(1024 * MIB),
                 _ => self.choose_attributes(),
             }
-            let rpc = rpc!(create_volume, InvalidArgument, AlreadyExists);
+            let rpc = rpc!(create_volume, InvalidArgument, AlreadyExists, Internal);
             if let Ok(response) =
                 self.sidecars.call(rpc, &self.message.name, self.message.clone()).await
             {
@@ -118,10 +122,11 @@ impl Provisioning {
         let backend = &self.sidecars.backend;
         if is_final(error) {
             backend.check_only(&self.message.name, None, NO_LEAK);
-            let has_reason = error.code() == Code::InvalidArgument;
+            let has_reason = error.code() == Code::InvalidArgument
+                || error.code() == Code::Internal && backend.plan().restart > 0.0;
             backend.check(
                 has_reason || reported_leak(error).is_none(),
-                "only refused attributes leave a volume",
+                "only refused attributes or a restart leave a volume",
             );
         }
         let is_own = match error.code() {
@@ -137,6 +142,9 @@ impl Provisioning {
 
     fn react_to(&mut self, error: &Status) {
         match error.code() {
+            Code::Internal if let Some(id) = reported_leak(error) => {
+                self.sidecars.backend.delete_by_hand(id)
+            }
             Code::Unauthenticated => self.message.secrets.clear(),
             Code::ResourceExhausted => self.choose_zone(),
             // The pod is replaced, and gets another node.

@@ -22,8 +22,11 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
 
     // Deletions
     ("refused attributes", "ACCEPTED, pending > poll a, complete > finish a, InvalidArgument > delete a, done > fail InvalidArgument"),
-    ("a token may return a used volume", "ACCEPTED, complete > finish a, FailedPrecondition > fail Unavailable"),
+    ("a token may return a used volume", "ACCEPTED, complete > finish a, FailedPrecondition > leak a Unavailable"),
     ("a lagging lookup proves nothing", "ACCEPTED, missing > poll a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
+    ("a 404 proves nothing", "call > search, id a > find a, missing > prepare, done > create 0, created a pending > find a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
+    ("an unknown failed volume may be damaged", "call > search, id a > find a, failed > leak a Internal, call > find a, failed > leak a Internal, call > find a, missing > search, no-id > prepare, done > create 1"),
+    ("a returned volume is no leak", "EXISTING, done > return, call > find a, complete > finish a, InvalidArgument > fail Unavailable"),
     ("evidence ends with its call", "ACCEPTED, pending > poll a, Aborted > fail Aborted, call > find a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
     ("a transient error deletes nothing", "ACCEPTED, pending > poll a, complete > finish a, Unavailable > fail Unavailable"),
     ("a new volume does not fit", "ACCEPTED, pending > poll a, complete > finish a, AlreadyExists > delete a, done > fail Internal"),
@@ -41,6 +44,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a spent token and a long backoff", "ACCEPTED, Aborted > fail Aborted, wait 1800, call > find a, missing > search, no-id > prepare, done > create 1"),
     ("a retry gets its refusal once", "REFUSED, call > search, no-id > fail ResourceExhausted, call > search, no-id > prepare, done > create 1"),
     ("another request gets no old refusal", "REFUSED, other-call > search, no-id > prepare, done > create 1"),
+    ("a token with a lost response survives one refusal", "REQUESTED, Unavailable > fail Unavailable, REFUSED, other-call > search, no-id > prepare, done > create 0, OutOfRange > search, no-id > fail OutOfRange, call > search, no-id > prepare, done > create 1"),
     ("an HTTP 500 keeps the token", "REQUESTED, Internal > search, no-id > fail Internal, REQUESTED"),
     ("an HTTP 401 keeps the token", "REQUESTED, Unauthenticated > search, no-id > fail Unauthenticated, REQUESTED"),
     ("a missing source keeps the token", "call > search, no-id > prepare, NotFound > search, no-id > fail NotFound, REQUESTED"),
@@ -69,8 +73,8 @@ const OTHER_VOLUMES: &[(&str, &str)] = &[
     // Duplicates
     ("the later volume is complete", "RESUMED, created b complete > find-duplicate a, complete > delete-duplicate a, done > find b"),
     ("the earlier volume stalls", "STALLED, unfinished > delete-duplicate b, done > find a, unfinished > poll a, wait 301, unfinished > delete a, done > fail Aborted"),
-    ("a duplicate may have data", "STALLED, complete > leak b Aborted, call > find a"),
-    ("a duplicate is not deleted later", "STALLED, unfinished > delete-duplicate b, Unavailable > leak b Aborted, call > find a"),
+    ("a duplicate may have data", "STALLED, complete > leak b Unavailable, call > find a"),
+    ("a duplicate is not deleted later", "STALLED, unfinished > delete-duplicate b, Unavailable > leak b Unavailable, call > find a"),
     ("a returned volume is no duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
 ];
 
