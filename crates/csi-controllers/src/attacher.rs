@@ -196,7 +196,7 @@ impl Attachments {
                 self.detach(attachment, attempts).await?
             }
         };
-        // The answer to our write can show a deletion that came during the call.
+        // The response to our write can show a deletion that came during the call.
         if next_step(&finished, &self.context.driver, false) != Step::Detach {
             self.latest.lock().finish(&finished);
         }
@@ -257,11 +257,11 @@ impl Attachments {
             self.unconfirmed.insert(attachment.name_any(), target);
         }
 
-        let answer = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
-        // The patch is merged, so it has to remove the keys of an earlier answer.
+        let response = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
+        // The patch is merged, so it has to remove the keys of an earlier response.
         let old = attachment.status.iter().flat_map(|it| it.attachment_metadata.iter().flatten());
         let mut context: BTreeMap<_, _> = old.map(|(key, _)| (key.clone(), None)).collect();
-        context.extend(answer.publish_context.into_iter().map(|(key, value)| (key, Some(value))));
+        context.extend(response.publish_context.into_iter().map(|(key, value)| (key, Some(value))));
         let context = (!context.is_empty()).then_some(context);
         let status = json!({"attached": true, "attachmentMetadata": context, "attachError": null});
         let saved = self.save(id, status).await?;
@@ -296,7 +296,7 @@ impl Attachments {
 
     /// The volume that has to be attached. Without a name if a pod describes it.
     ///
-    /// `protects` gives it our finalizer, and the answer to that spares a read.
+    /// `protects` gives it our finalizer, and the response to that spares a read.
     async fn volume(
         &self,
         attachment: &VolumeAttachment,

@@ -5,7 +5,7 @@ mod claims;
 mod classes;
 mod deletion;
 mod nodes;
-mod order;
+mod request;
 mod orphans;
 mod placement;
 mod protection;
@@ -62,7 +62,7 @@ impl Provisioner {
         self.orphans.begin(&self.unfinished, led_until);
     }
 
-    /// Notices the claims that go after a handover.
+    /// Notices the PVCs that go after a handover.
     pub(crate) async fn follow_orphans(&self, client: &Client) -> Infallible {
         self.orphans.follow(client, |claim| self.unfinished.mark_deleted(claim)).await
     }
@@ -73,7 +73,7 @@ impl Provisioner {
         claims.iter().any(is_orphan)
     }
 
-    /// Saves the volumes of those claims, so that the leader deletes them. This needs no Lease.
+    /// Saves the volumes of those PVCs, so that the leader deletes them. This needs no Lease.
     pub(crate) fn finish_orphans(&self, context: &Context, watches: &mut Watches) {
         let protection = Protection::new(context, &self.unfinished, false);
         claims::finish_orphans(context, watches, &self.unfinished, protection, &self.orphans);

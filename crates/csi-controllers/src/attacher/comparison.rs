@@ -160,14 +160,14 @@ async fn list_volumes(context: &Context) -> Result<Published, Error> {
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };
     let mut volumes = HashMap::new();
     loop {
-        let answer = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
-        for entry in answer.entries {
+        let response = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
+        for entry in response.entries {
             let nodes = entry.status.unwrap_or_default().published_node_ids;
             volumes.insert(entry.volume.unwrap_or_default().volume_id, nodes);
         }
-        if answer.next_token.is_empty() {
+        if response.next_token.is_empty() {
             return Ok(volumes);
         }
-        request.starting_token = answer.next_token;
+        request.starting_token = response.next_token;
     }
 }

@@ -16,25 +16,25 @@ use crate::runtime::context::Context;
 /// Long enough for the volumes of a drained node, and about as late as a watch can be.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
-/// The answers of the last moment. A watch would keep all nodes of the cluster.
+/// The responses of the last moment. A watch would keep all nodes of the cluster.
 #[derive(Default)]
-pub(super) struct NodeIds(Mutex<HashMap<String, (Instant, Answer)>>);
+pub(super) struct NodeIds(Mutex<HashMap<String, (Instant, Lookup)>>);
 
 /// Workers that ask at the same time share one request.
-type Answer = Arc<OnceCell<Option<String>>>;
+type Lookup = Arc<OnceCell<Option<String>>>;
 
 impl NodeIds {
     pub(super) async fn get(&self, context: &Context, node: &str) -> Result<Option<String>, Error> {
-        let answer = {
+        let response = {
             let mut all = self.0.lock();
             all.retain(|_, (time, _)| time.elapsed() < MAX_AGE);
-            let new = || (Instant::now(), Answer::default());
+            let new = || (Instant::now(), Lookup::default());
             Arc::clone(&all.entry(node.to_owned()).or_insert_with(new).1)
         };
         let read = || async {
             let found = Api::<CSINode>::all(context.client.clone()).get_opt(node).await?;
             Ok(found.and_then(|it| Some(context.driver.entry_in(&it)?.node_id.clone())))
         };
-        answer.get_or_try_init(read).await.cloned()
+        response.get_or_try_init(read).await.cloned()
     }
 }

@@ -1,11 +1,11 @@
-//! Finds the claims that need a volume, and collects what it is made from.
+//! Finds the PVCs that need a volume, and collects what it is made from.
 //!
 //! A PVC's selected node can change, or its StorageClass can be replaced, after CreateVolume has
 //! timed out. The retry then uses the new node or StorageClass. If the driver returns
 //! ALREADY_EXISTS, the earlier call is repeated, and the PVC gets the volume from that call.
 
 mod creation;
-mod home;
+mod source_node;
 mod seen;
 
 use std::mem::take;
@@ -23,7 +23,7 @@ use tonic::Code;
 use self::seen::Seen;
 use super::classes::{Classes, is_immediate};
 use super::nodes;
-use super::order::{Order, class_name, is_pending, requested_bytes, volume_name};
+use super::request::{CreateRequest, class_name, is_pending, requested_bytes, volume_name};
 use super::orphans::{Orphans, POLL_INTERVAL};
 use super::protection::Protection;
 use super::source::{DataSource, Source, Target};
@@ -76,7 +76,7 @@ pub(super) fn start(
             }
         }
     }));
-    // A claim may wait for its StorageClass, or for a better one.
+    // A PVC may wait for its StorageClass, or for a better one.
     let driver = Arc::clone(&context.driver);
     watches.classes.push(Box::new(move |event| {
         if let Event::Apply(class) | Event::InitApply(class) = event
@@ -87,7 +87,7 @@ pub(super) fn start(
     }));
 }
 
-/// Works only on unfinished volumes whose claim is gone.
+/// Works only on unfinished volumes whose PVC is gone.
 pub(super) fn finish_orphans(
     context: &Context,
     watches: &mut Watches,
@@ -118,7 +118,7 @@ impl Worker for WithoutLease {
     const BY_UID: bool = true;
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        // In the other order, a deletion between the two questions would be missed.
+        // Otherwise, a deletion between the two questions would be missed.
         if self.orphans.has(id) {
             Err(attempts.wait(POLL_INTERVAL))
         } else if self.claims.unfinished.is_deleted(id) {
@@ -142,12 +142,12 @@ struct Claims {
     seen: Seen,
 }
 
-/// Whether this process has to create the volume of a claim. On a node, it has to be the selected one.
+/// Whether this process has to create the volume of a PVC. On a node, it has to be the selected one.
 fn needs_volume(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
     is_pending(claim) && driver.owner_of_claim(claim) == Some(Owner::Us)
 }
 
-/// What a claim needs that has no volume.
+/// What a PVC needs that has no volume.
 enum Step {
     WaitForScheduler,
     /// Another program fills the volume from an object of this kind.
@@ -173,9 +173,9 @@ impl Worker for Claims {
         let Context { client, driver, config, stats, .. } = &self.context;
         let (start, seen) = (Instant::now(), self.seen.take(id));
         let (labels, result) = match self.unfinished.get(id) {
-            Some(order) => (
-                labels(order.class.name_any(), Some(&order.spec)),
-                Box::pin(self.resume(order, attempts)).await,
+            Some(request) => (
+                labels(request.class.name_any(), Some(&request.spec)),
+                Box::pin(self.resume(request, attempts)).await,
             ),
             None => {
                 let is_seen = seen.is_some();
@@ -258,56 +258,56 @@ impl Claims {
         }
     }
 
-    /// Repeats a call whose result is uncertain. Its volume may exist, even if the claim is gone.
-    async fn resume(&self, mut order: Order, attempts: &mut Attempts) -> Result<bool, Error> {
+    /// Repeats a call whose result is uncertain. Its volume may exist, even if the PVC is gone.
+    async fn resume(&self, mut request: CreateRequest, attempts: &mut Attempts) -> Result<bool, Error> {
         let Context { client, driver, .. } = &self.context;
-        let class = self.classes.get(&order.class.name_any()).await.ok();
-        let claim = order.id().read::<PersistentVolumeClaim>(client).await;
+        let class = self.classes.get(&request.class.name_any()).await.ok();
+        let claim = request.id().read::<PersistentVolumeClaim>(client).await;
         // A watch that starts again does not show what was deleted meanwhile.
         if matches!(claim, Err(Error::Gone)) {
-            self.unfinished.mark_deleted(&order.id());
+            self.unfinished.mark_deleted(&request.id());
         }
         let claim = claim.ok().filter(|claim| needs_volume(claim, driver));
         let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
-        let node = node.or_else(|| order.node.clone());
-        attempts.begin("create", &(class.as_ref().unwrap_or(&order.class).uid(), node.as_ref()))?;
-        let saved = self.saved(&order.name).await?;
+        let node = node.or_else(|| request.node.clone());
+        attempts.begin("create", &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
+        let saved = self.saved(&request.name).await?;
         // If another node has made a volume meanwhile, ours has to be found and deleted.
         if saved.is_some_and(|it| driver.owner_of_volume(&it) != Owner::OtherNode) {
-            return self.protection.finish(&order).await.map(|()| false);
+            return self.protection.finish(&request).await.map(|()| false);
         }
-        // A namespace that is being deleted has lost claim and secret, and waits for the source.
-        if order.source.as_ref().is_some_and(|it| it.is_here)
+        // A namespace that is being deleted has lost PVC and secret, and waits for the source.
+        if request.source.as_ref().is_some_and(|it| it.is_here)
             && let Err(error @ Error::Failed(_)) =
-                secrets::read(client, order.secrets.provisioner.as_ref()).await
-            && let Err(Error::Gone) = order.id().read::<PersistentVolumeClaim>(client).await
+                secrets::read(client, request.secrets.provisioner.as_ref()).await
+            && let Err(Error::Gone) = request.id().read::<PersistentVolumeClaim>(client).await
         {
-            return self.protection.unprotect(order).await.and(Err(error));
+            return self.protection.unprotect(request).await.and(Err(error));
         }
-        // The old class may name a pool that will never answer, and the old node may be dead.
-        if let Some(class) = class.filter(|it| it.uid() != order.class.uid() || node != order.node)
+        // The old class may name a pool that will never respond, and the old node may be dead.
+        if let Some(class) = class.filter(|it| it.uid() != request.class.uid() || node != request.node)
             && let Some(claim) = claim
             && matches!(next_step(&claim, &class), Step::Create)
         {
             let (new, mut earlier) =
-                (self.collect(claim, class, attempts).await?, take(&mut order.earlier));
+                (self.collect(claim, class, attempts).await?, take(&mut request.earlier));
             tracing::info!(
-                volume = order.name,
-                earlier_node = order.node,
+                volume = request.name,
+                earlier_node = request.node,
                 "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call is unknown"
             );
-            let is_new = order.is_new;
+            let is_new = request.is_new;
             earlier.truncate(MAX_EARLIER_CALLS - 1);
-            earlier.push(order);
-            order = Order { is_new, earlier, ..new };
+            earlier.push(request);
+            request = CreateRequest { is_new, earlier, ..new };
         }
         loop {
-            let result = self.create(&order).await;
-            let is_refused = result.is_err() && !self.unfinished.has(&order.id());
-            let Some(before) = order.earlier.pop().filter(|_| is_refused) else { return result };
+            let result = self.create(&request).await;
+            let is_refused = result.is_err() && !self.unfinished.has(&request.id());
+            let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
             // The refusal says nothing about the call before, which may have left a volume.
-            order = Order { earlier: order.earlier, is_new: order.is_new, ..before };
-            self.protection.begin(&order).await?;
+            request = CreateRequest { earlier: request.earlier, is_new: request.is_new, ..before };
+            self.protection.begin(&request).await?;
             // It has worked after all, and only the same call gets its volume.
             if !matches!(result, Err(Error::Driver(Code::AlreadyExists, _))) {
                 return result;
@@ -321,7 +321,7 @@ impl Claims {
         mut claim: PersistentVolumeClaim,
         class: StorageClass,
         attempts: &Attempts,
-    ) -> Result<Order, Error> {
+    ) -> Result<CreateRequest, Error> {
         let Context { client, driver, config, .. } = &self.context;
         if !config.features.attributes_classes {
             claim.spec.get_or_insert_default().volume_attributes_class_name = None;
@@ -330,46 +330,46 @@ impl Claims {
             Some(kind) => kind.class_to_csi(class)?,
             None => class,
         };
-        let order = Order::new(claim, class, config)?;
-        let places = self.places(&order, attempts).await?;
-        let attributes = match order.attributes_class() {
+        let request = CreateRequest::new(claim, class, config)?;
+        let places = self.places(&request, attempts).await?;
+        let attributes = match request.attributes_class() {
             Some(class) => attributes::parameters(client, driver, class).await?,
             None => Default::default(),
         };
         let target = Target {
             driver,
-            namespace: order.claim.namespace.as_deref().unwrap_or_default(),
-            size: requested_bytes(&order.spec)?,
-            mode: order.mode(),
+            namespace: request.claim.namespace.as_deref().unwrap_or_default(),
+            size: requested_bytes(&request.spec)?,
+            mode: request.mode(),
             may_convert: !config.prevent_volume_mode_conversion,
         };
-        let source = match DataSource::of(&order.spec)? {
+        let source = match DataSource::of(&request.spec)? {
             DataSource::Copy(kind, name) => {
                 Some(Box::pin(Source::find(client, kind, &name, target)).await?)
             }
             DataSource::Nothing | DataSource::Populator(_) => None,
         };
-        Ok(Order { places, attributes, source, ..order })
+        Ok(CreateRequest { places, attributes, source, ..request })
     }
 
-    /// Where a volume may be. A claim whose node will never have a topology goes back to the scheduler.
-    async fn places(&self, order: &Order, attempts: &Attempts) -> Result<Option<Places>, Error> {
+    /// Where a volume may be. A PVC whose node will never have a topology goes back to the scheduler.
+    async fn places(&self, request: &CreateRequest, attempts: &Attempts) -> Result<Option<Places>, Error> {
         let Context { client, driver, config, .. } = &self.context;
         if driver.scope != (Scope::Cluster { has_topology: true }) {
             return Ok(None);
         }
-        let request = TopologyRequest {
-            claim: order.claim.name.as_deref().unwrap_or_default(),
-            node: order.node.as_deref(),
-            allowed: order.class.allowed_topologies.as_deref().unwrap_or_default(),
+        let wanted = TopologyRequest {
+            claim: request.claim.name.as_deref().unwrap_or_default(),
+            node: request.node.as_deref(),
+            allowed: request.class.allowed_topologies.as_deref().unwrap_or_default(),
             is_strict: config.strict_topology,
             is_immediate: config.immediate_topology,
         };
-        let places = self.locations.choose(client, driver, request).await;
-        if let (Err(Error::Failed(_)), Some(node)) = (&places, &order.node)
+        let places = self.locations.choose(client, driver, wanted).await;
+        if let (Err(Error::Failed(_)), Some(node)) = (&places, &request.node)
             && let Some(reason) = nodes::problem(&self.context, node, attempts.age()).await?
         {
-            return Err(nodes::reschedule(client, &order.id(), node, reason).await);
+            return Err(nodes::reschedule(client, &request.id(), node, reason).await);
         }
         places
     }

@@ -1,4 +1,4 @@
-//! The StorageClasses of this driver, so that a claim costs no request for its class.
+//! The StorageClasses of this driver, so that a PVC costs no request for its class.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Deletes volumes whose claims are gone.
+//! Deletes volumes whose PVCs are gone.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -179,7 +179,7 @@ impl Deletion {
         let (secrets, missing) = match secrets::read(client, self.secret(volume).await?.as_ref())
             .await
         {
-            // It may have gone with the claim's namespace, and not every driver needs it here.
+            // It may have gone with the PVC's namespace, and not every driver needs it here.
             Err(error @ (Error::Failed(_) | Error::Forbidden(_))) => {
                 tracing::warn!(volume = volume.name_any(), "deleting without the secret: {error}");
                 (HashMap::new(), format!(" ({error})"))

@@ -1,4 +1,4 @@
-//! The node that is selected for a claim: whether it can get the volume, and how to select another.
+//! The node that is selected for a PVC: whether it can get the volume, and how to select another.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::api::names::{BIND_COMPLETED, SELECTED_NODE};
 use crate::api::objects::Api;
 use crate::runtime::context::Context;
 
-/// On a claim that no node takes: the one node that tells the user so.
+/// On a PVC that no node takes: the one node that tells the user so.
 pub(super) const REPORTER: &str = "csi-identity/unplaced-reporter";
 /// How long a driver may take to start on a new node.
 pub(super) const REGISTRATION_TIME: Duration = Duration::from_secs(3 * 60);
 
-/// Why a claim that has `waited` for a node will not get its volume there.
+/// Why a PVC that has `waited` for a node will not get its volume there.
 pub(super) async fn problem(
     context: &Context,
     node: &str,
@@ -38,7 +38,7 @@ pub(super) async fn problem(
     })
 }
 
-/// Changes the selected node of a claim, if it still is `from`. Returns whether it was.
+/// Changes the selected node of a PVC, if it still is `from`. Returns whether it was.
 pub(super) async fn select(
     client: &Client,
     claim: &Id,

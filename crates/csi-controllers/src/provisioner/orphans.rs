@@ -1,4 +1,4 @@
-//! Unfinished volumes after the Lease was handed over. If their claim goes before the next leader
+//! Unfinished volumes after the Lease was handed over. If their PVC goes before the next leader
 //! has asked the driver, only this replica knows them.
 //!
 //! This is the only work without the Lease. It does not protect the source of a clone or restore. If
@@ -21,13 +21,13 @@ use kube::Client;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::order::is_pending;
+use super::request::is_pending;
 use super::unfinished::Unfinished;
 use crate::api::error::Error;
 use crate::api::key::Id;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After a longer time without news, the claim may have had a volume whose data somebody keeps.
+/// After a longer time without news, the PVC may have had a volume whose data somebody keeps.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
 /// A read that takes longer may hang or may only be slow, so another read runs beside it.
 const SLOW_READ: Duration = Duration::from_secs(4);

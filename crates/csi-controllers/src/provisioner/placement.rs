@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::classes::{Classes, is_immediate};
 use super::nodes::{self, REPORTER};
-use super::order::{class_name, is_pending, requested_bytes};
+use super::request::{class_name, is_pending, requested_bytes};
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::update;

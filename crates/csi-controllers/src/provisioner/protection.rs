@@ -1,4 +1,4 @@
-//! Keeps a finalizer on the claims and snapshots that a copy needs, and only on those.
+//! Keeps a finalizer on the PVCs and snapshots that a copy needs, and only on those.
 //!
 //! Usually the end of a copy removes it. That is missing if this process or external-provisioner was
 //! stopped meanwhile.
@@ -15,7 +15,7 @@ use kube::runtime::watcher::Event;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use super::order::{Order, is_pending};
+use super::request::{CreateRequest, is_pending};
 use super::source::{DataSource, Kind, content_of};
 use super::unfinished::Unfinished;
 use crate::api::error::Error;
@@ -34,7 +34,7 @@ use crate::volumes::ownership::Owner;
 /// How often to look at all VolumeSnapshots, which are not watched.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
-/// Until it is looked at again whether claims wait for a copy.
+/// Until it is looked at again whether PVCs wait for a copy.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct Protection {
@@ -90,14 +90,14 @@ pub(super) fn start(
     protection
 }
 
-/// Whether the finalizer keeps a claim of this driver from being deleted.
+/// Whether the finalizer keeps a PVC of this driver from being deleted.
 fn is_held(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
     claim.metadata.deletion_timestamp.is_some()
         && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
         && is_watched(claim, driver)
 }
 
-/// Whether this process removes a finalizer that is still there when the claim is deleted.
+/// Whether this process removes a finalizer that is still there when the PVC is deleted.
 fn is_watched(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
     matches!(driver.owner_of_claim(claim), None | Some(Owner::Us | Owner::SomeNode))
 }
@@ -132,51 +132,51 @@ impl Protection {
         Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })
     }
 
-    /// Records an order as unfinished, and protects its source. Must succeed before the call.
-    pub(super) async fn begin(&self, order: &Order) -> Result<(), Error> {
-        let is_first = !self.unfinished.has(&order.id());
-        let added = self.unfinished.add(order).await;
+    /// Records a request as unfinished, and protects its source. Must succeed before the call.
+    pub(super) async fn begin(&self, request: &CreateRequest) -> Result<(), Error> {
+        let is_first = !self.unfinished.has(&request.id());
+        let added = self.unfinished.add(request).await;
         added.map_err(|error| format!("cannot write to the state directory: {error}"))?;
-        let Some(source) = order.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
+        let Some(source) = request.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
         let lock = self.lock(&source.key).await;
         let result = self.set(source.kind, &source.id(), true).await;
         drop(lock);
         if result.is_err() && is_first {
-            self.abandon(order).await?;
+            self.abandon(request).await?;
         }
         result
     }
 
-    /// Forgets an order whose claim has its volume.
-    pub(super) async fn finish(&self, order: &Order) -> Result<(), Error> {
-        self.end(order, true).await
+    /// Forgets a request whose PVC has its volume.
+    pub(super) async fn finish(&self, request: &CreateRequest) -> Result<(), Error> {
+        self.end(request, true).await
     }
 
-    /// Forgets an order that has surely left no volume.
-    pub(super) async fn abandon(&self, order: &Order) -> Result<(), Error> {
-        self.end(order, false).await
+    /// Forgets a request that has surely left no volume.
+    pub(super) async fn abandon(&self, request: &CreateRequest) -> Result<(), Error> {
+        self.end(request, false).await
     }
 
-    /// Keeps an order, but no longer its source.
-    pub(super) async fn unprotect(&self, mut order: Order) -> Result<(), Error> {
-        let Some(source) = order.source.clone() else { return Ok(()) };
-        order.source.iter_mut().for_each(|it| it.is_here = false);
-        self.unfinished.add(&order).await.map_err(|error| error.to_string())?;
+    /// Keeps a request, but no longer its source.
+    pub(super) async fn unprotect(&self, mut request: CreateRequest) -> Result<(), Error> {
+        let Some(source) = request.source.clone() else { return Ok(()) };
+        request.source.iter_mut().for_each(|it| it.is_here = false);
+        self.unfinished.add(&request).await.map_err(|error| error.to_string())?;
         self.release_if_unused(source.kind, &source.id()).await.map(drop)
     }
 
     /// Also frees the source, unless another copy needs it.
-    async fn end(&self, order: &Order, has_volume: bool) -> Result<(), Error> {
+    async fn end(&self, request: &CreateRequest, has_volume: bool) -> Result<(), Error> {
         // Held to the end. Otherwise two copies that end together would each leave it to the other.
         let _lock;
-        if let Some(source) = order.source.as_ref().filter(|it| it.is_here) {
+        if let Some(source) = request.source.as_ref().filter(|it| it.is_here) {
             _lock = self.lock(&source.key).await;
             let mut is_needed =
-                self.unfinished.is_copied(|claim, it| it == source && *claim != order.id());
+                self.unfinished.is_copied(|claim, it| it == source && *claim != request.id());
             if !is_needed && source.kind == Kind::Claim {
                 // A clone that waits for its next attempt needs it too.
                 let (clones, is_watched) = self.copies(Kind::Claim, &source.key).await?;
-                is_needed = is_watched && clones.iter().any(|it| !has_volume || *it != order.id());
+                is_needed = is_watched && clones.iter().any(|it| !has_volume || *it != request.id());
             }
             if !is_needed {
                 self.set(source.kind, &source.id(), false).await?;
@@ -184,7 +184,7 @@ impl Protection {
         }
         Ok(self
             .unfinished
-            .remove(order)
+            .remove(request)
             .map_err(|error| format!("cannot remove a file: {error}"))?)
     }
 
@@ -215,7 +215,7 @@ impl Protection {
         Ok(())
     }
 
-    /// False if a claim waits for a copy, or a copy is being made for one that is gone.
+    /// False if a PVC waits for a copy, or a copy is being made for one that is gone.
     async fn release_if_unused(&self, kind: Kind, source: &Id) -> Result<bool, Error> {
         let _lock = self.lock(&source.key).await;
         let is_needed = self
@@ -228,7 +228,7 @@ impl Protection {
         Ok(!is_needed)
     }
 
-    /// The claims that wait for a copy, and whether a claim with the name of the source [`is_watched`].
+    /// The PVCs that wait for a copy, and whether a PVC with the name of the source [`is_watched`].
     async fn copies(&self, kind: Kind, source: &Key) -> Result<(Vec<Id>, bool), Error> {
         let Context { client, driver, .. } = &self.context;
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::classes::{Classes, is_immediate};
-use super::order::{class_name, is_pending};
+use super::request::{class_name, is_pending};
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::names::SELECTED_NODE;

@@ -1,4 +1,4 @@
-//! What a volume is copied from: a snapshot, or the volume of another claim.
+//! What a volume is copied from: a snapshot, or the volume of another PVC.
 
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::VolumeContentSource;
@@ -39,7 +39,7 @@ pub(super) struct Source {
     pub(super) is_here: bool,
 }
 
-/// What a claim says about its source.
+/// What a PVC says about its source.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DataSource {
     /// An empty volume.
@@ -81,7 +81,7 @@ pub(super) struct Target<'a> {
 }
 
 impl Source {
-    /// Finds the source of a claim, if it can be copied now.
+    /// Finds the source of a PVC, if it can be copied now.
     pub(super) async fn find(
         client: &Client,
         kind: Kind,
@@ -201,7 +201,7 @@ fn check_snapshot(
     Ok(handle)
 }
 
-/// The handle of a claim's volume, or why it cannot be copied to the wanted volume.
+/// The handle of a PVC's volume, or why it cannot be copied to the wanted volume.
 fn check_claim(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,

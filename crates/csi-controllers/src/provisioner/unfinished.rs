@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::order::Order;
+use super::request::CreateRequest;
 use super::source::Source;
 use crate::api::key::Id;
 
@@ -20,20 +20,20 @@ const NEW: &str = "new";
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
-/// The claim may be gone after a restart, so a file has everything that its volume is made from.
+/// The PVC may be gone after a restart, so a file has everything that its volume is made from.
 #[derive(Clone, Default)]
 pub(super) struct Unfinished {
     /// None if a restart may leave volumes behind, as with external-provisioner.
     dir: Option<PathBuf>,
-    orders: Arc<Mutex<HashMap<Id, Order>>>,
-    /// The keys of `orders` whose PVC is known to be deleted.
+    requests: Arc<Mutex<HashMap<Id, CreateRequest>>>,
+    /// The keys of `requests` whose PVC is known to be deleted.
     deleted: Arc<Mutex<HashSet<Id>>>,
 }
 
 impl Unfinished {
     /// Finds what an earlier process has left.
     pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
-        let mut orders = HashMap::new();
+        let mut requests = HashMap::new();
         let Some(dir) = dir else { return Ok(Self::default()) };
         DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(&dir)?;
         make_private(&dir, DIRECTORY_MODE);
@@ -45,35 +45,35 @@ impl Unfinished {
                 continue;
             }
             make_private(&path, if path.is_dir() { DIRECTORY_MODE } else { FILE_MODE });
-            let order =
-                fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Order>(&text)?));
-            match order {
-                Ok(order) => drop(orders.insert(order.id(), order)),
+            let request =
+                fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<CreateRequest>(&text)?));
+            match request {
+                Ok(request) => drop(requests.insert(request.id(), request)),
                 Err(error) => {
                     let file = path.display();
                     tracing::warn!(%file, "cannot read which volume was being created: {error}");
                 }
             }
         }
-        Ok(Self { dir: Some(dir), orders: Arc::new(Mutex::new(orders)), deleted: Arc::default() })
+        Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)), deleted: Arc::default() })
     }
 
     pub(super) fn claims(&self) -> Vec<Id> {
-        self.orders.lock().keys().cloned().collect()
+        self.requests.lock().keys().cloned().collect()
     }
 
-    pub(super) fn get(&self, claim: &Id) -> Option<Order> {
-        self.orders.lock().get(claim).cloned()
+    pub(super) fn get(&self, claim: &Id) -> Option<CreateRequest> {
+        self.requests.lock().get(claim).cloned()
     }
 
     pub(super) fn has(&self, claim: &Id) -> bool {
-        self.orders.lock().contains_key(claim)
+        self.requests.lock().contains_key(claim)
     }
 
     /// Records that a PVC is deleted, if its volume is unfinished.
     pub(super) fn mark_deleted(&self, claim: &Id) {
-        let orders = self.orders.lock();
-        if orders.contains_key(claim) {
+        let requests = self.requests.lock();
+        if requests.contains_key(claim) {
             self.deleted.lock().insert(claim.clone());
         }
     }
@@ -86,17 +86,17 @@ impl Unfinished {
         self.deleted.lock().iter().cloned().collect()
     }
 
-    /// Whether the volume of some claim is being copied from some source.
+    /// Whether the volume of some PVC is being copied from some source.
     pub(super) fn is_copied(&self, matches: impl Fn(&Id, &Source) -> bool) -> bool {
-        self.orders.lock().iter().any(|(claim, order)| {
-            order.source.as_ref().is_some_and(|source| matches(claim, source))
+        self.requests.lock().iter().any(|(claim, request)| {
+            request.source.as_ref().is_some_and(|source| matches(claim, source))
         })
     }
 
     /// Must have returned before the driver is called.
-    pub(super) async fn add(&self, order: &Order) -> io::Result<()> {
+    pub(super) async fn add(&self, request: &CreateRequest) -> io::Result<()> {
         if let Some(dir) = self.dir.clone() {
-            let (path, text) = (dir.join(file_name(order)), serde_json::to_vec(order)?);
+            let (path, text) = (dir.join(file_name(request)), serde_json::to_vec(request)?);
             let write = move || {
                 let new = path.with_extension(NEW);
                 let mut options = File::options();
@@ -109,29 +109,29 @@ impl Unfinished {
             };
             spawn_blocking(write).await??;
         }
-        self.orders.lock().insert(order.id(), order.clone());
+        self.requests.lock().insert(request.id(), request.clone());
         Ok(())
     }
 
     /// The result is certain: the volume is saved in the API server, or was not created.
-    pub(super) fn remove(&self, order: &Order) -> io::Result<()> {
-        self.orders.lock().remove(&order.id());
-        self.deleted.lock().remove(&order.id());
+    pub(super) fn remove(&self, request: &CreateRequest) -> io::Result<()> {
+        self.requests.lock().remove(&request.id());
+        self.deleted.lock().remove(&request.id());
         match &self.dir {
-            Some(dir) => fs::remove_file(dir.join(file_name(order))),
+            Some(dir) => fs::remove_file(dir.join(file_name(request))),
             None => Ok(()),
         }
     }
 
-    /// Forgets those that are not on disk, and not for these claims. Only the log has their names then.
+    /// Forgets those that are not on disk, and not for these PVCs. Only the log has their names then.
     pub(super) fn forget_except(&self, claims: &[Id]) {
         if self.dir.is_some() {
             return;
         }
-        for (claim, order) in self.orders.lock().extract_if(|claim, _| !claims.contains(claim)) {
+        for (claim, request) in self.requests.lock().extract_if(|claim, _| !claims.contains(claim)) {
             self.deleted.lock().remove(&claim);
             tracing::warn!(
-                volume = order.name,
+                volume = request.name,
                 claim = %claim.key,
                 "the outcome of CreateVolume is unknown; if no PV gets this name, look for the \
                  volume in the storage"
@@ -150,6 +150,6 @@ fn make_private(path: &Path, mode: u32) {
     }
 }
 
-fn file_name(order: &Order) -> String {
-    format!("{}.json", order.name)
+fn file_name(request: &CreateRequest) -> String {
+    format!("{}.json", request.name)
 }

@@ -1,7 +1,7 @@
 //! Expands volumes whose claims ask for more.
 
 mod claim;
-mod room;
+mod capacity;
 
 use std::sync::{Arc, Once};
 
@@ -38,7 +38,7 @@ pub(super) fn start(context: &Context, watches: &mut Watches) {
     let queue = Queue::start(context, watches, Arc::new(expansion));
     bound::watch(context, watches, &queue, |claim| !is_finished(claim));
     if context.driver.node().is_some() {
-        // There may be more room now.
+        // There may be more space now.
         watches.volumes.push(Box::new(move |_| queue.wake_all()));
     }
 }
@@ -90,7 +90,7 @@ impl Worker for Expansion {
         presence.check_ready()?;
         let _promise = self.promise.lock().await;
         // Asking is cheap, so a claim that waits for space grows as soon as there is some.
-        let obstacle = room::find_obstacle(&self.context, claim, volume, size).await?;
+        let obstacle = capacity::find_obstacle(&self.context, claim, volume, size).await?;
         attempts.begin("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
         attempts.delay(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {

@@ -31,7 +31,7 @@ pub(super) enum Handle<'a> {
 
 /// What the driver says about a snapshot. A group is one with members.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) snapshot: Snapshot,
     pub(super) members: Vec<Snapshot>,
 }
@@ -43,13 +43,13 @@ impl Handle<'_> {
     }
 }
 
-impl From<Snapshot> for Answer {
+impl From<Snapshot> for Response {
     fn from(snapshot: Snapshot) -> Self {
         Self { snapshot, members: Vec::new() }
     }
 }
 
-impl From<VolumeGroupSnapshot> for Answer {
+impl From<VolumeGroupSnapshot> for Response {
     fn from(group: VolumeGroupSnapshot) -> Self {
         let VolumeGroupSnapshot {
             group_snapshot_id: snapshot_id,
@@ -68,9 +68,9 @@ pub(super) async fn create(
     name: String,
     parameters: Map,
     secrets: Map,
-) -> Result<Answer, Error> {
+) -> Result<Response, Error> {
     let plugin = &context.plugin;
-    let answer: Option<Answer> = match volumes {
+    let response: Option<Response> = match volumes {
         Volumes::Single(id) => {
             let source_volume_id = id.clone();
             let request = CreateSnapshotRequest {
@@ -90,23 +90,23 @@ pub(super) async fn create(
             let source_volume_ids = ids.to_vec();
             let request =
                 CreateVolumeGroupSnapshotRequest { source_volume_ids, name, parameters, secrets };
-            let answer = plugin
+            let response = plugin
                 .call(plugin.group_controller().create_volume_group_snapshot(request))
                 .await?;
-            answer.group_snapshot.map(Into::into)
+            response.group_snapshot.map(Into::into)
         }
     };
-    let answer = answer.filter(|it| !it.snapshot.snapshot_id.is_empty());
-    answer
+    let response = response.filter(|it| !it.snapshot.snapshot_id.is_empty());
+    response
         .ok_or_else(|| Error::Driver(Code::Internal, "the driver's response has no ID".to_owned()))
 }
 
-/// Looks for something that exists already. The answer may spell its ID in another way.
+/// Looks for something that exists already. The response may spell its ID in another way.
 pub(super) async fn find(
     context: &Context,
     handle: Handle<'_>,
     secrets: Map,
-) -> Result<Option<Answer>, Error> {
+) -> Result<Option<Response>, Error> {
     let Context { plugin, driver, .. } = context;
     match handle {
         // There is no way to ask, so it has to be ready.
@@ -131,7 +131,7 @@ pub(super) async fn find(
             match plugin.call(plugin.group_controller().get_volume_group_snapshot(request)).await {
                 Err(Error::Driver(Code::NotFound, _)) => Ok(None),
                 // The user imports the members one by one.
-                answer => Ok(answer?.group_snapshot.map(|it| Answer::from(it).snapshot.into())),
+                response => Ok(response?.group_snapshot.map(|it| Response::from(it).snapshot.into())),
             }
         }
     }

@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::calls::{Answer, Handle, Volumes};
+use super::calls::{Response, Handle, Volumes};
 use super::names::{GROUP, IMPORTED_MEMBER, MEMBER, Names, SECRETS, SINGLE};
 use crate::api::names::{RESERVED, generated_name};
 use crate::api::snapshots::Content;
@@ -177,9 +177,9 @@ impl Content {
         secrets::annotated(self, self.names().secret)
     }
 
-    /// What has to change in the status after an answer. What is known already stays.
-    pub(super) fn status_for(&self, answer: &Answer) -> Value {
-        let (old, snapshot) = (self.status.clone().unwrap_or_default(), &answer.snapshot);
+    /// What has to change in the status after a response. What is known already stays.
+    pub(super) fn status_for(&self, response: &Response) -> Value {
+        let (old, snapshot) = (self.status.clone().unwrap_or_default(), &response.snapshot);
         let mut status = json!({"readyToUse": snapshot.ready_to_use});
         if snapshot.ready_to_use {
             status["error"] = Value::Null;
@@ -196,8 +196,8 @@ impl Content {
         if old.restore_size.is_none() && snapshot.size_bytes > 0 {
             status["restoreSize"] = json!(snapshot.size_bytes);
         }
-        if !answer.members.is_empty() {
-            status["volumeSnapshotInfoList"] = answer.members.iter().map(member).collect();
+        if !response.members.is_empty() {
+            status["volumeSnapshotInfoList"] = response.members.iter().map(member).collect();
         }
         status
     }
@@ -234,7 +234,7 @@ fn member(snapshot: &Snapshot) -> Value {
     member
 }
 
-/// None if a later answer may have it: some drivers say 0 until the snapshot is ready.
+/// None if a later response may have it: some drivers say 0 until the snapshot is ready.
 fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
     match snapshot.creation_time {
         Some(time) if time.seconds > 0 => Timestamp::new(time.seconds, time.nanos).ok(),
@@ -413,9 +413,9 @@ mod tests {
 
     #[test]
     fn what_is_known_does_not_change() {
-        let answer = |seconds, ready_to_use| {
+        let response = |seconds, ready_to_use| {
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
-            Answer::from(Snapshot {
+            Response::from(Snapshot {
                 snapshot_id: "s2".into(),
                 size_bytes: 50,
                 creation_time: Some(time.into()),
@@ -424,11 +424,11 @@ mod tests {
             })
         };
         let mut expected = json!({"snapshotHandle": "s2", "readyToUse": false, "restoreSize": 50});
-        assert_eq!(content(|_| {}).status_for(&answer(0, false)), expected);
+        assert_eq!(content(|_| {}).status_for(&response(0, false)), expected);
         expected["creationTime"] = json!(3_000_000_000_u64);
-        assert_eq!(content(|_| {}).status_for(&answer(3, false)), expected);
+        assert_eq!(content(|_| {}).status_for(&response(3, false)), expected);
         assert_eq!(
-            content(ready).status_for(&answer(3, true)),
+            content(ready).status_for(&response(3, true)),
             json!({"readyToUse": true, "error": null})
         );
     }

@@ -11,7 +11,7 @@ use kube::api::{DynamicObject, Patch};
 use serde_json::{Value, from_value, json};
 use tonic::Code;
 
-use super::calls::{self, Answer, Handle, Volumes};
+use super::calls::{self, Response, Handle, Volumes};
 use super::content::{Source, Step};
 use super::group::Groups;
 use super::names::{GROUP, IMPORTED_MEMBER, SINGLE};
@@ -47,13 +47,13 @@ impl Worker for Snapshots {
                     if matches!(source, Source::New(_)) { "create" } else { "check" },
                     &id.uid,
                 )?;
-                let answer = match source {
+                let response = match source {
                     Source::New(volumes) => self.create(content, volumes).await?,
                     Source::Existing(handle) => self.check(content, handle).await?,
                 };
-                let saved = self.patch_status(id, content.status_for(&answer)).await;
+                let saved = self.patch_status(id, content.status_for(&response)).await;
                 if let Err(Error::Gone) = saved {
-                    let (content, snapshot) = (&id.key.name, &answer.snapshot.snapshot_id);
+                    let (content, snapshot) = (&id.key.name, &response.snapshot.snapshot_id);
                     tracing::warn!(
                         content,
                         snapshot,
@@ -61,11 +61,11 @@ impl Worker for Snapshots {
                     );
                 }
                 saved?;
-                let is_ready = answer.snapshot.ready_to_use;
+                let is_ready = response.snapshot.ready_to_use;
                 if is_ready {
                     // A failure from here on must not call it unready.
                     attempts.begin("unmark", &id.uid)?;
-                    tracing::info!(content = %id.key, snapshot = answer.snapshot.snapshot_id, "snapshot ready");
+                    tracing::info!(content = %id.key, snapshot = response.snapshot.snapshot_id, "snapshot ready");
                     self.has_changed_space();
                 }
                 self.patch(id, content.mark(false)).await?;
@@ -121,7 +121,7 @@ impl Snapshots {
         &self,
         content: &Content,
         handle: Handle<'_>,
-    ) -> Result<Option<Answer>, Error> {
+    ) -> Result<Option<Response>, Error> {
         self.check_driver()?;
         let (names, name) = (content.names(), content.name_any());
         let secret = if content.is_made_with_group() {
@@ -146,7 +146,7 @@ impl Snapshots {
     }
 
     /// Creates it, or asks with the same call whether it is ready now.
-    async fn create(&self, content: &Content, volumes: Volumes<'_>) -> Result<Answer, Error> {
+    async fn create(&self, content: &Content, volumes: Volumes<'_>) -> Result<Response, Error> {
         let (Context { client, config, .. }, id) = (&self.context, &Id::of(content));
         self.check_driver()?;
         let Some(class) = self.class_parameters(content).await? else {
@@ -158,25 +158,25 @@ impl Snapshots {
         let secrets = secrets::read(client, content.secret().as_ref()).await?;
         // The snapshot-controller adds it too, but maybe only after somebody has deleted the object.
         self.protect(content, true).await?;
-        // If the answer gets lost, the ID is unknown with which the snapshot can be deleted.
+        // If the response gets lost, the ID is unknown with which the snapshot can be deleted.
         if content.handle().is_none() {
             self.patch(id, content.mark(true)).await?;
         }
-        let answer = calls::create(&self.context, volumes, name, parameters, secrets).await;
-        if let Err(Error::Driver(code, _)) = answer
+        let response = calls::create(&self.context, volumes, name, parameters, secrets).await;
+        if let Err(Error::Driver(code, _)) = response
             && !may_exist(code, content.is_unfinished(), self.context.driver.node().is_some())
         {
             self.patch(id, content.mark(false)).await?;
         }
-        answer
+        response
     }
 
     /// Asks whether something is ready that was not created for this object.
-    async fn check(&self, content: &Content, handle: Handle<'_>) -> Result<Answer, Error> {
+    async fn check(&self, content: &Content, handle: Handle<'_>) -> Result<Response, Error> {
         let id = handle.id().to_owned();
-        let mut answer =
+        let mut response =
             self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
-        answer.snapshot.snapshot_id = id;
+        response.snapshot.snapshot_id = id;
         // Such a driver cannot be asked, and says it only with the group. Writing that it is not ready
         // could undo what the snapshot-controller has just written.
         if content.is_made_with_group()
@@ -185,11 +185,11 @@ impl Snapshots {
         {
             return Err(Error::Pending("its group is not ready yet"));
         }
-        if !answer.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
+        if !response.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
             let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
             self.patch(&Id::of(content), json!({"metadata": metadata})).await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn delete(&self, content: &Content, handle: Handle<'_>) -> Result<(), Error> {
@@ -199,7 +199,7 @@ impl Snapshots {
         let result = calls::delete(&self.context, handle.clone(), secrets).await;
         // So drivers refuse the member of a group whose label is missing. It goes with its group.
         if let Err(Error::Driver(Code::InvalidArgument, _)) = result
-            && let Ok(Some(Answer { snapshot, .. })) = self.find(content, handle.clone()).await
+            && let Ok(Some(Response { snapshot, .. })) = self.find(content, handle.clone()).await
             && snapshot.snapshot_id == handle.id()
             && !snapshot.group_snapshot_id.is_empty()
         {
@@ -266,7 +266,7 @@ impl Snapshots {
 /// Whether there may be a snapshot after an error, or if it `was_uncertain` already.
 fn may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
     match code {
-        // A snapshot for which a node's disk has no room must stay deletable. A cloud also answers so
+        // A snapshot for which a node's disk has no space must stay deletable. A cloud also returns this code
         // when its rate limit is reached after the snapshot was made.
         Code::ResourceExhausted => was_uncertain || !is_on_node,
         code => UNCERTAIN.contains(&code),

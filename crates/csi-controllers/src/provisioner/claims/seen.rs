@@ -1,4 +1,4 @@
-//! What the watches have shown, so that the first attempt for a claim has to read nothing.
+//! What the watches have shown, so that the first attempt for a PVC has to read nothing.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::volumes::ownership::Owner;
 
 #[derive(Clone, Default)]
 pub(super) struct Seen {
-    /// Claims that wait for their turn, by UID. As JSON they take much less memory.
+    /// PVCs that wait for their turn, by UID. As JSON they take much less memory.
     claims: Arc<Mutex<HashMap<String, Box<[u8]>>>>,
     /// PersistentVolumes that Kubernetes has not bound yet.
     unbound: Index<()>,
@@ -25,7 +25,7 @@ pub(super) struct Seen {
 impl Seen {
     pub(super) fn watch(context: &Context, watches: &mut Watches) -> Self {
         let seen = Self::default();
-        // With an old version of a claim, two nodes could both create its volume.
+        // With an old version of a PVC, two nodes could both create its volume.
         if context.driver.node().is_some() {
             return seen;
         }
@@ -54,12 +54,12 @@ impl Seen {
         seen
     }
 
-    /// The latest version of a claim, but only once. Later attempts ask the API server.
+    /// The latest version of a PVC, but only once. Later attempts ask the API server.
     pub(super) fn take(&self, id: &Id) -> Option<PersistentVolumeClaim> {
         serde_json::from_slice(&self.claims.lock().remove(id.uid.as_ref()?)?).ok()
     }
 
-    /// Whether there may be a PersistentVolume of this name for an unbound claim. A wrong no only
+    /// Whether there may be a PersistentVolume of this name for an unbound PVC. A wrong no only
     /// repeats an idempotent call.
     pub(super) fn may_have_volume(&self, name: &str) -> bool {
         !self.unbound.is_complete() || self.unbound.get(name).is_some()

@@ -23,7 +23,7 @@ use crate::runtime::context::Context;
 use crate::volumes::access::csi_volume;
 use crate::volumes::topology::allows;
 
-/// None if the source is not on one node. Fails if that node cannot make a copy now, or if a claim of
+/// None if the source is not on one node. Fails if that node cannot make a copy now, or if a PVC of
 /// this class must not move there from the `selected` one.
 pub(super) async fn find(
     context: &Context,
@@ -72,7 +72,7 @@ async fn node_of_source(context: &Context, source: &Source) -> Result<Option<Str
     let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.key.namespace);
     let Some(claim) = claim else { return Ok(None) };
     let Some(claim) = claims.get_opt(&claim).await? else { return Ok(None) };
-    // The claim may have another volume than the snapshot was made of.
+    // The PVC may have another volume than the snapshot was made of.
     let is_same = |it: &PersistentVolume| {
         handle.is_none() || csi_volume(it).ok().map(|it| it.1.volume_handle) == handle
     };

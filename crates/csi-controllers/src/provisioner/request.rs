@@ -1,4 +1,4 @@
-//! From a claim to the call that creates its volume, and from the answer to the PersistentVolume.
+//! From a PVC to the call that creates its volume, and from the response to the PersistentVolume.
 
 use std::collections::BTreeMap;
 
@@ -35,9 +35,9 @@ const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 /// All that a volume is made from.
 ///
 /// It is kept until the result is certain, so that a repeated call asks for the same, whatever has
-/// happened to the claim. Its fields are the format of the files in `--state-dir`.
+/// happened to the PVC. Its fields are the format of the files in `--state-dir`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct CreateRequest {
     pub(super) claim: ObjectReference,
     /// Name of the PersistentVolume, and of the volume in the driver. external-provisioner would choose
     /// the same.
@@ -50,19 +50,19 @@ pub(super) struct Order {
     /// Where the volume may be. Only used if the controllers work for the whole cluster.
     pub(super) places: Option<Places>,
     pub(super) secrets: Secrets,
-    /// What the claim's VolumeAttributesClass means for the driver.
+    /// What the PVC's VolumeAttributesClass means for the driver.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
     /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) earlier: Vec<Order>,
+    pub(super) earlier: Vec<CreateRequest>,
     /// Whether this process has begun it.
     #[serde(skip)]
     pub(super) is_new: bool,
 }
 
-/// Whether a claim waits for a new volume.
+/// Whether a PVC waits for a new volume.
 pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     claim.metadata.deletion_timestamp.is_none()
@@ -86,8 +86,8 @@ pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, S
     quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
 }
 
-impl Order {
-    /// What claim and class say. Places, source and attributes are in other objects.
+impl CreateRequest {
+    /// What PVC and class say. Places, source and attributes are in other objects.
     pub(super) fn new(
         claim: PersistentVolumeClaim,
         class: StorageClass,
@@ -124,13 +124,13 @@ impl Order {
         })
     }
 
-    /// The claim, which may be gone.
+    /// The PVC, which may be gone.
     pub(super) fn id(&self) -> Id {
         Id::from(&self.claim)
     }
 
-    /// The call for the driver. Fails if no volume can be what the claim and its class ask for.
-    pub(super) fn request(
+    /// The call for the driver. Fails if no volume can be what the PVC and its class ask for.
+    pub(super) fn to_csi(
         &self,
         driver: &Driver,
         config: &Config,
@@ -239,7 +239,7 @@ impl Order {
         self.spec.volume_mode.as_deref().unwrap_or("Filesystem")
     }
 
-    /// The VolumeAttributesClass that the claim names.
+    /// The VolumeAttributesClass that the PVC names.
     pub(super) fn attributes_class(&self) -> Option<&str> {
         self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
     }
@@ -311,8 +311,8 @@ mod tests {
         }
     }
 
-    /// A claim as the API server has it, with changes to its `spec` and its class.
-    fn order(spec: Value, class: Value) -> Order {
+    /// A PVC as the API server has it, with changes to its `spec` and its class.
+    fn example(spec: Value, class: Value) -> CreateRequest {
         let mut claim = json!({
             "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
             "spec": {
@@ -334,17 +334,17 @@ mod tests {
         };
         merge(&mut claim["spec"], spec);
         merge(&mut all, class);
-        Order::new(from_value(claim).unwrap(), from_value(all).unwrap(), &Config::default())
+        CreateRequest::new(from_value(claim).unwrap(), from_value(all).unwrap(), &Config::default())
             .unwrap()
     }
 
     fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
-        order(spec, class).request(&driver(), &Config::default())
+        example(spec, class).to_csi(&driver(), &Config::default())
     }
 
     #[test]
     fn plain_claim() {
-        let order = order(json!({}), json!({"mountOptions": ["noatime"]}));
+        let pending = example(json!({}), json!({"mountOptions": ["noatime"]}));
         let here = vec![driver().topology().unwrap().clone()];
         let expected = CreateVolumeRequest {
             name: "pvc-f0e1".into(),
@@ -364,7 +364,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(order.request(&driver(), &Config::default()), Ok(expected));
+        assert_eq!(pending.to_csi(&driver(), &Config::default()), Ok(expected));
 
         let created = Volume {
             volume_id: "pvc-f0e1.node-1".into(),
@@ -419,20 +419,20 @@ mod tests {
             },
         });
         assert_eq!(
-            to_value(order.volume(&driver(), &Config::default(), created)).unwrap(),
+            to_value(pending.volume(&driver(), &Config::default(), created)).unwrap(),
             expected
         );
     }
 
     #[test]
     fn raw_block_volumes_have_no_file_system() {
-        let order = order(json!({"volumeMode": "Block"}), json!({}));
-        let request = order.request(&driver(), &Config::default()).unwrap();
+        let pending = example(json!({"volumeMode": "Block"}), json!({}));
+        let request = pending.to_csi(&driver(), &Config::default()).unwrap();
         let access = request.volume_capabilities[0].access_type.clone();
         assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
-        // The driver does not know the size, so it is the one of the claim.
+        // The driver does not know the size, so it is the one of the PVC.
         let volume =
-            to_value(order.volume(&driver(), &Config::default(), Volume::default())).unwrap();
+            to_value(pending.volume(&driver(), &Config::default(), Volume::default())).unwrap();
         assert_eq!(volume["spec"]["csi"].get("fsType"), None);
         assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
     }
@@ -441,7 +441,7 @@ mod tests {
     fn each_access_mode_is_a_capability() {
         use Mode::*;
         let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
-        let order = order(json!({"accessModes": modes}), json!({}));
+        let pending = example(json!({"accessModes": modes}), json!({}));
         let mut driver = driver();
         for expected in [
             [
@@ -452,7 +452,7 @@ mod tests {
             ],
             [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
         ] {
-            let request = order.request(&driver, &Config::default()).unwrap();
+            let request = pending.to_csi(&driver, &Config::default()).unwrap();
             let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
             assert_eq!(modes.collect::<Vec<_>>(), expected);
             driver.capabilities.clear();
@@ -494,8 +494,8 @@ mod tests {
         ] {
             let mut config = Config::default();
             config.default_fstype = "ext3".into();
-            let request = order(json!({}), json!({"parameters": parameters}))
-                .request(&driver(), &config)
+            let request = example(json!({}), json!({"parameters": parameters}))
+                .to_csi(&driver(), &config)
                 .unwrap();
             let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
                 panic!("{request:?}");
