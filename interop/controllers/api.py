@@ -34,6 +34,7 @@ KINDS = {
     "VolumeSnapshot": (SNAPSHOTS, "volumesnapshots", True),
     "VolumeSnapshotClass": (SNAPSHOTS, "volumesnapshotclasses", False),
     "VolumeSnapshotContent": (SNAPSHOTS, "volumesnapshotcontents", False),
+    "MutatingWebhookConfiguration": ("admissionregistration.k8s.io/v1", "mutatingwebhookconfigurations", False),
     "CustomResourceDefinition": ("apiextensions.k8s.io/v1", "customresourcedefinitions", False),
 }
 HEADERS = {"Authorization": "Bearer admin"}

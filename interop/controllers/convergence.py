@@ -9,7 +9,21 @@ from controllers.api import Json, field
 from controllers.history import Problem
 from controllers.kubernetes import Kubernetes
 from controllers.storage import GIB
-from controllers.view import ATTACHMENT, CONTENT, PV, PVC, SNAPSHOT, describe, handle, is_live, name, phase, short, uid
+from controllers.view import (
+    ATTACHMENT,
+    CONTENT,
+    PV,
+    PVC,
+    SNAPSHOT,
+    describe,
+    handle,
+    is_live,
+    is_retained,
+    name,
+    phase,
+    short,
+    uid,
+)
 from controllers.workload import gibibytes, is_changing, requested_size
 from controllers.world import World
 
@@ -52,7 +66,10 @@ def _pvc(world: World, pvc: Json) -> str:
 def _pv(world: World, pv: Json) -> str:
     claim = pv["spec"]["claimRef"]
     pvc = world.view.get(PVC, claim["name"])
-    return "" if uid(pvc) == claim["uid"] else "outlives its PVC"
+    if pvc and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
+        return ""
+    # An operator keeps such a PV as long as the other PV could delete the disk.
+    return "" if is_live(pv) and is_retained(pv) and world.view.twins(pv) else "outlives its PVC"
 
 
 def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None) -> str:
@@ -63,8 +80,9 @@ def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None)
     pv, node = wanted
     disk, machines = world.storage.disks.get(handle(pv)), world.nodes[node].machines
     # Only ListVolumes shows that a new machine lacks the disk.
-    expected = machines[-1:] if world.plan.lists_attachments else machines
-    return "" if disk and not disk.nodes.isdisjoint(expected) else f"is not attached to {machines[-1]} in the storage"
+    if len(machines) > 1 and not world.plan.lists_attachments:
+        return ""
+    return "" if disk and machines[-1] in disk.nodes else f"is not attached to {machines[-1]} in the storage"
 
 
 def _snapshot(world: World, snapshot: Json) -> str:

@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from controllers import outage
+from controllers import outage, webhook
 from controllers.api import PORTS, Json
 from controllers.history import preferred_zone
 from controllers.storage import Call, Refusal
+from controllers.view import PVC, uid
 from controllers.world import TIMEOUT, Replica, World
 
 # The status, content type and body of responses that do not come from an API server
@@ -24,12 +25,15 @@ GATEWAY_ERRORS = [
 UNKNOWN_OUTCOMES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 # Seconds for which a driver stays unready after its replica has handed over all Leases
 UNREADY_AFTER_HANDOVER = 10
+# The prefix of the PVCs for which `Faults.burst_fails_in` applies
+BURST = "burst-"
 
 
 class Faults:
     def __init__(self, world: World, check: Callable[[Call], None]) -> None:
         """`check` sees each call just before the storage carries it out."""
-        self.world, self.plan, self._check = world, world.plan, check
+        plan = world.plan
+        self.world, self.plan, self._check = world, plan, check
         self.rng = random.Random(f"faults {world.plan.seed}")
         self.count = 0
         # The replica whose driver stays unready until it has handed over
@@ -44,6 +48,11 @@ class Faults:
         self._end_unreadiness: Callable[[], None] = lambda: None
         for replica in world.replicas.values():
             replica.driver.intercept = partial(self._intercept, replica)
+        self.burst_fails_in = plan.burst_fails_in
+        self._is_webhook_dead = False
+        if plan.webhook_dies or plan.webhook_stamps or plan.burst_fails_in or "slow_webhook" in plan.faults:
+            hook = webhook.serve(world.namespace, self._review)
+            world.create_fixture("MutatingWebhookConfiguration", "policy", webhooks=[hook])
 
     def inject(self) -> None:
         if self.plan.faults:
@@ -59,6 +68,10 @@ class Faults:
         if self.plan.stays_unready:
             self.unready = self._victim()
             self._end_unreadiness = self._begin(self.unready, "the driver stays unready", {"Unready": True})
+        if self.plan.webhook_dies:
+            self._is_webhook_dead = True
+            self.world.history.note("fault   the webhook no longer responds for new objects", is_general=True)
+            self.world.history.disturb("")
         if self.plan.loses_etcd:
             outage.request(self.plan.seed)
 
@@ -104,6 +117,13 @@ class Faults:
 
     def slow_server(self, replica: Replica) -> None:
         self._for_a_while(replica, "slow API servers", {"Delay": self.rng.choice([0.5, 1.5, 4, 12])})
+
+    def slow_webhook(self, _: Replica) -> None:
+        settings, seconds = {"WebhookDelay": self.rng.choice([1, 4, 12])}, self.rng.choice([2, 5, 10])
+        for replica in self.world.replicas.values():
+            self._for_a_while(replica, "a slow webhook", settings, seconds)
+            # The last slow write ends later.
+            self.world.history.disturb(replica.name).ended = time.monotonic() + seconds + settings["WebhookDelay"]
 
     def driver_timeouts(self, replica: Replica) -> None:
         self._for_a_while(replica, "driver timeouts", {"TimeoutRate": self.rng.choice([0.3, 1])})
@@ -166,6 +186,21 @@ class Faults:
         else:
             replica.driver.start()
 
+    def _review(self, request: Json) -> Json:
+        if self._fails_in("webhook", request["name"]):
+            time.sleep(webhook.TIMEOUT - 5)
+            return webhook.REFUSAL
+        if self._is_webhook_dead and request["operation"] == "CREATE":
+            time.sleep(webhook.TIMEOUT + 1)
+        time.sleep(max(self._settings(replica).get("WebhookDelay", 0) for replica in self.world.replicas.values()))
+        return webhook.stamp(request) if self.plan.webhook_stamps else {}
+
+    def _fails_in(self, part: str, volume_name: str) -> bool:
+        return self.burst_fails_in == part and any(
+            f"pvc-{uid(pvc)}" == volume_name and pvc["metadata"]["name"].startswith(BURST)
+            for pvc in self.world.view.all(PVC)
+        )
+
     def _intercept(self, replica: Replica, call: Call, carry_out: Callable[[], Json]) -> Json:
         """As the CSI specification asks, only one call at a time works on a disk or a snapshot."""
         storage, request = self.world.storage, call.request
@@ -179,12 +214,13 @@ class Faults:
             )
             name = request.get("name") or (target.name if target else "")
             exists = any(it.name == name for it in (*storage.disks.values(), *storage.snapshots.values()))
-            is_for_dead_node = call.method == "CreateVolume" and not exists and self.world.is_dead(preferred_zone(call))
+            hangs = call.method == "CreateVolume" and not exists and self.world.is_dead(preferred_zone(call))
+            hangs |= self._fails_in("driver", name)
             if name in self.busy:
                 raise Refusal("ABORTED", f"another call is running for {name}")
-            if name and not is_for_dead_node:
+            if name and not hangs:
                 self.busy.add(name)
-        if is_for_dead_node:
+        if hangs:
             time.sleep(TIMEOUT + 0.5)
             raise Refusal("DEADLINE_EXCEEDED", "no response from the node")
         try:

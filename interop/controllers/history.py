@@ -9,7 +9,17 @@ from typing import NoReturn
 from controllers.api import field as get
 from controllers.storage import Call
 
-INVARIANTS = ["deletion", "detachment", "leadership", "panic", "convergence", "leaks", "handover"]
+INVARIANTS = [
+    "deletion",
+    "detachment",
+    "leadership",
+    "panic",
+    "backoff",
+    "progress",
+    "convergence",
+    "leaks",
+    "handover",
+]
 # Seconds without a fault in which a replica is expected to finish what it knows about
 CALM = 12
 

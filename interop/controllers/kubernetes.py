@@ -1,4 +1,4 @@
-"""Plays the scheduler, the attach/detach controller, and an operator who clears what no CSI controller is meant to."""
+"""Plays the scheduler, the attach/detach controller, the kubelets, and an operator who clears what is stuck."""
 
 import random
 import time
@@ -11,6 +11,7 @@ from controllers.view import (
     PVC,
     SELECTED_NODE,
     SNAPSHOT,
+    claim_uid,
     finalizers,
     handle,
     is_live,
@@ -36,9 +37,11 @@ class Kubernetes:
         self.pods: dict[str, str] = {}
         # When the kubelet has unmounted a volume that no pod needs, by the VolumeAttachment's UID
         self._unmounted: dict[str, float] = {}
+        # When the attach/detach controller notices that a VolumeAttachment is missing, by its name
+        self.noticed: dict[str, float] = {}
 
     def step(self) -> None:
-        for part in (self._schedule, self._attach_and_detach):
+        for part in (self._schedule, self._attach_and_detach, self._remove_unbound_pvs):
             with unless_outdated(self.world.history):
                 part()
 
@@ -71,6 +74,9 @@ class Kubernetes:
         for snapshot in view.all(SNAPSHOT):
             if is_live(snapshot) and _waits(snapshot) and not self._can_snapshot(snapshot):
                 self._remove(SNAPSHOT, snapshot, "its source is gone")
+            status = view.get(CONTENT, f"snapcontent-{uid(snapshot)}").get("status", {})
+            if is_live(snapshot) and "error" in status and f"snapshot-{uid(snapshot)}" in world.lost_snapshots:
+                self._remove(SNAPSHOT, snapshot, "the storage has lost it")
         snapshots = set(map(uid, view.all(SNAPSHOT)))
         for content in view.all(CONTENT):
             if content["spec"]["volumeSnapshotRef"]["uid"] not in snapshots and finalizers(content):
@@ -82,7 +88,7 @@ class Kubernetes:
             if phase(pv) == "Released" and not world.is_central and world.is_dead(zone(pv)):
                 world.history.note(f"user    force-delete {PV} {name(pv)}: its node is dead")
                 world.force_delete(PV, pv)
-            elif phase(pv) == "Released" and is_retained(pv) and is_live(pv):
+            elif phase(pv) == "Released" and is_retained(pv) and is_live(pv) and all(map(is_retained, view.twins(pv))):
                 self._remove(PV, pv, "it is released")
 
     def _schedule(self) -> None:
@@ -97,8 +103,26 @@ class Kubernetes:
                 chosen = self.rng.choice(nodes)
                 self._change(PVC, pvc, {"annotations": {SELECTED_NODE: chosen}}, f"select {chosen} for")
 
+    def _remove_unbound_pvs(self) -> None:
+        for pv in self.view.all(PV):
+            if is_live(pv) and not claim_uid(pv):
+                self._remove(PV, pv, "its PVC has another PV")
+
+    def _mount_and_unmount(self, wanted: dict[str, tuple[Json, str]]) -> None:
+        world = self.world
+        for unused in world.mounts.keys() - wanted.keys():
+            del world.mounts[unused]
+        for key, (pv, node) in wanted.items():
+            attachment, disk = self.view.get(ATTACHMENT, key), world.storage.disks.get(handle(pv))
+            machine = world.nodes[node].machines[-1]
+            is_attached = field(attachment, "status", "attached") and uid(attachment) not in world.deleted
+            if is_attached and disk and machine in disk.nodes and world.mounts.get(key) != machine:
+                world.history.note(f"user    mount {disk.id} on {machine}")
+                world.mounts[key] = machine
+
     def _attach_and_detach(self) -> None:
         wanted, existing = self.wanted_attachments(), self.view.all(ATTACHMENT)
+        self._mount_and_unmount(wanted)
         for attachment in filter(is_live, existing):
             if name(attachment) in wanted:
                 self._unmounted.pop(uid(attachment), None)
@@ -108,6 +132,8 @@ class Kubernetes:
                 self._remove(ATTACHMENT, attachment, "no pod needs it")
         names = set(map(name, existing))
         for attachment, (pv, node) in wanted.items():
+            if time.monotonic() < self.noticed.get(attachment, 0):
+                continue
             # A ReadWriteOnce volume has to leave its last node first.
             if names.isdisjoint(self.world.attachment_name(handle(pv), it) for it in self.world.nodes):
                 self.world.history.note(f"user    create {ATTACHMENT} {short(attachment)} of {handle(pv)} on {node}")

@@ -24,6 +24,11 @@ OPERATIONS = {
     "force_delete_pv": 0.5,
     "force_delete_snapshot": 0.5,
     "force_delete_attachment": 3,
+    "remove_finalizer": 6,
+    "restore_attachment": 0.5,
+    "bind_by_hand": 4,
+    "import_disk": 0.5,
+    "lose_snapshot": 1,
     "replace_node": 1,
     "lose_node": 1,
     "lose_attachment": 1,
@@ -36,6 +41,7 @@ FAULTS = {
     "lost_responses": 2,
     "gateway_errors": 3,
     "slow_server": 2,
+    "slow_webhook": 2,
     "driver_timeouts": 2,
     "driver_errors": 2,
     "driver_not_ready": 1,
@@ -75,6 +81,15 @@ class Plan:
     loses_etcd: bool
     stays_slow: bool
     stays_unready: bool
+    webhook_dies: bool
+    # Whether a webhook changes an annotation at each write of the controllers
+    webhook_stamps: bool
+    # Whether the storage refuses to attach a disk to a second machine
+    is_exclusive: bool
+    # Seconds until a snapshot is ready
+    upload_time: float
+    # What fails for a burst of PVCs while the other volumes have to make progress: "webhook", "driver" or nothing
+    burst_fails_in: str
 
     @classmethod
     def of(cls, seed: int, *, upstream: bool = False) -> "Plan":
@@ -103,6 +118,11 @@ class Plan:
             loses_etcd=rng.random() < 0.2,
             stays_slow=rng.random() < 0.45,
             stays_unready=rng.random() < 0.6 and layout is Layout.GATED_AGENT,
+            webhook_dies=rng.random() < 0.15,
+            webhook_stamps=rng.random() < 0.25,
+            is_exclusive=rng.random() < 0.5,
+            upload_time=rng.choice([0, 3, 10]),
+            burst_fails_in=rng.choices(["webhook", "driver", ""], [2, 1, 17])[0],
         )
 
     def describe(self) -> str:
@@ -112,5 +132,8 @@ class Plan:
             "a server loses etcd": self.loses_etcd,
             "servers stay slow": self.stays_slow,
             "a driver stays unready": self.stays_unready,
+            "a webhook dies": self.webhook_dies,
+            "a webhook stamps writes": self.webhook_stamps,
+            f"a burst fails in the {self.burst_fails_in}": self.burst_fails_in,
         }
         return "; ".join([self.layout.value, *(name for name, applies in traits.items() if applies)])

@@ -12,8 +12,21 @@ from controllers.api import field
 from controllers.gateway import Term
 from controllers.history import Problem
 from controllers.storage import Call
-from controllers.view import ATTACHMENT, CONTENT, PV, PVC, SNAPSHOT, handle, is_live, is_retained, name, short, uid
-from controllers.world import World
+from controllers.view import (
+    ATTACHMENT,
+    CONTENT,
+    PV,
+    PVC,
+    SNAPSHOT,
+    handle,
+    is_handwritten,
+    is_live,
+    is_retained,
+    name,
+    short,
+    uid,
+)
+from controllers.world import FOREIGN_MACHINE, World
 
 # The controller that makes each call that changes something
 ROLES = {
@@ -59,9 +72,20 @@ def check_leaders(world: World) -> None:
             if term.replica == call.replica and term.began - slack < call.began
         ]
         if not ends or (ends[-1] < call.began and not _is_repetition(world, call, ends[-1])):
-            target = call.request.get("name") or call.request.get("volume_id") or call.request["snapshot_id"]
+            target = _target(call)
             text = f"replica {call.replica} called {call.method} for {target} without the Lease"
             world.history.violate(Problem("leadership", text, (target,)))
+
+
+def check_backoff(world: World) -> None:
+    """A call that fails must not be repeated more than 20 times in 5 s."""
+    failures: dict[tuple[str, str], list[float]] = {}
+    for call in list(world.storage.calls):
+        if call.method in ROLES and call.code != "OK":
+            failures.setdefault((call.method, _target(call)), []).append(call.began)
+    for (method, target), times in failures.items():
+        if any(last - first < 5 for first, last in zip(times, times[20:])):
+            world.history.violate(Problem("backoff", f"{method} for {target} is retried without a backoff", (target,)))
 
 
 def check_logs(world: World) -> None:
@@ -69,6 +93,10 @@ def check_logs(world: World) -> None:
         for line in container.log.read_text(errors="replace").splitlines():
             if "panicked at" in line or line.startswith("panic: "):
                 world.history.violate(Problem("panic", f"{container.log.stem}: {line}"))
+
+
+def _target(call: Call) -> str:
+    return call.request.get("name") or call.request.get("volume_id") or call.request["snapshot_id"]
 
 
 def _is_repetition(world: World, call: Call, end_of_term: float) -> bool:
@@ -89,10 +117,11 @@ def _user_of_disk(world: World, call: Call, id: str) -> str:
     if not disk or disk.host != world.replicas[call.replica].driver.node_id:
         return ""
     for known in (life.object for life in world.view.lives(PV) if handle(life.object) == id):
-        claim = known["spec"]["claimRef"]
-        if is_retained(known):
+        pv, claim = world.api.get(PV, name(known)), known["spec"]["claimRef"]
+        if is_retained(known) and (handle(pv) == id or not is_handwritten(known)):
             return f"{PV} {name(known)} with the policy Retain"
-        if handle(world.api.get(PV, name(known))) == id and uid(world.api.get(PVC, claim["name"])) == claim["uid"]:
+        pvc = world.api.get(PVC, claim["name"])
+        if handle(pv) == id and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
             return f"{PVC} {claim['name']}"
     # The storage refuses to delete an attached disk. A provisioner can only know of attachments that it has seen.
     names = {world.attachment_name(id, world.node_of(machine).name) for machine in set(disk.nodes)}
@@ -114,9 +143,16 @@ def _user_of_snapshot(world: World, id: str) -> str:
 
 
 def _user_of_attachment(world: World, id: str, machine: str) -> str:
-    disk, node = world.storage.disks.get(id), world.node_of(machine)
-    if not disk or machine not in disk.nodes or machine != node.machines[-1]:
+    disk = world.storage.disks.get(id)
+    if not disk or machine not in disk.nodes:
         return ""
+    if machine == FOREIGN_MACHINE:
+        return "a pod in another cluster"
+    node = world.node_of(machine)
+    if machine != node.machines[-1]:
+        return ""
+    if world.mounts.get(world.attachment_name(id, node.name)) == machine:
+        return f"a pod on {machine}"
     attachment = world.api.get(ATTACHMENT, world.attachment_name(id, node.name))
     is_in_use = is_live(attachment) and field(attachment, "status", "attached")
     return f"{ATTACHMENT} {short(name(attachment))}" if is_in_use else ""

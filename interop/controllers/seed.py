@@ -10,15 +10,16 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 
 from controllers import convergence, leaks, safety
-from controllers.faults import Faults
+from controllers.faults import BURST, Faults
 from controllers.history import Problem
 from controllers.kubernetes import Kubernetes
 from controllers.plan import Plan
+from controllers.view import PVC, name, uid
 from controllers.workload import Workload
 from controllers.world import World
 from harness.cluster import expect
@@ -32,6 +33,8 @@ STABLE = 3
 PATIENCE = 10
 # Seconds that one recovery may wait for the PV binder
 BINDER_LIMIT = 240
+# Seconds in which ordinary work has to finish while a burst of PVCs fails, and in which those PVCs get a warning
+PROGRESS_LIMIT, WARNING_LIMIT = 25, 60
 
 
 class Seed:
@@ -54,17 +57,43 @@ class Seed:
             expect(time.monotonic() < deadline, "no replica took the Leases within 120 s")
             self._tick()
         self.workload.populate()
-        if self._recover("users have created their first PVCs"):
+        if self._recover("users have created their first PVCs") and self._survive_burst():
             self._disturb()
             world.run_agenda(completely=True)
             if self._recover("the faults stop"):
                 self.workload.delete_all()
                 self._recover("users have deleted all PVCs and VolumeSnapshots")
         safety.check_leaders(world)
+        safety.check_backoff(world)
         safety.check_logs(world)
 
     def violations(self) -> list[Problem]:
         return [it for it in self.history.violations if it.invariant not in self.ignored]
+
+    def _survive_burst(self) -> bool:
+        """Checks what happens while many PVCs fail. Returns whether everything converges afterwards."""
+        world = self.world
+        if not world.plan.burst_fails_in:
+            return True
+        self.workload.create_burst(BURST)
+        burst = [pvc for pvc in world.view.all(PVC) if name(pvc).startswith(BURST)]
+
+        def silent() -> list[Problem]:
+            warned = {it["involvedObject"]["uid"] for it in world.api.items("Event", "fieldSelector=type=Warning")}
+            names = [name(pvc) for pvc in burst if uid(pvc) not in warned]
+            return [Problem("progress", f"{PVC} {it} has no warning", (it,)) for it in names]
+
+        def delayed() -> list[Problem]:
+            problems = convergence.problems(world, self.kubernetes)
+            return [Problem("progress", it.text, it.subjects) for it in problems if BURST not in it.text]
+
+        self._wait(f"a burst of PVCs fails in the {world.plan.burst_fails_in}", silent, WARNING_LIMIT)
+        self.workload.do_ordinary_work()
+        self._wait("users work with other volumes", delayed, PROGRESS_LIMIT)
+        self.faults.burst_fails_in = ""
+        for pvc in burst:
+            world.delete(PVC, pvc)
+        return self._recover("users have deleted the burst")
 
     def _disturb(self) -> None:
         plan, start = self.world.plan, time.monotonic()
@@ -87,6 +116,9 @@ class Seed:
 
     def _recover(self, event: str) -> bool:
         """Returns whether everything has converged in time."""
+        return self._wait(event, self._problems, self.limit)
+
+    def _wait(self, event: str, find_problems: Callable[[], list[Problem]], limit: float) -> bool:
         self.history.note(f"phase   {event}", is_general=True)
         # On a busy machine, the backlog of the PV binder must not count as a failure.
         elapsed = binder_time = last_problem = 0.0
@@ -95,7 +127,7 @@ class Seed:
             for _ in range(5):
                 self._tick()
             self.kubernetes.tidy_up()
-            problems = [it for it in self._problems() if it.invariant not in self.ignored]
+            problems = [it for it in find_problems() if it.invariant not in self.ignored]
             if self.world.view.binder_backlog():
                 binder_time += time.monotonic() - start
                 expect(binder_time < BINDER_LIMIT, "the PV binder is too slow; try fewer --jobs")
@@ -103,7 +135,7 @@ class Seed:
                 elapsed += time.monotonic() - start
             if problems:
                 last_problem = elapsed
-            if problems and elapsed > self.limit:
+            if problems and elapsed > limit:
                 for problem in problems:
                     self.history.violate(problem)
                 return False

@@ -65,6 +65,7 @@ class Snapshot:
     disk: str
     size: int
     parameters: Json = field(default_factory=dict)
+    ready_at: float = 0
 
 
 class Storage:
@@ -75,6 +76,9 @@ class Storage:
         self.disks: dict[str, Disk] = {}
         self.snapshots: dict[str, Snapshot] = {}
         self.calls: list[Call] = []
+        self.deleted_machines: set[str] = set()
+        # Whether a disk can be attached to only one machine, and the seconds until a snapshot is ready
+        self.is_exclusive, self.upload_time = False, 0.0
         self._numbers = itertools.count()
 
     def add_disk(self, name: str, size: int = GIB, topology: Json | None = None, host: str = "") -> Disk:
@@ -87,6 +91,8 @@ class Storage:
         """Carries out a call. A driver on a node passes its node ID and topology, and sees only that node's disks."""
         request = call.request
         with self.lock:
+            if request.get("node_id") in self.deleted_machines:
+                raise Refusal("INTERNAL", f"no machine {request['node_id']}")
             match call.method:
                 case "CreateVolume":
                     response = {"volume": _volume(self._create(request, host, topology))}
@@ -94,6 +100,8 @@ class Storage:
                     response = self._delete(request["volume_id"], host)
                 case "ControllerPublishVolume":
                     disk = self._disk(request["volume_id"], host)
+                    if self.is_exclusive and (others := disk.nodes - {request["node_id"]}):
+                        raise Refusal("FAILED_PRECONDITION", f"{disk.id} is attached to {min(others)}")
                     disk.nodes.add(request["node_id"])
                     response = {"publish_context": {"device": f"/dev/{disk.id}"}}
                 case "ControllerUnpublishVolume":
@@ -162,6 +170,7 @@ class Storage:
                 return snapshot
         disk, name = self._disk(request["source_volume_id"], host), request["name"]
         snapshot = Snapshot(self._new_id("snap", name), name, disk.id, disk.size, request.get("parameters", {}))
+        snapshot.ready_at = time.monotonic() + self.upload_time
         self.snapshots[snapshot.id] = snapshot
         return snapshot
 
@@ -190,5 +199,5 @@ def _snapshot(snapshot: Snapshot) -> Json:
         "source_volume_id": snapshot.disk,
         "size_bytes": snapshot.size,
         "creation_time": {"seconds": 10**9},
-        "ready_to_use": True,
+        "ready_to_use": snapshot.ready_at <= time.monotonic(),
     }

@@ -86,6 +86,10 @@ class View:
                 self._history.note(f"object  {after}")
             return life
 
+    def twins(self, pv: Json) -> list[Json]:
+        """The other PVs that refer to the same disk."""
+        return [other for other in self.all(PV) if handle(other) == handle(pv) and name(other) != name(pv)]
+
     def binder_backlog(self) -> int:
         """How many objects wait for the PV binder of Kubernetes. It has one worker for all seeds."""
         pvcs = {uid(it): it for it in self.all(PVC)}
@@ -94,10 +98,10 @@ class View:
             for pvc in pvcs.values()
         )
         for pv in self.all(PV):
-            if pvc := pvcs.get(pv["spec"]["claimRef"]["uid"]):
+            if pvc := pvcs.get(claim_uid(pv)):
                 count += phase(pvc) != "Bound" and is_live(pvc) and is_live(pv)
             else:
-                count += phase(pv) != "Released"
+                count += phase(pv) not in ("Released", "Available")
         return count
 
     def related(self, subjects: Iterable[str]) -> set[str]:
@@ -148,6 +152,15 @@ def phase(it: Json) -> str:
 
 def handle(pv: Json) -> str:
     return field(pv, "spec", "csi", "volumeHandle") or ""
+
+
+def claim_uid(pv: Json) -> str:
+    """Empty if the PV has the policy Retain, and its PVC was bound to another PV."""
+    return pv["spec"]["claimRef"].get("uid", "")
+
+
+def is_handwritten(pv: Json) -> bool:
+    return not name(pv).startswith("pvc-")
 
 
 def zone(pv: Json) -> str:

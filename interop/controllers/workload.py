@@ -3,14 +3,17 @@
 import copy
 import itertools
 import random
+import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from controllers.api import ApiError, Json, field
 from controllers.driver import ZONE
 from controllers.kubernetes import Kubernetes
-from controllers.view import ATTACHMENT, PV, PVC, SNAPSHOT, handle, is_live, name, phase, short, uid, zone
-from controllers.world import TIERS, Node, World, unless_outdated
+from controllers.storage import GIB, Disk
+from controllers.view import ATTACHMENT, PV, PVC, SHOWN, SNAPSHOT, handle, is_live, name, phase, short, uid, zone
+from controllers.world import FOREIGN_MACHINE, TIERS, Node, World, unless_outdated
 
 T = TypeVar("T")
 FIRST_PVCS, MAX_PVCS, MAX_SNAPSHOTS = 4, 12, 5
@@ -18,7 +21,7 @@ FIRST_PVCS, MAX_PVCS, MAX_SNAPSHOTS = 4, 12, 5
 MAX_BACKLOG = 3
 # The operations that a deployment with only provisioners has
 ON_NODES = {"create_pvc", "delete_pvc", "annotate", "delete_pv", "recreate_pvc", "recreate_pv", "lose_node"}
-ON_NODES |= {"force_delete_pvc", "force_delete_pv"}
+ON_NODES |= {"force_delete_pvc", "force_delete_pv", "bind_by_hand", "import_disk"}
 
 
 class Impossible(Exception):
@@ -28,6 +31,7 @@ class Impossible(Exception):
 class Workload:
     def __init__(self, world: World, kubernetes: Kubernetes) -> None:
         self.world, self.view, self.pods = world, world.view, kubernetes.pods
+        self.noticed = kubernetes.noticed
         self.rng = random.Random(f"workload {world.plan.seed}")
         self.weights = {name: it for name, it in world.plan.operations.items() if world.is_central or name in ON_NODES}
         self.count = 0
@@ -47,6 +51,17 @@ class Workload:
     def populate(self) -> None:
         for _ in range(FIRST_PVCS):
             self._create_pvc()
+
+    def create_burst(self, prefix: str) -> None:
+        for number in range(self.rng.randint(20, 45)):
+            self._create_pvc(f"{prefix}{number:02}", storageClassName=f"{self.world.namespace}-late")
+
+    def do_ordinary_work(self) -> None:
+        """Gives several controllers something to do."""
+        self._create_pvc()
+        for operation in (self.start_pod, self.expand) if self.world.is_central else ():
+            with suppress(Impossible):
+                operation()
 
     def delete_all(self) -> None:
         self.pods.clear()
@@ -133,6 +148,7 @@ class Workload:
         pvc = world.api.get(PVC, name(self._pick(PVC, _is_bound)))
         pv = world.api.get(PV, field(pvc, "spec", "volumeName") or "none")
         self._require(_is_bound(pvc) and is_live(pv) and not is_changing(pvc) and handle(pv) in storage.disks)
+        self._require(not self.view.twins(pv))
         old = storage.disks[handle(pv)]
         change = self.rng.choice(["nothing", "handle", *["affinity"] * 2 * world.plan.has_local_disks])
         node = self._choose([it for it in self._healthy_nodes() if change != "affinity" or it.zone != zone(pv)])
@@ -162,7 +178,55 @@ class Workload:
         # Otherwise the pod stays, and gets a new VolumeAttachment.
         if self.rng.random() < 0.7:
             self.pods.pop(field(pv, "spec", "claimRef", "uid"), None)
+        # The deletion asks for the detach, whatever that does to the pod.
+        self.world.mounts.pop(name(attachment), None)
         self._force_delete(ATTACHMENT, attachment)
+
+    def remove_finalizer(self) -> None:
+        """Removes a VolumeAttachment without asking for a detach. Its pod keeps running."""
+        api, attachment = self.world.api, self._pick(ATTACHMENT, is_live)
+        self._note(f"remove the finalizer of {ATTACHMENT} {short(name(attachment))}, and then the object")
+        last = api.patch(ATTACHMENT, name(attachment), {"metadata": {"uid": uid(attachment), "finalizers": None}})
+        self.view.update(ATTACHMENT, last).forced = time.monotonic()
+        unchanged = {"resourceVersion": last["metadata"]["resourceVersion"]}
+        api.request("DELETE", api.path(ATTACHMENT, name(attachment)), {"preconditions": unchanged})
+        self.noticed[name(attachment)] = time.monotonic() + self.rng.choice([0, self.rng.uniform(0, 6)])
+
+    def restore_attachment(self) -> None:
+        """A backup tool brings a VolumeAttachment from a cluster that uses the original of one of our disks."""
+        world, model = self.world, self._pick(ATTACHMENT, lambda it: bool(field(it, "status", "attached")))
+        pv = self.view.get(PV, model["spec"]["source"]["persistentVolumeName"])
+        self._require(world.attachment_name(handle(pv), model["spec"]["nodeName"]) == name(model))
+        disk = world.storage.add_disk(f"foreign-{next(self._numbers)}")
+        disk.nodes.add(FOREIGN_MACHINE)
+        world.kept_disks.add(disk.id)
+        foreign = {handle(pv): disk.id, field(model, *SHOWN["machine"]): FOREIGN_MACHINE}
+        annotations = {key: foreign.get(value, value) for key, value in model["metadata"]["annotations"].items()}
+        metadata = {"annotations": annotations, "finalizers": model["metadata"].get("finalizers")}
+        node = self.rng.choice([model["spec"]["nodeName"], "node-of-another-cluster"])
+        self._note(f"restore a {ATTACHMENT} of {disk.id} on {node}")
+        spec = model["spec"] | {"nodeName": node}
+        world.create(ATTACHMENT, world.attachment_name(disk.id, node), metadata, spec=spec)
+
+    def bind_by_hand(self) -> None:
+        """An operator finds the disk of a pending PVC in the storage."""
+        disks = {disk.name: disk for disk in list(self.world.storage.disks.values())}
+        taken = {field(pv, "spec", "claimRef", "uid") for pv in self.view.all(PV)} | self.world.deleted
+        pvc = self._pick(PVC, lambda it: phase(it) == "Pending" and f"pvc-{uid(it)}" in disks and uid(it) not in taken)
+        self._write_pv(disks[f"pvc-{uid(pvc)}"], pvc, {"name": name(pvc), "uid": uid(pvc)})
+
+    def import_disk(self) -> None:
+        """An operator restores an old PV whose disk another PV has now."""
+        pvc = self._pick(PVC, lambda it: _is_bound(it) and uid(it) not in self.world.deleted)
+        disk = self.world.storage.disks.get(handle(self.view.get(PV, pvc["spec"]["volumeName"])))
+        self._write_pv(self._choose([disk] if disk else []), pvc, {"name": "earlier", "uid": "earlier"})
+
+    def lose_snapshot(self) -> None:
+        storage = self.world.storage
+        with storage.lock:
+            snapshot = self._choose([it for it in storage.snapshots.values() if it.ready_at > time.monotonic()])
+            self._note(f"the storage loses {snapshot.id} during its upload")
+            self.world.lost_snapshots.add(storage.snapshots.pop(snapshot.id).name)
 
     def lose_attachment(self) -> None:
         # No controller can notice this without ListVolumes.
@@ -173,9 +237,15 @@ class Workload:
             disk.nodes.clear()
 
     def replace_node(self) -> None:
-        """Another machine gets the name of a node. The disks stay attached to the old machine."""
+        """Another machine gets the name of a node. The old machine is deleted, or it keeps its disks."""
         node = self._choose(self._healthy_nodes())
         self.world.unregister(node)
+        if self.rng.random() < 0.5:
+            self._note(f"delete the machine {node.machines[-1]}", is_general=True)
+            with self.world.storage.lock:
+                self.world.storage.deleted_machines.add(node.machines[-1])
+                for disk in self.world.storage.disks.values():
+                    disk.nodes.discard(node.machines[-1])
         node.machines.append(f"{node.name}-m{len(node.machines) + 1}")
         self._note(f"replace the machine of {node.name} by {node.machines[-1]}", is_general=True)
         self.world.later(self.rng.choice([0, self.rng.uniform(0, 5)]), lambda: self.world.register(node))
@@ -209,6 +279,21 @@ class Workload:
         self._note(f"create {PVC} {pvc_name} of class {spec['storageClassName']}{source}")
         self.world.create(PVC, pvc_name, spec=spec)
 
+    def _write_pv(self, disk: Disk, pvc: Json, claim: Json) -> None:
+        term = {"matchExpressions": [{"key": ZONE, "operator": "In", "values": [disk.topology[ZONE]]}]}
+        spec = {
+            "accessModes": pvc["spec"]["accessModes"],
+            "capacity": {"storage": f"{disk.size // GIB}Gi"},
+            "claimRef": claim | {"namespace": self.world.namespace},
+            "csi": {"driver": self.world.driver_name, "volumeHandle": disk.id},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+            "persistentVolumeReclaimPolicy": "Retain",
+            "storageClassName": pvc["spec"]["storageClassName"],
+        }
+        pv_name = f"{self.world.namespace}-by-hand-{next(self._numbers):02}"
+        self._note(f"write {PV} {pv_name} with {disk.id} for {claim['name']}")
+        self.world.create(PV, pv_name, spec=spec)
+
     def _copy(self, source: Json, **spec: str) -> None:
         # The source may be expanded before the copy is made.
         self.create_pvc(
@@ -217,7 +302,7 @@ class Workload:
 
     def _is_past_binding(self, pv: Json) -> bool:
         pvc = self.view.get(PVC, pv["spec"]["claimRef"]["name"])
-        return phase(pv) == "Released" or (uid(pvc) == pv["spec"]["claimRef"]["uid"] and phase(pvc) == "Bound")
+        return phase(pv) == "Released" or (uid(pvc) == pv["spec"]["claimRef"].get("uid") and phase(pvc) == "Bound")
 
     def _healthy_nodes(self) -> list[Node]:
         return [node for node in self.world.nodes.values() if node.is_registered and not node.is_dead]

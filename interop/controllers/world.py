@@ -32,6 +32,7 @@ SIDECAR_FLAGS = {
     "resizer": [f"--resync-period={RESYNC}"],
     "snapshotter": [f"--resync-period={RESYNC}"],
 }
+FOREIGN_MACHINE = "machine-of-another-cluster"
 TIERS = ["silver", "gold"]
 
 
@@ -69,6 +70,13 @@ class World:
         self.roles = [it for it in ROLES if it != "snapshotter" or has_snapshots()] if self.is_central else ROLES[:1]
         # The disks that users have taken out of Kubernetes
         self.kept_disks: set[str] = set()
+        # The machine on which a pod has mounted a disk, by the name of the VolumeAttachment, which may be gone
+        self.mounts: dict[str, str] = {}
+        # The UIDs of the objects that the test has deleted. The view may not show that yet.
+        self.deleted: set[str] = set()
+        # The names of the snapshots that the storage has lost
+        self.lost_snapshots: set[str] = set()
+        self.storage.is_exclusive, self.storage.upload_time = plan.is_exclusive, plan.upload_time
         self._agenda: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
         self._fixtures: list[tuple[str, str]] = []
@@ -153,6 +161,7 @@ class World:
 
     def delete(self, kind: str, it: Json) -> None:
         """Leaves a newer object with the same name alone."""
+        self.deleted.add(uid(it))
         with unless_outdated(self.history):
             self.api.request("DELETE", self.api.path(kind, name(it)), {"preconditions": {"uid": uid(it)}})
 
@@ -162,11 +171,12 @@ class World:
             last = self.api.patch(kind, name(it), {"metadata": {"uid": uid(it), "finalizers": None}})
             self.view.update(kind, last, is_gone=True).forced = time.monotonic()
 
-    def _create_fixtures(self) -> None:
-        def create(kind: str, suffix: str, **fields: object) -> None:
-            self.api.create(kind, f"{self.namespace}-{suffix}", None, **fields)
-            self._fixtures.append((kind, f"{self.namespace}-{suffix}"))
+    def create_fixture(self, kind: str, suffix: str, **fields: object) -> None:
+        self.api.create(kind, f"{self.namespace}-{suffix}", None, **fields)
+        self._fixtures.append((kind, f"{self.namespace}-{suffix}"))
 
+    def _create_fixtures(self) -> None:
+        create = self.create_fixture
         self.api.create("Namespace", self.namespace)
         for node in self.nodes.values():
             self.register(node)
@@ -188,7 +198,8 @@ class World:
             node = self.nodes[replica]
             driver.capabilities, driver.node_id = ["CREATE_DELETE_VOLUME"], node.machines[-1]
             driver.topology = {ZONE: node.zone}
-        kubeconfig = write_kubeconfig(self._directory / f"{replica}.kubeconfig", self.gateway.ports[replica])
+        kubeconfig = self._directory / f"{replica}.kubeconfig"
+        write_kubeconfig(kubeconfig, self.gateway.ports[replica], impersonated=self.namespace)
         pod = Pod(replica, self.namespace, socket, logs, kubeconfig, "" if self.is_central else replica)
         return Replica(replica, driver, pod)
 

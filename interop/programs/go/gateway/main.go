@@ -170,8 +170,8 @@ func (g *gateway) serve(client string, w http.ResponseWriter, r *http.Request) {
 	time.Sleep(seconds(fault.Delay / 2))
 
 	ctx := r.Context()
-	if r.Method != http.MethodGet && ctx.Err() == nil {
-		// The record has to say whether the write happened, even if the client stops waiting.
+	if isLease && r.Method != http.MethodGet && ctx.Err() == nil {
+		// The record has to say who holds the Lease, even if the client stops waiting. Other writes are cancelled.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), 70*time.Second)
 		defer cancel()
