@@ -33,7 +33,7 @@ CHANGING = {
 WANTED = {
     r"volume metadata labels csi|(kept|released) metadata labels csi": "volumes have labels, by which each node finds its own",
     r"original afterwards metadata finalizers.*cloning-protection": "a claim is free again when its clone is complete",
-    r"annotations csi-identity/volume-handle: None": "a VolumeAttachment records its disk, in case the PV is replaced",
+    r"annotations csi-identity/(volume-handle|attachment-uid): None": "a VolumeAttachment records its disk, and its own UID",
     r"small events": "no event says that a volume is being created when the claim is smaller than its source",
     r"capacities.*DaemonSet.*\| .*Pod": "capacities go with the pod, and so with a removed node",
     r"expand impossible .*OUT_OF_RANGE: the volume needs": "an error is its gRPC code and message, without the words of Go",

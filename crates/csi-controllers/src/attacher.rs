@@ -2,11 +2,9 @@
 
 mod comparison;
 mod detach;
-mod latest;
 mod node_ids;
+mod record;
 mod release;
-mod target;
-mod unconfirmed;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -23,10 +21,9 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use self::latest::{CachedState, Latest};
 use self::node_ids::NodeIds;
-use self::target::{Disk, Target};
-pub(crate) use self::unconfirmed::Unconfirmed;
+use self::record::Disk;
+use crate::api::cause::Cause;
 use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::api::key::Id;
@@ -34,13 +31,14 @@ use crate::api::metadata::change_finalizer;
 use crate::api::names::object_name;
 use crate::api::objects::Api;
 use crate::api::text::one_line;
+use crate::runtime::cache::{Cache, Cached};
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
 use crate::volumes::{access, secrets};
 
-pub(crate) fn start(context: &Context, watches: &mut Watches, unconfirmed: &Unconfirmed) {
+pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let protected = Index::default();
     let (known, ours) = (protected.clone(), finalizer(&context.driver));
     watches.volumes.push(Box::new(move |event| {
@@ -51,35 +49,24 @@ pub(crate) fn start(context: &Context, watches: &mut Watches, unconfirmed: &Unco
     let attachments = Arc::new(Attachments {
         context: context.clone(),
         lost: Mutex::default(),
-        latest: Mutex::default(),
+        cache: Mutex::default(),
         node_ids: NodeIds::default(),
         protected,
-        unconfirmed: unconfirmed.clone(),
     });
     watches.needs_attachments = true;
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
-    // The watch does not show what has vanished before its start.
-    unconfirmed.names().iter().for_each(|name| queue.add(Id::named(name)));
     comparison::start(watches, Arc::clone(&attachments), queue.clone());
     release::start(context, watches);
-    watches.attachments.push(Box::new(move |event| match event {
-        Event::Apply(it) | Event::InitApply(it) => {
-            let is_abandoned = it.metadata.deletion_timestamp.is_some()
-                && attachments.unconfirmed.has(&it.name_any());
-            let needs_work = attachments.next_step(it) != Step::Nothing || is_abandoned;
-            if attachments.latest.lock().see(it, needs_work) {
-                if is_attached(it) {
-                    attachments.unconfirmed.confirm(&it.name_any());
-                }
-                queue.see(it, needs_work);
-            }
+    watches.attachments.push(Box::new(move |event| {
+        if let Event::Delete(attachment) = event {
+            attachments.report_unless_detached(attachment);
+            queue.set(Id::of(attachment), false);
         }
-        Event::Delete(it) => {
-            attachments.latest.lock().forget(&Id::of(it));
-            queue.set(Id::of(it), attachments.unconfirmed.has(&it.name_any()));
+        let needs_work = |attachment: &_| attachments.next_step(attachment) != Step::Nothing;
+        let is_current = attachments.cache.lock().update(event, needs_work);
+        if is_current && let Event::Apply(attachment) | Event::InitApply(attachment) = event {
+            queue.see(attachment, needs_work(attachment));
         }
-        Event::Init => attachments.latest.lock().doubt_all(),
-        Event::InitDone => attachments.latest.lock().end_list(),
     }));
 }
 
@@ -117,44 +104,39 @@ struct Attachments {
     context: Context,
     /// Attachments that are there for Kubernetes, but were not for the driver at the last comparison.
     lost: Mutex<HashSet<Id>>,
-    latest: Mutex<Latest>,
+    cache: Mutex<Cache<VolumeAttachment>>,
     node_ids: NodeIds,
     /// PersistentVolumes that have our finalizer.
     protected: Index<Disk>,
-    unconfirmed: Unconfirmed,
-}
-
-impl Drop for Attachments {
-    fn drop(&mut self) {
-        self.unconfirmed.log_all();
-    }
 }
 
 impl Worker for Attachments {
     const NAME: &str = "attachments";
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let name = &id.key.name;
-        let result = self.advance(id, attempts).await;
-        // The object is gone or needs nothing more, and yet no object has the result of a call.
-        if let Ok(()) | Err(Error::Gone) = result
-            && self.unconfirmed.has(name)
-        {
-            match self.attachments().get_opt(name).await? {
-                Some(attachment) if is_attached(&attachment) => self.unconfirmed.confirm(name),
-                Some(attachment) if self.next_step(&attachment) != Step::Nothing => {
-                    self.latest.lock().see(&attachment, true);
-                    return Err(Error::Conflict);
-                }
-                _ => {
-                    attempts.begin("detach", &())?;
-                    if let Some(target) = self.unconfirmed.get(name) {
-                        self.detach_unconfirmed(name, target, attempts).await?;
-                    }
-                }
+        let cached = self.cache.lock().take(&id.key);
+        let attachment = match cached {
+            Cached::NeedsWork(attachment) => *attachment,
+            Cached::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
+            _ => self.attachments().get(&id.key.name).await?,
+        };
+        let finished = match self.next_step(&attachment) {
+            Step::Nothing => attachment,
+            Step::Attach => {
+                attempts.begin("attach", &attachment.metadata.uid)?;
+                self.attach(&attachment).await?
             }
+            Step::Detach => {
+                attempts.begin("detach", &attachment.metadata.uid)?;
+                self.detach(attachment).await?
+            }
+        };
+        // The response to our write can show a deletion that came during the call.
+        if next_step(&finished, &self.context.driver, false) != Step::Detach {
+            self.cache.lock().finish(&finished);
         }
-        result
+        self.lost.lock().remove(id);
+        Ok(())
     }
 
     /// Kubernetes copies the error from the VolumeAttachment to the events of the pod.
@@ -173,47 +155,12 @@ impl Worker for Attachments {
 }
 
 impl Attachments {
-    /// Does the next step of the VolumeAttachment that has this name now.
-    async fn advance(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let known = self.latest.lock().take(&id.key.name);
-        let attachment = match known {
-            CachedState::Needs(attachment) => *attachment,
-            CachedState::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
-            _ => self.attachments().get_opt(&id.key.name).await?.ok_or_else(|| {
-                self.latest.lock().forget_unknown(&id.key.name);
-                Error::Gone
-            })?,
-        };
-        let finished = match self.next_step(&attachment) {
-            Step::Nothing => attachment,
-            Step::Attach => {
-                attempts.begin("attach", &attachment.metadata.uid)?;
-                self.attach(&attachment, attempts).await?
-            }
-            Step::Detach => {
-                attempts.begin("detach", &attachment.metadata.uid)?;
-                self.latest.lock().begin_detach(&attachment);
-                self.detach(attachment, attempts).await?
-            }
-        };
-        // The response to our write can show a deletion that came during the call.
-        if next_step(&finished, &self.context.driver, false) != Step::Detach {
-            self.latest.lock().finish(&finished);
-        }
-        self.lost.lock().remove(id);
-        Ok(())
-    }
-
     fn next_step(&self, attachment: &VolumeAttachment) -> Step {
         next_step(attachment, &self.context.driver, self.lost.lock().contains(&Id::of(attachment)))
     }
 
     /// Returns the attachment after the last write.
-    async fn attach(
-        &self,
-        attachment: &VolumeAttachment,
-        attempts: &Attempts,
-    ) -> Result<VolumeAttachment, Error> {
+    async fn attach(&self, attachment: &VolumeAttachment) -> Result<VolumeAttachment, Error> {
         let Context { client, driver, plugin, config, presence, .. } = &self.context;
         let (id, node) = (&Id::of(attachment), &attachment.spec.node_name);
         presence.check_ready()?;
@@ -226,8 +173,9 @@ impl Attachments {
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
         }
-        if target::is_replaced(attachment, &volume) {
-            let advice = "delete this VolumeAttachment";
+        if record::is_replaced(attachment, &volume) {
+            let advice =
+                "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment";
             return Err(
                 format!("PersistentVolume {name} now refers to another disk; {advice}").into()
             );
@@ -245,17 +193,7 @@ impl Attachments {
             secrets: secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await?,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
-        let mut target = self.known_target(attachment, Disk::of(&volume)?);
-        target.add(request.node_id.clone());
-        // An earlier object with this name was for another disk. Kubernetes' own names rule that out.
-        let earlier = self.unconfirmed.get(&id.key.name);
-        if let Some(earlier) = earlier.filter(|earlier| earlier.disk.handle != target.disk.handle) {
-            self.detach_unconfirmed(&id.key.name, earlier, attempts).await?;
-        }
-        self.protect(attachment, &target).await?;
-        if !is_attached(attachment) {
-            self.unconfirmed.insert(attachment.name_any(), target);
-        }
+        self.protect(attachment, &Disk::of(&volume)?, &request.node_id).await?;
 
         let response = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
         // The patch is merged, so it has to remove the keys of an earlier response.
@@ -265,30 +203,30 @@ impl Attachments {
         let context = (!context.is_empty()).then_some(context);
         let status = json!({"attached": true, "attachmentMetadata": context, "attachError": null});
         let saved = self.save(id, status).await?;
-        self.unconfirmed.confirm(&id.key.name);
         tracing::info!(volume = name, node, "volume attached");
         Ok(saved)
     }
 
-    /// The machines to which a disk may be attached for this VolumeAttachment, or for an earlier one
-    /// with its name.
-    fn known_target(&self, attachment: &VolumeAttachment, disk: Disk) -> Target {
-        let earlier = self.unconfirmed.get(&attachment.name_any());
-        let earlier = earlier.filter(|earlier| earlier.disk.handle == disk.handle);
-        let node_ids = earlier.map(|earlier| earlier.node_ids).unwrap_or_default();
-        let mut target = Target { disk, node_ids };
-        target::recorded_node_ids(attachment).into_iter().for_each(|node_id| target.add(node_id));
-        target
-    }
-
-    /// Saves what is needed to detach the volume. Fails if the VolumeAttachment has changed.
-    async fn protect(&self, attachment: &VolumeAttachment, target: &Target) -> Result<(), Error> {
+    /// Adds the finalizer, and records the disk and the machine.
+    async fn protect(
+        &self,
+        attachment: &VolumeAttachment,
+        disk: &Disk,
+        node_id: &str,
+    ) -> Result<(), Error> {
         let mut metadata = attachment.metadata.clone();
-        change_finalizer(&mut metadata, &finalizer(&self.context.driver), true);
+        let annotations = record::changes(attachment, disk, node_id);
+        let lacks_finalizer =
+            change_finalizer(&mut metadata, &finalizer(&self.context.driver), true);
+        // Even a patch that changes nothing goes through admission webhooks.
+        if !lacks_finalizer && annotations.is_empty() {
+            return Ok(());
+        }
+        self.report_earlier_machines(attachment, disk, node_id);
         let patch = Patch::Merge(json!({"metadata": {
             "resourceVersion": metadata.resource_version,
             "finalizers": metadata.finalizers,
-            "annotations": target.annotations(),
+            "annotations": annotations,
         }}));
         let saved = self.attachments().patch(&attachment.name_any(), &patch).await;
         saved.map(drop).map_err(Error::of_change)
@@ -331,7 +269,10 @@ impl Attachments {
                 Err(error) => refusal = Some(Error::of_change(error)),
             }
         }
-        let missing = || format!("PersistentVolume {name} does not exist; create it again");
+        let missing = || {
+            let text = format!("PersistentVolume {name} does not exist; create it again");
+            Error::Blocked(Cause::Other, text)
+        };
         let volume = volumes.get_opt(name).await?.ok_or_else(missing)?;
         match refusal.filter(|_| !is_settled(&volume)) {
             Some(Error::Gone) => Err(Error::Conflict),

@@ -12,12 +12,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kube::Client;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::api::client::Server;
 use crate::api::events::Events;
 use crate::api::watch::{Pace, Session};
-use crate::attacher::Unconfirmed;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
 use crate::runtime::context::{Busy, Context};
@@ -42,7 +41,10 @@ const IS_STUCK: &str = "the controller is stuck";
 pub(crate) struct Replica {
     pub(crate) config: Arc<Config>,
     pub(crate) server: Arc<Server>,
-    pub(crate) client: Client,
+    /// For events, and for the lists of the watches.
+    pub(crate) shared_client: Client,
+    /// Indexed by [`Controller`], so that no controller waits for another controller's requests.
+    pub(crate) controller_clients: [Client; 4],
     /// Leases have to be renewed in time, however busy the controllers are.
     pub(crate) lease_client: Client,
     pub(crate) plugin: Plugin,
@@ -50,7 +52,6 @@ pub(crate) struct Replica {
     pub(crate) stats: Stats,
     pub(crate) health: Health,
     pub(crate) provisioner: Provisioner,
-    pub(crate) unconfirmed: Unconfirmed,
     pub(crate) space: Arc<SpaceChanges>,
     pub(crate) stop: watch::Receiver<bool>,
 }
@@ -62,10 +63,8 @@ impl Replica {
         if self.config.deployment == Deployment::Replicas {
             let identity = unique_identity(&self.config);
             let leads = controllers.iter().map(|controller| self.lead(controller, &identity));
-            tokio::select! {
-                never = self.provisioner.follow_orphans(&self.client) => match never {},
-                _ = join_all(leads) => return,
-            }
+            join_all(leads).await;
+            return;
         }
         // Without a Lease, nobody else can take the work of a stuck controller.
         let is_stuck = Notify::new();
@@ -88,17 +87,12 @@ impl Replica {
             };
             let lease = controller.lease(&driver.name);
             let is_provisioner = *controller == Controller::Provisioner;
-            let has_orphans = is_provisioner && self.provisioner.may_have_orphans();
-            let has_other_led = tokio::select! {
-                never = self.finish_orphans(&driver), if has_orphans => match never {},
-                has_other_led = candidate.acquire(&lease, |reason| health.set(controllers, reason)) => has_other_led,
-                () = presence.gone(&driver.name) => continue,
-                () = self.stopped() => return,
-            };
-            if is_provisioner {
-                self.provisioner.on_lead(has_other_led);
-            } else if *controller == Controller::Attacher && has_other_led {
-                self.unconfirmed.forget_all();
+            let has_orphans = is_provisioner && self.provisioner.has_orphans();
+            tokio::select! {
+                            never = self.finish_orphans(&driver), if has_orphans => match never {},
+                            () = candidate.acquire(&lease, |reason| health.set(controllers, reason)) => {}
+                            () = presence.gone(&driver.name) => continue,
+                            () = self.stopped() => return,
             }
 
             let (busy, successor, is_stuck) = (Busy::default(), Notify::new(), Notify::new());
@@ -110,9 +104,6 @@ impl Replica {
                     () = is_stuck.notified() => IS_STUCK,
                 };
                 busy.drain().await;
-                if is_provisioner {
-                    self.provisioner.on_handover(Instant::now());
-                }
                 reason
             };
             let too_late = async {
@@ -122,16 +113,15 @@ impl Replica {
             };
             let reason = tokio::select! {
                 biased;
-                () = candidate.keep(&successor) => {
-                    if is_provisioner {
-                        self.provisioner.on_handover(candidate.renewed());
-                    }
-                    continue;
-                }
-                reason = drained => reason,
+                () = candidate.keep(&successor) => None,
+                reason = drained => Some(reason),
                 () = too_late => return,
                 never = self.work(controllers, busy.clone(), &is_stuck) => match never {},
             };
+            if is_provisioner {
+                self.provisioner.on_handover();
+            }
+            let Some(reason) = reason else { continue };
             if reason == IS_STUCK {
                 candidate.step_back();
             }
@@ -160,9 +150,7 @@ impl Replica {
     }
 
     async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
-        tracing::info!(
-            "some CreateVolume calls are unfinished; this replica cleans up their volumes if the PVCs are deleted"
-        );
+        tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.watches(driver);
         let events = self.events(driver);
         let context = self.context(Controller::Provisioner, driver, events, Busy::default());
@@ -188,9 +176,7 @@ impl Replica {
             for &controller in controllers {
                 let context = &self.context(controller, &driver, events.clone(), busy.clone());
                 match controller {
-                    Controller::Attacher => {
-                        attacher::start(context, &mut watches, &self.unconfirmed);
-                    }
+                    Controller::Attacher => attacher::start(context, &mut watches),
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
                     Controller::Resizer => resizer::start(context, &mut watches),
                     Controller::Snapshotter => snapshotter::start(context, &mut watches),
@@ -211,13 +197,13 @@ impl Replica {
     fn watches(&self, driver: &Arc<Driver>) -> Watches {
         let pace = if driver.node().is_some() { Pace::NODE } else { Pace::CLUSTER };
         let session = Session::new(Arc::clone(&self.server), pace, self.config.resync_period);
-        Watches::new(self.client.clone(), session, Arc::clone(driver))
+        Watches::new(self.shared_client.clone(), session, Arc::clone(driver))
     }
 
     fn events(&self, driver: &Driver) -> Events {
         let node = driver.node().map(|node| node.name.clone());
         let instance = node.unwrap_or_else(|| self.config.replica());
-        Events::start(self.client.clone(), driver.name.clone(), instance)
+        Events::start(self.shared_client.clone(), driver.name.clone(), instance)
     }
 
     fn context(
@@ -228,7 +214,7 @@ impl Replica {
         busy: Busy,
     ) -> Context {
         Context {
-            client: self.client.clone(),
+            client: self.controller_clients[controller as usize].clone(),
             plugin: self.plugin.with_time_limit(self.config.timeout(controller)),
             workers: self.config.workers(controller),
             driver: Arc::clone(driver),

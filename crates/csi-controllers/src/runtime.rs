@@ -1,5 +1,6 @@
 //! What runs a controller: queues, watches, leader election, and calls to the driver.
 
+pub(crate) mod cache;
 pub(crate) mod calls;
 pub(crate) mod context;
 pub(crate) mod health;

@@ -17,7 +17,6 @@ use tokio::task::spawn_blocking;
 
 use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Server, Throttle};
 use crate::api::error::with_causes;
-use crate::attacher::Unconfirmed;
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
 use crate::replica::Replica;
@@ -310,11 +309,11 @@ async fn run_controllers(
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
     let at_once = if config.deployment == Deployment::Node { FEW_REQUESTS } else { MANY_REQUESTS };
-    let connect = |rate, burst| server.client(at_once, Throttle::new(rate, burst));
-    let client = connect(config.kube_api_qps, config.kube_api_burst)?;
+    let throttle = Throttle::new(config.kube_api_qps, config.kube_api_burst);
+    let connect = || server.client(at_once, throttle.clone());
     let capacity_client = match config.kube_api_capacity_qps {
-        None => client.clone(),
-        rate => connect(rate, config.kube_api_capacity_burst)?,
+        None => connect()?,
+        rate => server.client(at_once, Throttle::new(rate, config.kube_api_capacity_burst))?,
     };
     let plugin = Plugin::new(plugin.endpoint.clone(), config.start_timeout(), monitor.metrics());
     let (presence, follow) = Presence::follow(&plugin, config, monitor);
@@ -325,13 +324,13 @@ async fn run_controllers(
         config: Arc::clone(config),
         server: Arc::clone(server),
         health,
-        client,
-        lease_client: connect(None, config.kube_api_burst)?,
+        shared_client: connect()?,
+        controller_clients: [connect()?, connect()?, connect()?, connect()?],
+        lease_client: server.client(at_once, None)?,
         plugin: plugin.clone(),
         presence,
         stats: stats.clone(),
         provisioner,
-        unconfirmed: Unconfirmed::default(),
         space: Arc::default(),
         stop,
     };

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{Query, State};
+use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::middleware::map_request_with_state;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
@@ -35,6 +36,10 @@ struct Store {
     faults: Vec<Fault>,
     /// A resource whose watches send nothing.
     stalled: Option<&'static str>,
+    /// A request that never gets a response, as with a webhook that hangs.
+    hanging: Option<&'static str>,
+    /// Whether each patch changes an annotation, as with a mutating webhook.
+    stamps: bool,
     /// Whether a watch from version 0 fails.
     has_old_etcd: bool,
     /// Resources and API groups that the server does not have.
@@ -69,7 +74,10 @@ impl ApiServer {
         let server = Self { store: Arc::default(), changed: watch::Sender::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        let router = Router::new().fallback(handle).with_state(server.clone());
+        let router = Router::new()
+            .fallback(handle)
+            .layer(map_request_with_state(server.clone(), hang))
+            .with_state(server.clone());
         tokio::spawn(async { axum::serve(listener, router).await });
         (server, address)
     }
@@ -91,6 +99,14 @@ impl ApiServer {
     pub(crate) fn stall(&self, plural: Option<&'static str>) {
         self.lock().stalled = plural;
         self.changed.send_replace(());
+    }
+
+    pub(crate) fn hang(&self, request: &'static str) {
+        self.lock().hanging = Some(request);
+    }
+
+    pub(crate) fn stamp_patches(&self) {
+        self.lock().stamps = true;
     }
 
     pub(crate) fn use_old_etcd(&self) {
@@ -254,6 +270,15 @@ impl ApiServer {
     }
 }
 
+async fn hang(State(server): State<ApiServer>, request: Request) -> Request {
+    let name = format!("{} {}", request.method(), request.uri().path().rsplit('/').next().unwrap());
+    if server.lock().hanging == Some(&name) {
+        server.lock().requests.push(name);
+        std::future::pending::<()>().await;
+    }
+    request
+}
+
 async fn handle(
     State(server): State<ApiServer>,
     method: Method,
@@ -349,6 +374,10 @@ async fn handle(
             }
             if method == Method::PATCH {
                 merge(&mut object, &change);
+                if server.lock().stamps {
+                    object["metadata"]["annotations"]["stamp"] =
+                        object["metadata"]["resourceVersion"].clone();
+                }
             } else {
                 object = change;
             }

@@ -35,8 +35,6 @@ struct State {
     attached: BTreeMap<String, String>,
     /// Volume and node of each ControllerUnpublishVolume.
     detached: Vec<[String; 2]>,
-    /// ControllerUnpublishVolume always fails for this node.
-    deleted_machine: Option<&'static str>,
     /// The last ones of any volume.
     attributes: HashMap<String, String>,
     /// By name.
@@ -96,10 +94,6 @@ impl Driver {
 
     pub(crate) fn stop_failing(&self) {
         self.lock().errors.clear();
-    }
-
-    pub(crate) fn delete_machine(&self, node_id: &'static str) {
-        self.lock().deleted_machine = Some(node_id);
     }
 
     /// Lets calls hang.
@@ -231,9 +225,6 @@ impl Controller for Driver {
         state.calls.push("ControllerUnpublishVolume");
         let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
             request.into_inner();
-        if state.deleted_machine == Some(&node_id) {
-            return Err(Status::internal("no such machine"));
-        }
         state.attached.retain(|volume, node| *volume != volume_id || *node != node_id);
         state.detached.push([volume_id, node_id]);
         state.secrets = secrets;

@@ -116,9 +116,13 @@ async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
         driver::Driver::start_as(driver::WITHOUT_LIST, &socket, &[]);
     cluster.plugin.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
     let (spec, group) = (json!({"driver": driver::WITHOUT_LIST}), "volumeGroupSnapshotHandle");
-    cluster.api.patch(CONTENTS, "monday", &json!({"spec": spec, "status": {group: "g"}}));
+    cluster.api.patch(
+        CONTENTS,
+        "monday",
+        &json!({"spec": spec, "status": {group: "groupsnapshot-1"}}),
+    );
     let spec = json!({"driver": driver::WITHOUT_LIST, "source": {"volumeHandle": "a"}});
-    let status = json!({group: "g", "snapshotHandle": "id of a"});
+    let status = json!({group: "groupsnapshot-1", "snapshotHandle": "id of a"});
     let member = json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
     cluster.api.put("volumesnapshotcontents", member);
     let is_ready =

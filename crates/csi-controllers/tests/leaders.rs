@@ -125,7 +125,7 @@ async fn a_replica_with_a_ready_driver_takes_over() {
 }
 
 #[tokio::test]
-async fn a_claim_that_goes_after_a_handover_leaves_no_volume() {
+async fn the_volume_of_a_pvc_that_is_deleted_after_a_handover_is_only_reported() {
     let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
     first.driver.fail([Status::deadline_exceeded("the array is slow")]);
@@ -136,8 +136,10 @@ async fn a_claim_that_goes_after_a_handover_leaves_no_volume() {
     first.wait_for_event("ProvisioningFailed", "wrong password").await;
     first.delete_claim("data");
     first.driver.readiness.set("array", Readiness::Ready);
-    eventually("the volume is deleted", || second.driver.count("DeleteVolume") == 1).await;
-    tokio::join!(leader.stop(), other.stop());
+    other.stop().await;
+    first.wait_for_event("PossibleLeak", "was not active").await;
+    assert_eq!(first.driver.count("CreateVolume"), 1);
+    leader.stop().await;
 }
 
 #[tokio::test]

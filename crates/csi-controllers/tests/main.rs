@@ -11,6 +11,7 @@ mod driver;
 mod expansion;
 mod groups;
 mod identity;
+mod imports;
 mod leaders;
 mod migration;
 mod missing_apis;
@@ -23,6 +24,7 @@ mod snapshots;
 mod status;
 mod teams;
 mod waiting;
+mod webhooks;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -225,6 +227,10 @@ async fn bind_claims(api: ApiServer) {
             let wanted = &volume["spec"]["claimRef"];
             let claim = api.get("persistentvolumeclaims", wanted["name"].as_str().unwrap());
             let claim = claim.filter(|claim| claim["metadata"]["uid"] == wanted["uid"]);
+            let claim = claim.filter(|claim| {
+                let bound_to = &claim["spec"]["volumeName"];
+                bound_to.is_null() || *bound_to == volume["metadata"]["name"]
+            });
             let phase = if claim.is_some() { "Bound" } else { "Released" };
             let name = volume["metadata"]["name"].as_str().unwrap();
             if volume["status"]["phase"] != phase {

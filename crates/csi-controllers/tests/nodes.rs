@@ -125,7 +125,7 @@ async fn a_claim_leaves_another_node_only_if_that_is_gone() {
 
 #[tokio::test]
 async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
-    for has_same_id in [false, true] {
+    for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
         let cluster = start().await;
         cluster.driver.close();
         let controllers = cluster.run_controllers();
@@ -134,11 +134,14 @@ async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
         controllers.abort();
         cluster.driver.open();
         eventually("there is a volume", || cluster.driver.volumes().len() == 1).await;
+        if is_imported {
+            crate::imports::import(&cluster, "other", "Retain");
+        }
         let own = cluster.driver.volumes().concat();
         bind_on(&cluster, "data", "node-2", if has_same_id { &own } else { "other" }).await;
         cluster.run_controllers();
-        eventually("the order is finished", || cluster.unfinished() == 0).await;
-        assert_eq!(cluster.driver.volumes().len(), usize::from(has_same_id));
+        eventually("the request is finished", || cluster.unfinished() == 0).await;
+        assert_eq!(cluster.driver.volumes().len(), usize::from(has_same_id || is_imported));
     }
 }
 

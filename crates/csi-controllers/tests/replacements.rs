@@ -4,13 +4,13 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::api_server::Fault;
 use crate::cluster::{self, attachment, start_with_attachment};
 use crate::driver::{NAME, TOPOLOGY_KEY};
 use crate::{Cluster, eventually};
 
 /// What Kubernetes calls the attachment of the handle `data` to `node-1`.
 const HASHED: &str = "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
+const LEAK: &str = "volume data may still be attached to id of node-1";
 
 fn force_delete(cluster: &Cluster, plural: &str, name: &str) {
     let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
@@ -30,9 +30,10 @@ fn replace_volume(cluster: &Cluster) {
     cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
 }
 
-async fn attach(cluster: &Cluster) {
-    cluster.run_controllers();
+async fn attach(cluster: &Cluster) -> tokio::task::AbortHandle {
+    let controllers = cluster.run_controllers();
     eventually("it is attached", || attachment(cluster)["status"]["attached"] == true).await;
+    controllers
 }
 
 async fn detach(cluster: &Cluster, name: &str) -> Vec<[String; 2]> {
@@ -67,36 +68,58 @@ async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
         cluster.run_controllers();
         assert_eq!(detach(&cluster, HASHED).await.is_empty(), is_replaced);
         if is_replaced {
-            cluster.wait_for_event("AttachmentFailed", "detach the earlier disk by hand").await;
+            cluster.wait_for_event("PossibleLeak", "the original volume of PV data").await;
         }
     }
 }
 
 #[tokio::test]
-async fn a_replaced_node_gets_its_volume_and_both_machines_lose_it() {
+async fn a_replaced_node_gets_its_volume_and_the_old_machine_is_reported() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     attach(&cluster).await;
     replace_node(&cluster);
     let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
     eventually("the new machine has it", || machine() == "new machine").await;
-    assert_eq!(detach(&cluster, "a").await, [["data", "new machine"], ["data", "id of node-1"]]);
+    assert_eq!(detach(&cluster, "a").await, [["data", "new machine"]]);
+    cluster.wait_for_event("PossibleLeak", LEAK).await;
 }
 
 #[tokio::test]
-async fn an_earlier_machine_keeps_a_disk_that_it_needs_under_another_name() {
-    let cluster = start_with_attachment().await;
-    attach(&cluster).await;
-    let mut other = attachment(&cluster);
-    (other["metadata"]["name"], other["metadata"]["uid"]) = (json!("b"), Value::Null);
-    other["spec"]["nodeName"] = json!("node-2");
-    let drivers = json!([{"name": NAME, "nodeID": "id of node-1"}]);
-    cluster.api.patch("csinodes", "node-2", &json!({"spec": {"drivers": drivers}}));
-    cluster.api.put("volumeattachments", other);
-    replace_node(&cluster);
-    // The attacher remembers the ID of a node for 500 ms.
-    tokio::time::sleep(std::time::Duration::from_millis(600)).await;
-    assert_eq!(detach(&cluster, "a").await, [["data", "new machine"]]);
+async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
+    type Change = fn(&Cluster);
+    let restore: Change = |cluster| {
+        cluster.api.patch("volumeattachments", "a", &json!({"metadata": {"uid": "restored"}}));
+    };
+    let older_release: Change = |cluster| {
+        let annotations = json!({"csi-identity/attachment-uid": null, "csi-identity/earlier-node-ids": r#"["first"]"#});
+        cluster.api.patch(
+            "volumeattachments",
+            "a",
+            &json!({"metadata": {"annotations": annotations}}),
+        );
+    };
+    let remove_node: Change = |cluster| cluster.api.delete("csinodes", "node-1");
+    // The changes, the machine that loses the disk, and the warning
+    let cases: [(&[Change], _, _); 8] = [
+        (&[replace_node], Some("new machine"), LEAK),
+        (&[replace_node, replace_volume], None, LEAK),
+        (&[restore, replace_node], Some("new machine"), LEAK),
+        (&[restore, remove_node], None, LEAK),
+        (&[restore, replace_volume], None, LEAK),
+        (&[restore, replace_volume, remove_node], None, LEAK),
+        (&[older_release, restore, replace_volume, remove_node], None, "first and id of node-1"),
+        (&[older_release, replace_volume], Some("id of node-1"), "attached to first,"),
+    ];
+    for (index, (changes, machine, warning)) in cases.into_iter().enumerate() {
+        let cluster = start_with_attachment().await;
+        attach(&cluster).await.abort();
+        changes.iter().for_each(|change| change(&cluster));
+        cluster.run_controllers();
+        let expected = machine.map(|machine| ["data", machine]);
+        assert_eq!(detach(&cluster, "a").await, expected.as_slice(), "{index}");
+        cluster.wait_for_event("PossibleLeak", warning).await;
+    }
 }
 
 #[tokio::test]
@@ -112,7 +135,7 @@ async fn a_lost_inline_volume_is_attached_again() {
 }
 
 #[tokio::test]
-async fn a_disk_is_detached_if_its_attachment_vanishes_before_it_has_the_result() {
+async fn removing_the_finalizer_of_an_attachment_causes_a_warning_and_no_detach() {
     for fails in [false, true] {
         let cluster = start_with_attachment().await;
         cluster.driver.close();
@@ -121,86 +144,11 @@ async fn a_disk_is_detached_if_its_attachment_vanishes_before_it_has_the_result(
         eventually("the call", || cluster.driver.count("ControllerPublishVolume") == 1).await;
         force_delete(&cluster, "volumeattachments", "a");
         cluster.driver.open();
-        eventually("a detach", || cluster.driver.detached() == [["data", "id of node-1"]]).await;
+        cluster.wait_for_event("PossibleLeak", LEAK).await;
+        eventually("the attempt ends", || cluster.api.count("PATCH volumeattachments") == 2).await;
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        assert!(cluster.driver.detached().is_empty());
     }
-}
-
-#[tokio::test]
-async fn an_unconfirmed_attach_outlasts_the_lease_unless_another_replica_has_led() {
-    // What another replica has left, such as a Lease that it has created again.
-    for other in [None, Some((7, None)), Some((1, Some("new")))] {
-        let (mut cluster, has_other_led) = (start_with_attachment().await, other.is_some());
-        cluster.options.cluster.as_mut().unwrap().leader_election = true;
-        cluster.set(
-            "--leader-election-retry-period=50ms --leader-election-lease-duration=2s \
-             --leader-election-renew-deadline=1s --retry-interval-start=5m",
-        );
-        cluster.driver.fail([Status::deadline_exceeded("slow")]);
-        cluster.run_controllers();
-        let has_failed = || !attachment(&cluster)["status"]["attachError"].is_null();
-        eventually("the attach has timed out", has_failed).await;
-
-        let request = "PUT leases";
-        cluster.api.fail(Fault { request, status: 500, times: usize::MAX, is_late: false });
-        tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
-        force_delete(&cluster, "volumeattachments", "a");
-        if let Some((transitions, uid)) = other {
-            let name = "external-attacher-leader-disk-acme-io";
-            let mut lease = cluster.api.get("leases", name).unwrap();
-            lease["spec"] = json!({"holderIdentity": "", "leaseTransitions": transitions});
-            if let Some(uid) = uid {
-                cluster.api.delete("leases", name);
-                lease["metadata"]["uid"] = json!(uid);
-            }
-            cluster.api.put("leases", lease);
-        }
-        cluster.api.heal();
-        let before = cluster.api.count(request);
-        eventually("it leads again", || cluster.api.count(request) > before + 10).await;
-        eventually("the result", || cluster.driver.detached().is_empty() == has_other_led).await;
-    }
-}
-
-#[tokio::test]
-async fn the_detach_for_a_vanished_attachment_ends_after_ten_minutes() {
-    let mut cluster = start_with_attachment().await;
-    cluster.set("--retry-interval-max=20ms");
-    cluster.driver.delete_machine("id of node-1");
-    cluster.driver.close();
-    cluster.run_controllers();
-    eventually("the call", || cluster.driver.count("ControllerPublishVolume") == 1).await;
-    force_delete(&cluster, "volumeattachments", "a");
-    cluster.driver.open();
-    let calls = || cluster.driver.count("ControllerUnpublishVolume");
-    eventually("several attempts", || calls() > 3).await;
-    skip_minutes(10).await;
-    let pause = || tokio::time::sleep(std::time::Duration::from_millis(500));
-    pause().await;
-    let before = calls();
-    pause().await;
-    assert_eq!(calls(), before);
-}
-
-async fn skip_minutes(minutes: u64) {
-    tokio::time::pause();
-    tokio::time::advance(std::time::Duration::from_secs(60 * minutes)).await;
-    tokio::time::resume();
-}
-
-#[tokio::test]
-async fn a_deleted_machine_keeps_an_attachment_for_only_two_minutes() {
-    let mut cluster = start_with_attachment().await;
-    cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
-    attach(&cluster).await;
-    replace_node(&cluster);
-    let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
-    eventually("the new machine has it", || machine() == "new machine").await;
-    cluster.driver.delete_machine("id of node-1");
-    cluster.api.delete("volumeattachments", "a");
-    eventually("an error", || !attachment(&cluster)["status"]["detachError"].is_null()).await;
-    skip_minutes(2).await;
-    eventually("it is gone", || cluster.api.get("volumeattachments", "a").is_none()).await;
-    cluster.wait_for_event("AttachmentFailed", "may stay attached").await;
 }
 
 /// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.

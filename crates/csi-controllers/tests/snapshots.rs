@@ -212,3 +212,17 @@ async fn an_imported_member_keeps_its_id_and_its_group() {
     eventually("its object is gone", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.count("DeleteSnapshot"), 0);
 }
+
+#[tokio::test]
+async fn a_lost_snapshot_does_not_become_ready_and_can_be_deleted() {
+    let cluster = start(|content| {
+        content["metadata"]["labels"][BEING_CREATED] = json!("yes");
+        content["status"] = json!({"snapshotHandle": "lost", "readyToUse": false});
+    })
+    .await;
+    cluster.run_controllers();
+    cluster.wait_for_event("SnapshotCreationFailed", "snapshot lost, got id of snapshot-1").await;
+    assert_eq!(content(&cluster)["status"]["readyToUse"], false);
+    delete(&cluster);
+    eventually("the content is gone", || content(&cluster).is_null()).await;
+}

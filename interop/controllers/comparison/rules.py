@@ -41,7 +41,7 @@ def is_capacity_without_topology(it: Difference, traits: Traits) -> bool:
 
 def is_saved_volume_handle(it: Difference, _: Traits) -> bool:
     is_annotation = (it.kind, it.path[:2], it.upstream) == ("VolumeAttachment", ("metadata", "annotations"), None)
-    if is_annotation and it.path[-1] == "csi-identity/publish-secret":
+    if is_annotation and it.path[-1] in ("csi-identity/publish-secret", "csi-identity/attachment-uid"):
         return True
     # The normalized name of a VolumeAttachment contains its volume handle.
     return is_annotation and it.path[-1].endswith("/volume-handle") and f"<{it.ours} on " in it.name

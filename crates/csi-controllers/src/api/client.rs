@@ -6,6 +6,7 @@ mod kubeconfig;
 mod login;
 mod proxy;
 mod refusal;
+mod slots;
 mod throttle;
 mod tls;
 mod transport;
@@ -15,22 +16,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use http::Request;
 use http::header::{HeaderValue, USER_AGENT};
-use kube::client::ConfigExt;
 use kube::client::retry::RetryPolicy;
+use kube::client::{Body, ConfigExt};
 use kube::{Client, Config};
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
-use tower::limit::ConcurrencyLimitLayer;
 use tower::retry::RetryLayer;
-use tower::timeout::TimeoutLayer;
-use tower::{BoxError, ServiceBuilder};
+use tower::timeout::Timeout;
+use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 
 pub(crate) use self::body::is_too_large;
 pub use self::error::ConnectError;
 pub use self::kubeconfig::find_cluster;
 use self::login::Login;
 use self::proxy::Proxy;
+use self::slots::Slots;
 pub(crate) use self::throttle::Throttle;
 use self::tls::Tls;
 use self::transport::{Purpose, Transport};
@@ -38,11 +39,14 @@ use self::transport::{Purpose, Transport};
 /// Its first part is the field manager of what we write.
 const AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
 
-/// Until the answer begins, and between its parts unless it is a watch.
+/// Until the response begins, and between its parts unless it is a watch.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
+/// The API server can queue a write for 15 s, and then allows it 34 s. With a shorter limit, we would
+/// cancel each write that has to wait for a slow admission webhook.
+const WRITE_TIME_LIMIT: Duration = Duration::from_secs(50);
 /// Each call at the same time has its own connection, which takes memory on both sides.
 pub(crate) const FEW_REQUESTS: usize = 8;
-/// For a process that works for the whole cluster.
+/// For a controller that works for the whole cluster.
 pub(crate) const MANY_REQUESTS: usize = 16;
 /// After 429, 503 and 504. If the server says how long to wait, this is only the least.
 const RETRIES: u32 = 5;
@@ -147,26 +151,20 @@ impl Server {
         let retries = if purpose == Purpose::Watches { 0 } else { RETRIES };
         let retries = RetryPolicy::new(first, longest, retries, true)
             .map_err(|it| kube::Error::Service(it.into()))?;
-        let throttle = Arc::new(throttle.map(Mutex::new));
-        let wait = move |request| {
-            let time = Option::as_ref(&throttle).map(|it| it.lock().take(Instant::now()));
-            async move {
-                if let Some(time) = time.filter(|it| !it.is_zero()) {
-                    sleep(time).await;
-                }
-                Ok::<_, BoxError>(request)
-            }
-        };
         let service = ServiceBuilder::new()
-            .layer(ConcurrencyLimitLayer::new(at_once))
-            .filter_async(wait)
-            .layer(TimeoutLayer::new(TIME_LIMIT))
             .layer(config.base_uri_layer())
             .layer(config.extra_headers_layer()?)
             .layer(RetryLayer::new(retries))
             .option_layer(config.auth_layer()?)
             .map_err(BoxError::from)
             .service_fn(move |request| Arc::clone(&transport).send(request));
+        let slots = Arc::new(Slots::new(at_once, throttle));
+        let service = service_fn(move |request: Request<Body>| {
+            let limit = if request.method().is_safe() { TIME_LIMIT } else { WRITE_TIME_LIMIT };
+            let (slots, service) = (Arc::clone(&slots), Timeout::new(service.clone(), limit));
+            let response: BoxFuture<'static, _> = Box::pin(service.oneshot(request));
+            async move { slots.run(response).await }
+        });
         Ok(Client::new(service, &config.default_namespace))
     }
 }

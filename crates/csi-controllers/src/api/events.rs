@@ -68,6 +68,13 @@ impl Events {
         self.send(about, Kind::Warning, Some(cause), reason, &error.to_string());
     }
 
+    /// Reports storage that we leave alone, because it may be in use. The text has the ID and what to
+    /// do. It is also logged, because the object may be gone, and events expire.
+    pub(crate) fn leak(&self, about: ObjectReference, text: &str) {
+        tracing::warn!(kind = about.kind, object = about.name, "possible leak: {}", one_line(text));
+        self.send(about, Kind::Warning, Some(Cause::Other), "PossibleLeak", text);
+    }
+
     fn send(
         &self,
         about: ObjectReference,

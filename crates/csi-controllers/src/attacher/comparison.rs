@@ -12,7 +12,7 @@ use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use kube::ResourceExt;
 use tokio::time::sleep;
 
-use super::target::HANDLE;
+use super::record::HANDLE;
 use super::{Attachments, is_attached};
 use crate::api::error::Error;
 use crate::api::index::Index;

@@ -1,14 +1,9 @@
 //! Finds the PVCs that need a volume, and collects what it is made from.
-//!
-//! A PVC's selected node can change, or its StorageClass can be replaced, after CreateVolume has
-//! timed out. The retry then uses the new node or StorageClass. If the driver returns
-//! ALREADY_EXISTS, the earlier call is repeated, and the PVC gets the volume from that call.
 
 mod creation;
+mod retry;
 mod source_node;
-mod seen;
 
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,30 +13,27 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
-use tonic::Code;
+use parking_lot::Mutex;
 
-use self::seen::Seen;
 use super::classes::{Classes, is_immediate};
 use super::nodes;
-use super::request::{CreateRequest, class_name, is_pending, requested_bytes, volume_name};
-use super::orphans::{Orphans, POLL_INTERVAL};
 use super::protection::Protection;
+use super::request::{CreateRequest, class_name, is_pending, requested_bytes, volume_name};
 use super::source::{DataSource, Source, Target};
-use super::unfinished::Unfinished;
+use super::unfinished::{ClaimState, Unfinished};
 use crate::api::error::Error;
+use crate::api::index::Index;
 use crate::api::key::Id;
 use crate::api::names::SELECTED_NODE;
 use crate::api::objects::Api;
+use crate::runtime::cache::{Cache, Cached};
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
+use crate::volumes::attributes;
 use crate::volumes::driver::{Driver, Scope};
 use crate::volumes::ownership::Owner;
 use crate::volumes::topology::{Locations, Places, TopologyRequest};
-use crate::volumes::{attributes, secrets};
-
-/// A user can change the selected node again and again.
-const MAX_EARLIER_CALLS: usize = 4;
 
 pub(super) fn start(
     context: &Context,
@@ -57,8 +49,13 @@ pub(super) fn start(
         classes: classes.clone(),
         locations: Arc::clone(locations),
         protection,
-        seen: Seen::watch(context, watches),
+        cache: Arc::default(),
+        unbound: Index::default(),
     };
+    // With an old version of a PVC, two nodes could both create its volume.
+    if context.driver.node().is_none() {
+        claims.fill_caches(watches);
+    }
     let queue = Queue::start(context, watches, Arc::new(claims));
     unfinished.claims().into_iter().for_each(|claim| queue.add(claim));
 
@@ -67,12 +64,13 @@ pub(super) fn start(
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
             let (id, is_deleted) = (Id::of(claim), matches!(event, Event::Delete(_)));
-            if is_deleted || claim.metadata.deletion_timestamp.is_some() {
-                unfinished.mark_deleted(&id);
-            }
+            let state = ClaimState::of(claim, is_deleted);
+            unfinished.observe(&id, state);
             let is_needed = !is_deleted && needs_volume(claim, &driver);
             if is_needed || !unfinished.has(&id) {
                 claims.see(claim, is_needed);
+            } else if state == ClaimState::Bound {
+                claims.wake(&id);
             }
         }
     }));
@@ -87,13 +85,12 @@ pub(super) fn start(
     }));
 }
 
-/// Works only on unfinished volumes whose PVC is gone.
+/// Works only on unfinished volumes whose PVC was deleted without ever being bound.
 pub(super) fn finish_orphans(
     context: &Context,
     watches: &mut Watches,
     unfinished: &Unfinished,
     protection: Arc<Protection>,
-    orphans: &Orphans,
 ) {
     let claims = Claims {
         context: context.clone(),
@@ -101,36 +98,11 @@ pub(super) fn finish_orphans(
         classes: Classes::watch(context, watches),
         locations: Arc::default(),
         protection,
-        seen: Seen::default(),
+        cache: Arc::default(),
+        unbound: Index::default(),
     };
-    let worker = WithoutLease { claims, orphans: orphans.clone() };
-    let queue = Queue::start(context, watches, Arc::new(worker));
-    unfinished.claims().into_iter().for_each(|id| queue.add(id));
-}
-
-struct WithoutLease {
-    claims: Claims,
-    orphans: Orphans,
-}
-
-impl Worker for WithoutLease {
-    const NAME: &str = Claims::NAME;
-    const BY_UID: bool = true;
-
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        // Otherwise, a deletion between the two questions would be missed.
-        if self.orphans.has(id) {
-            Err(attempts.wait(POLL_INTERVAL))
-        } else if self.claims.unfinished.is_deleted(id) {
-            self.claims.work(id, attempts).await
-        } else {
-            Ok(())
-        }
-    }
-
-    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
-        self.claims.report(id, step, error).await;
-    }
+    let queue = Queue::start(context, watches, Arc::new(claims));
+    unfinished.deleted_claims().into_iter().for_each(|id| queue.add(id));
 }
 
 struct Claims {
@@ -139,7 +111,9 @@ struct Claims {
     classes: Classes,
     locations: Arc<Locations>,
     protection: Arc<Protection>,
-    seen: Seen,
+    cache: Arc<Mutex<Cache<PersistentVolumeClaim>>>,
+    /// Our PVs that Kubernetes has not bound yet.
+    unbound: Index<()>,
 }
 
 /// Whether this process has to create the volume of a PVC. On a node, it has to be the selected one.
@@ -171,21 +145,21 @@ impl Worker for Claims {
 
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let Context { client, driver, config, stats, .. } = &self.context;
-        let (start, seen) = (Instant::now(), self.seen.take(id));
+        let (start, cached) = (Instant::now(), self.cache.lock().take(&id.key));
         let (labels, result) = match self.unfinished.get(id) {
             Some(request) => (
                 labels(request.class.name_any(), Some(&request.spec)),
-                Box::pin(self.resume(request, attempts)).await,
+                Box::pin(self.retry(request, attempts)).await,
             ),
             None => {
-                let is_seen = seen.is_some();
-                let claim = match seen {
-                    Some(claim) => claim,
-                    None => id.read(client).await?,
+                let (claim, is_cached) = match cached {
+                    Cached::NeedsWork(claim) if claim.metadata.uid == id.uid => (*claim, true),
+                    _ => (id.read(client).await?, false),
                 };
-                // Kubernetes may not have bound its volume yet.
+                // Kubernetes may not have bound the PV yet. A false negative only repeats CreateVolume.
                 let name = volume_name(&claim, config);
-                let may_exist = !is_seen || self.seen.may_have_volume(&name);
+                let may_exist =
+                    !is_cached || !self.unbound.is_complete() || self.unbound.get(&name).is_some();
                 if !needs_volume(&claim, driver)
                     || (may_exist && self.saved(&name).await?.is_some())
                 {
@@ -202,7 +176,7 @@ impl Worker for Claims {
             }
         };
         // What the watch has shown meanwhile may be from before our own changes.
-        self.seen.take(id);
+        self.cache.lock().take(&id.key);
         match result {
             Ok(true) => stats.created.succeed(&labels, start.elapsed()),
             Err(
@@ -236,6 +210,21 @@ fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static
 }
 
 impl Claims {
+    fn fill_caches(&self, watches: &mut Watches) {
+        let (cache, driver) = (Arc::clone(&self.cache), Arc::clone(&self.context.driver));
+        watches.claims.push(Box::new(move |event| {
+            cache.lock().update(event, |claim| needs_volume(claim, &driver));
+        }));
+        let (unbound, driver) = (self.unbound.clone(), Arc::clone(&self.context.driver));
+        watches.volumes.push(Box::new(move |event| {
+            unbound.update(event, |volume| {
+                let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+                (phase != Some("Bound") && driver.owner_of_volume(volume) == Owner::Us)
+                    .then_some(())
+            });
+        }));
+    }
+
     /// Returns whether a volume was created.
     async fn provision(
         &self,
@@ -254,63 +243,6 @@ impl Claims {
             Step::Create => {
                 attempts.begin("create", &(class.uid(), claim.annotations().get(SELECTED_NODE)))?;
                 self.create(&self.collect(claim, class, attempts).await?).await
-            }
-        }
-    }
-
-    /// Repeats a call whose result is uncertain. Its volume may exist, even if the PVC is gone.
-    async fn resume(&self, mut request: CreateRequest, attempts: &mut Attempts) -> Result<bool, Error> {
-        let Context { client, driver, .. } = &self.context;
-        let class = self.classes.get(&request.class.name_any()).await.ok();
-        let claim = request.id().read::<PersistentVolumeClaim>(client).await;
-        // A watch that starts again does not show what was deleted meanwhile.
-        if matches!(claim, Err(Error::Gone)) {
-            self.unfinished.mark_deleted(&request.id());
-        }
-        let claim = claim.ok().filter(|claim| needs_volume(claim, driver));
-        let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
-        let node = node.or_else(|| request.node.clone());
-        attempts.begin("create", &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
-        let saved = self.saved(&request.name).await?;
-        // If another node has made a volume meanwhile, ours has to be found and deleted.
-        if saved.is_some_and(|it| driver.owner_of_volume(&it) != Owner::OtherNode) {
-            return self.protection.finish(&request).await.map(|()| false);
-        }
-        // A namespace that is being deleted has lost PVC and secret, and waits for the source.
-        if request.source.as_ref().is_some_and(|it| it.is_here)
-            && let Err(error @ Error::Failed(_)) =
-                secrets::read(client, request.secrets.provisioner.as_ref()).await
-            && let Err(Error::Gone) = request.id().read::<PersistentVolumeClaim>(client).await
-        {
-            return self.protection.unprotect(request).await.and(Err(error));
-        }
-        // The old class may name a pool that will never respond, and the old node may be dead.
-        if let Some(class) = class.filter(|it| it.uid() != request.class.uid() || node != request.node)
-            && let Some(claim) = claim
-            && matches!(next_step(&claim, &class), Step::Create)
-        {
-            let (new, mut earlier) =
-                (self.collect(claim, class, attempts).await?, take(&mut request.earlier));
-            tracing::info!(
-                volume = request.name,
-                earlier_node = request.node,
-                "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call is unknown"
-            );
-            let is_new = request.is_new;
-            earlier.truncate(MAX_EARLIER_CALLS - 1);
-            earlier.push(request);
-            request = CreateRequest { is_new, earlier, ..new };
-        }
-        loop {
-            let result = self.create(&request).await;
-            let is_refused = result.is_err() && !self.unfinished.has(&request.id());
-            let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
-            // The refusal says nothing about the call before, which may have left a volume.
-            request = CreateRequest { earlier: request.earlier, is_new: request.is_new, ..before };
-            self.protection.begin(&request).await?;
-            // It has worked after all, and only the same call gets its volume.
-            if !matches!(result, Err(Error::Driver(Code::AlreadyExists, _))) {
-                return result;
             }
         }
     }
@@ -353,7 +285,11 @@ impl Claims {
     }
 
     /// Where a volume may be. A PVC whose node will never have a topology goes back to the scheduler.
-    async fn places(&self, request: &CreateRequest, attempts: &Attempts) -> Result<Option<Places>, Error> {
+    async fn places(
+        &self,
+        request: &CreateRequest,
+        attempts: &Attempts,
+    ) -> Result<Option<Places>, Error> {
         let Context { client, driver, config, .. } = &self.context;
         if driver.scope != (Scope::Cluster { has_topology: true }) {
             return Ok(None);

@@ -15,6 +15,7 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::Code;
 
+use super::references::{self, References};
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::merge_finalizer;
@@ -32,6 +33,8 @@ use crate::volumes::space::Change;
 /// A volume is released a moment before the kubelet has unmounted it.
 const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// While the watch lists the PVs.
+const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Usually a change comes first.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -43,8 +46,11 @@ const UPDATE: &str = "update";
 
 pub(super) fn start(context: &Context, watches: &mut Watches) {
     let attaches = context.driver.can(ControllerCapability::PublishUnpublishVolume);
-    let worker =
-        Deletion { context: context.clone(), attached: attaches.then(|| watches.attached()) };
+    let worker = Deletion {
+        context: context.clone(),
+        attached: attaches.then(|| watches.attached()),
+        references: References::watch(context, watches),
+    };
     let queue = Queue::start(context, watches, Arc::new(worker));
     if attaches {
         queue.wake_detached_volumes(watches);
@@ -64,6 +70,7 @@ struct Deletion {
     context: Context,
     /// Which volumes are attached, if the driver attaches them.
     attached: Option<AttachedVolumes>,
+    references: References,
 }
 
 /// What a volume needs.
@@ -118,6 +125,9 @@ impl Worker for Deletion {
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let Context { client, driver, config, events, .. } = &self.context;
         let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), &id.key.name);
+        if self.references.is_listing() {
+            return Err(attempts.wait(LIST_POLL_INTERVAL));
+        }
         // What the watch has seen may be old, and a deleted volume does not come back.
         let volume = volumes.get(name).await?;
         let step = next_step(&volume, driver, config.features.volume_finalizer);
@@ -166,13 +176,13 @@ impl Worker for Deletion {
 }
 
 impl Deletion {
-    /// Deletes a volume in the driver.
+    /// Deletes a volume in the driver, unless another PV needs the volume.
     async fn delete(
         &self,
         volume: &PersistentVolume,
         attempts: &mut Attempts,
     ) -> Result<(), Error> {
-        let Context { client, plugin, stats, presence, space, .. } = &self.context;
+        let Context { client, plugin, stats, presence, space, events, .. } = &self.context;
         presence.check_ready()?;
         let (start, (spec, csi)) = (Instant::now(), access::csi_volume(volume)?);
         let labels = [("class", spec.storage_class_name.unwrap_or_default())];
@@ -186,6 +196,19 @@ impl Deletion {
             }
             secrets => (secrets?, String::new()),
         };
+        if let Some(other) = self.other_user(&csi.volume_handle).await? {
+            if other == volume.name_any() {
+                return Err(Error::Conflict);
+            }
+            // If this PV stayed, it would delete the volume later, although the other PV says Retain.
+            let text = format!(
+                "deleting only this PV, because PV {other} also refers to volume {}; that PV's \
+                 reclaim policy now decides whether the volume is deleted",
+                csi.volume_handle
+            );
+            events.leak(volume.object_ref(&()), &text);
+            return Ok(());
+        }
         let request = DeleteVolumeRequest { volume_id: csi.volume_handle, secrets };
         if let Err(error) = plugin.call(plugin.controller().delete_volume(request)).await {
             if error.code() == Some(Code::FailedPrecondition)
@@ -200,6 +223,15 @@ impl Deletion {
         tracing::info!(volume = volume.name_any(), "volume deleted");
         space.add(Change::of(volume));
         Ok(())
+    }
+
+    /// The name of a PV that needs a volume.
+    async fn other_user(&self, volume_id: &str) -> Result<Option<String>, Error> {
+        match self.references.may_exist(volume_id) {
+            Some(false) => Ok(None),
+            Some(true) => references::find(&self.context, volume_id).await,
+            None => Err(Error::Conflict),
+        }
     }
 
     /// The secret with which a volume is deleted.

@@ -135,8 +135,7 @@ impl Protection {
     /// Records a request as unfinished, and protects its source. Must succeed before the call.
     pub(super) async fn begin(&self, request: &CreateRequest) -> Result<(), Error> {
         let is_first = !self.unfinished.has(&request.id());
-        let added = self.unfinished.add(request).await;
-        added.map_err(|error| format!("cannot write to the state directory: {error}"))?;
+        self.unfinished.add(request).await?;
         let Some(source) = request.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
         let lock = self.lock(&source.key).await;
         let result = self.set(source.kind, &source.id(), true).await;
@@ -161,7 +160,7 @@ impl Protection {
     pub(super) async fn unprotect(&self, mut request: CreateRequest) -> Result<(), Error> {
         let Some(source) = request.source.clone() else { return Ok(()) };
         request.source.iter_mut().for_each(|it| it.is_here = false);
-        self.unfinished.add(&request).await.map_err(|error| error.to_string())?;
+        self.unfinished.add(&request).await?;
         self.release_if_unused(source.kind, &source.id()).await.map(drop)
     }
 
@@ -176,7 +175,8 @@ impl Protection {
             if !is_needed && source.kind == Kind::Claim {
                 // A clone that waits for its next attempt needs it too.
                 let (clones, is_watched) = self.copies(Kind::Claim, &source.key).await?;
-                is_needed = is_watched && clones.iter().any(|it| !has_volume || *it != request.id());
+                is_needed =
+                    is_watched && clones.iter().any(|it| !has_volume || *it != request.id());
             }
             if !is_needed {
                 self.set(source.kind, &source.id(), false).await?;

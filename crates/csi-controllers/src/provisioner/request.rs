@@ -57,17 +57,20 @@ pub(super) struct CreateRequest {
     /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier: Vec<CreateRequest>,
-    /// Whether this process has begun it.
-    #[serde(skip)]
-    pub(super) is_new: bool,
+    /// Recorded before the PV is written. From then on, a pod may have used the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) volume_id: Option<String>,
 }
 
 /// Whether a PVC waits for a new volume.
 pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
+    claim.metadata.deletion_timestamp.is_none() && !is_bound(claim)
+}
+
+/// Whether a PVC names its PV. That cannot be undone.
+pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-    claim.metadata.deletion_timestamp.is_none()
-        && !claim.annotations().contains_key(BIND_COMPLETED)
-        && volume.is_none_or(str::is_empty)
+    claim.annotations().contains_key(BIND_COMPLETED) || volume.is_some_and(|name| !name.is_empty())
 }
 
 pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
@@ -120,7 +123,7 @@ impl CreateRequest {
             attributes: BTreeMap::new(),
             annotations,
             earlier: Vec::new(),
-            is_new: true,
+            volume_id: None,
         })
     }
 

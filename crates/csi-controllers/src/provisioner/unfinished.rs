@@ -1,16 +1,17 @@
-//! Volumes whose creation has begun, on disk, so that a restart in the middle leaves none behind.
+//! The CreateVolume calls whose outcome is unknown, and what has happened to their PVCs since.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::request::CreateRequest;
+use super::request::{CreateRequest, is_bound};
 use super::source::Source;
 use crate::api::key::Id;
 
@@ -25,9 +26,31 @@ const DIRECTORY_MODE: u32 = 0o700;
 pub(super) struct Unfinished {
     /// None if a restart may leave volumes behind, as with external-provisioner.
     dir: Option<PathBuf>,
-    requests: Arc<Mutex<HashMap<Id, CreateRequest>>>,
-    /// The keys of `requests` whose PVC is known to be deleted.
-    deleted: Arc<Mutex<HashSet<Id>>>,
+    requests: Arc<Mutex<HashMap<Id, (CreateRequest, ClaimState)>>>,
+}
+
+/// What we know about the PVC of an unfinished call. A later variant replaces an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ClaimState {
+    /// We have not seen the PVC since a restart or a handover, so it may have been bound and used.
+    Unknown,
+    Pending,
+    /// The PVC was deleted without ever being bound.
+    Deleted,
+    /// The PVC is or was bound, maybe by an operator and to this very volume.
+    Bound,
+}
+
+impl ClaimState {
+    pub(super) fn of(claim: &PersistentVolumeClaim, is_gone: bool) -> Self {
+        if is_bound(claim) {
+            Self::Bound
+        } else if is_gone || claim.metadata.deletion_timestamp.is_some() {
+            Self::Deleted
+        } else {
+            Self::Pending
+        }
+    }
 }
 
 impl Unfinished {
@@ -45,17 +68,17 @@ impl Unfinished {
                 continue;
             }
             make_private(&path, if path.is_dir() { DIRECTORY_MODE } else { FILE_MODE });
-            let request =
-                fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<CreateRequest>(&text)?));
+            let request = fs::read(&path)
+                .and_then(|text| Ok(serde_json::from_slice::<CreateRequest>(&text)?));
             match request {
-                Ok(request) => drop(requests.insert(request.id(), request)),
+                Ok(request) => drop(requests.insert(request.id(), (request, ClaimState::Unknown))),
                 Err(error) => {
                     let file = path.display();
                     tracing::warn!(%file, "cannot read which volume was being created: {error}");
                 }
             }
         }
-        Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)), deleted: Arc::default() })
+        Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)) })
     }
 
     pub(super) fn claims(&self) -> Vec<Id> {
@@ -63,81 +86,96 @@ impl Unfinished {
     }
 
     pub(super) fn get(&self, claim: &Id) -> Option<CreateRequest> {
-        self.requests.lock().get(claim).cloned()
+        self.requests.lock().get(claim).map(|(request, _)| request.clone())
     }
 
     pub(super) fn has(&self, claim: &Id) -> bool {
         self.requests.lock().contains_key(claim)
     }
 
-    /// Records that a PVC is deleted, if its volume is unfinished.
-    pub(super) fn mark_deleted(&self, claim: &Id) {
-        let requests = self.requests.lock();
-        if requests.contains_key(claim) {
-            self.deleted.lock().insert(claim.clone());
+    pub(super) fn state(&self, claim: &Id) -> ClaimState {
+        self.requests.lock().get(claim).map_or(ClaimState::Unknown, |(_, state)| *state)
+    }
+
+    /// Records the state of a PVC, unless a later state is known.
+    pub(super) fn observe(&self, claim: &Id, new: ClaimState) {
+        if let Some((_, state)) = self.requests.lock().get_mut(claim) {
+            *state = new.max(*state);
         }
     }
 
-    pub(super) fn is_deleted(&self, claim: &Id) -> bool {
-        self.deleted.lock().contains(claim)
-    }
-
     pub(super) fn deleted_claims(&self) -> Vec<Id> {
-        self.deleted.lock().iter().cloned().collect()
+        let mut claims = self.claims();
+        claims.retain(|claim| self.state(claim) == ClaimState::Deleted);
+        claims
     }
 
     /// Whether the volume of some PVC is being copied from some source.
     pub(super) fn is_copied(&self, matches: impl Fn(&Id, &Source) -> bool) -> bool {
-        self.requests.lock().iter().any(|(claim, request)| {
+        self.requests.lock().iter().any(|(claim, (request, _))| {
             request.source.as_ref().is_some_and(|source| matches(claim, source))
         })
     }
 
-    /// Must have returned before the driver is called.
-    pub(super) async fn add(&self, request: &CreateRequest) -> io::Result<()> {
+    /// Must have returned before the driver is called, and again before the PV is written.
+    pub(super) async fn add(&self, request: &CreateRequest) -> Result<(), String> {
         if let Some(dir) = self.dir.clone() {
-            let (path, text) = (dir.join(file_name(request)), serde_json::to_vec(request)?);
+            let (path, text) = (dir.join(file_name(request)), serde_json::to_vec(request));
             let write = move || {
                 let new = path.with_extension(NEW);
                 let mut options = File::options();
                 options.write(true).create(true).truncate(true).mode(FILE_MODE);
                 let mut file = options.open(&new)?;
-                file.write_all(&text)?;
+                file.write_all(&text?)?;
                 file.sync_all()?;
                 fs::rename(new, path)?;
                 File::open(dir)?.sync_all()
             };
-            spawn_blocking(write).await??;
+            let written = spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.into()));
+            written.map_err(|error| format!("cannot write to the state directory: {error}"))?;
         }
-        self.requests.lock().insert(request.id(), request.clone());
+        let mut requests = self.requests.lock();
+        let state = requests.get(&request.id()).map_or(ClaimState::Pending, |(_, state)| *state);
+        requests.insert(request.id(), (request.clone(), state));
         Ok(())
     }
 
     /// The result is certain: the volume is saved in the API server, or was not created.
     pub(super) fn remove(&self, request: &CreateRequest) -> io::Result<()> {
         self.requests.lock().remove(&request.id());
-        self.deleted.lock().remove(&request.id());
         match &self.dir {
             Some(dir) => fs::remove_file(dir.join(file_name(request))),
             None => Ok(()),
         }
     }
 
-    /// Forgets those that are not on disk, and not for these PVCs. Only the log has their names then.
-    pub(super) fn forget_except(&self, claims: &[Id]) {
-        if self.dir.is_some() {
-            return;
-        }
-        for (claim, request) in self.requests.lock().extract_if(|claim, _| !claims.contains(claim)) {
-            self.deleted.lock().remove(&claim);
-            tracing::warn!(
-                volume = request.name,
-                claim = %claim.key,
-                "the outcome of CreateVolume is unknown; if no PV gets this name, look for the \
-                 volume in the storage"
-            );
+    /// This replica will not see what happens to the pending PVCs.
+    pub(super) fn stop_watching(&self) {
+        for (request, state) in self.requests.lock().values_mut() {
+            if *state == ClaimState::Pending {
+                *state = ClaimState::Unknown;
+            }
+            if *state != ClaimState::Deleted {
+                log_unknown_outcome(request);
+            }
         }
     }
+
+    /// Logs the calls that no later process will know.
+    pub(super) fn on_exit(&self) {
+        if self.dir.is_none() {
+            self.requests.lock().values().for_each(|(request, _)| log_unknown_outcome(request));
+        }
+    }
+}
+
+fn log_unknown_outcome(request: &CreateRequest) {
+    tracing::warn!(
+        volume = request.name,
+        claim = %request.id().key,
+        "possible leak: the outcome of CreateVolume is unknown; if no PV gets this name, look for \
+         the volume in the storage system"
+    );
 }
 
 /// Earlier releases let all users read.

@@ -1,7 +1,7 @@
 //! Expands volumes whose claims ask for more.
 
-mod claim;
 mod capacity;
+mod claim;
 
 use std::sync::{Arc, Once};
 

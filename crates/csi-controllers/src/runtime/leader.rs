@@ -38,8 +38,6 @@ pub(crate) struct Candidate<'a> {
     election: Election,
     /// From before the request, because its answer may be late.
     renewed: Instant,
-    /// The UID of the Lease, and how often it had changed hands, when we last held it.
-    transitions: Option<(Option<String>, i32)>,
     holder: Option<String>,
 }
 
@@ -66,16 +64,15 @@ impl<'a> Candidate<'a> {
             Api::namespaced(client.clone(), namespace.unwrap_or(client.default_namespace()));
         let election = Election::new(identity.to_owned(), config.leader_election_lease_duration);
         let (name, renewed) = (String::new(), Instant::now());
-        Self { leases, name, config, presence, election, renewed, transitions: None, holder: None }
+        Self { leases, name, config, presence, election, renewed, holder: None }
     }
 
-    /// Waits until this replica holds a Lease. Returns whether another may have led since it last did.
+    /// Waits until this replica holds a Lease.
     ///
     /// Calls `set_stuck` with the reason while the Lease cannot be used, and with `None` when it can be
     /// used again or another replica leads.
-    pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) -> bool {
+    pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
         let lease = object_name(lease);
-        let before = self.transitions.clone().filter(|_| self.name == lease);
         self.name.clone_from(&lease);
         let (mut logged, mut failing_since) = (None, None);
         loop {
@@ -112,9 +109,6 @@ impl<'a> Candidate<'a> {
             sleep(self.config.leader_election_retry_period.unwrap_or(RETRY_INTERVAL)).await;
         }
         tracing::info!(lease, identity = self.election.identity, "holding a Lease");
-        // A Lease that was deleted counts from the start.
-        let same = self.transitions.as_ref().zip(before).filter(|(now, before)| now.0 == before.0);
-        !matches!(same.map(|(now, before)| now.1 - before.1), Some(0 | 1))
     }
 
     /// Renews the Lease. Returns when this replica does not surely hold it any more.
@@ -146,11 +140,6 @@ impl<'a> Candidate<'a> {
                 }
             }
         }
-    }
-
-    /// When this replica last surely held the Lease.
-    pub(crate) fn renewed(&self) -> Instant {
-        self.renewed
     }
 
     /// Leaves a free Lease to other replicas for one lease duration, because this one could not work.
@@ -194,9 +183,8 @@ impl<'a> Candidate<'a> {
             Action::Apply => _ = self.write(&lease).await?,
             Action::Hold | Action::HandOver => {
                 lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
-                let uid = self.write(&lease).await?.metadata.uid;
+                self.write(&lease).await?;
                 self.renewed = now;
-                self.transitions = lease.spec.and_then(|spec| Some((uid, spec.lease_transitions?)));
             }
         }
         Ok(action)

@@ -168,6 +168,7 @@ impl Queue {
     ) {
         let subject = attempts.subject.take();
         let subject = subject.unwrap_or_else(|| self.0.stats.calls.subject(&id.key.namespace));
+        let began = Instant::now();
         // One unexpected object must not stop the work on all others.
         let result = AssertUnwindSafe(Arc::clone(&subject).scope(worker.work(&id, &mut attempts)))
             .catch_unwind()
@@ -180,7 +181,7 @@ impl Queue {
         }
         if let Some(error) = &error {
             let (controller, object) = (W::NAME, &id.key);
-            if attempts.fail(error, backoff) {
+            if attempts.fail(error, began, backoff) {
                 let rest = attempts.paused_until() - Instant::now();
                 let retry_in = Duration::new(rest.as_secs(), rest.subsec_millis() * 1_000_000);
                 tracing::warn!(controller, %object, ?retry_in, "{error}");

@@ -131,7 +131,9 @@ pub(super) async fn find(
             match plugin.call(plugin.group_controller().get_volume_group_snapshot(request)).await {
                 Err(Error::Driver(Code::NotFound, _)) => Ok(None),
                 // The user imports the members one by one.
-                response => Ok(response?.group_snapshot.map(|it| Response::from(it).snapshot.into())),
+                response => {
+                    Ok(response?.group_snapshot.map(|it| Response::from(it).snapshot.into()))
+                }
             }
         }
     }

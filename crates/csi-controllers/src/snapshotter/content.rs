@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::calls::{Response, Handle, Volumes};
+use super::calls::{Handle, Response, Volumes};
 use super::names::{GROUP, IMPORTED_MEMBER, MEMBER, Names, SECRETS, SINGLE};
 use crate::api::names::{RESERVED, generated_name};
 use crate::api::snapshots::Content;
@@ -175,6 +175,29 @@ impl Content {
     /// The secret that the driver needs to create and delete it.
     pub(super) fn secret(&self) -> Option<SecretReference> {
         secrets::annotated(self, self.names().secret)
+    }
+
+    /// Fails if the driver has returned another snapshot than before. A new snapshot has the data of a
+    /// later moment, so it cannot replace a lost snapshot.
+    pub(super) fn check_ids(&self, response: &Response) -> Result<(), String> {
+        let Some(saved) = self.handle() else { return Ok(()) };
+        let (mut old, mut new) = (vec![saved.id()], vec![&*response.snapshot.snapshot_id]);
+        if let Handle::Group(_, members) = &saved
+            && response.snapshot.ready_to_use
+            && !response.members.is_empty()
+        {
+            old.extend(members.iter().map(String::as_str));
+            new.extend(response.members.iter().map(|member| &*member.snapshot_id));
+        }
+        let Some(lost) = old.iter().find(|id| !id.is_empty() && !new.contains(id)) else {
+            return Ok(());
+        };
+        Err(format!(
+            "expected snapshot {lost}, got {}; the first snapshot may be lost, so delete this {}, \
+             delete the new snapshot in the storage system, and take another",
+            new.join(", "),
+            self.names().object
+        ))
     }
 
     /// What has to change in the status after a response. What is known already stays.

@@ -11,7 +11,7 @@ use kube::api::{DynamicObject, Patch};
 use serde_json::{Value, from_value, json};
 use tonic::Code;
 
-use super::calls::{self, Response, Handle, Volumes};
+use super::calls::{self, Handle, Response, Volumes};
 use super::content::{Source, Step};
 use super::group::Groups;
 use super::names::{GROUP, IMPORTED_MEMBER, SINGLE};
@@ -51,14 +51,18 @@ impl Worker for Snapshots {
                     Source::New(volumes) => self.create(content, volumes).await?,
                     Source::Existing(handle) => self.check(content, handle).await?,
                 };
+                if let Err(reason) = content.check_ids(&response) {
+                    self.unmark(content).await?;
+                    return Err(reason.into());
+                }
                 let saved = self.patch_status(id, content.status_for(&response)).await;
                 if let Err(Error::Gone) = saved {
-                    let (content, snapshot) = (&id.key.name, &response.snapshot.snapshot_id);
-                    tracing::warn!(
-                        content,
-                        snapshot,
-                        "a snapshot may leak: its VolumeSnapshotContent was deleted during the call"
+                    let text = format!(
+                        "the content of snapshot {} was removed during the call; if nobody needs the \
+                         snapshot, delete it in the storage system",
+                        response.snapshot.snapshot_id
                     );
+                    self.context.events.leak(id.reference::<Content>(&self.kind()), &text);
                 }
                 saved?;
                 let is_ready = response.snapshot.ready_to_use;
@@ -68,12 +72,12 @@ impl Worker for Snapshots {
                     tracing::info!(content = %id.key, snapshot = response.snapshot.snapshot_id, "snapshot ready");
                     self.has_changed_space();
                 }
-                self.patch(id, content.mark(false)).await?;
+                self.unmark(content).await?;
                 if is_ready { Ok(()) } else { Err(Error::Pending("the snapshot is not ready yet")) }
             }
             Step::Unmark => {
                 attempts.begin("unmark", &id.uid)?;
-                self.patch(id, content.mark(false)).await
+                self.unmark(content).await
             }
             Step::Delete(handle) => {
                 attempts.begin("delete", &id.uid)?;
@@ -166,9 +170,17 @@ impl Snapshots {
         if let Err(Error::Driver(code, _)) = response
             && !may_exist(code, content.is_unfinished(), self.context.driver.node().is_some())
         {
-            self.patch(id, content.mark(false)).await?;
+            self.unmark(content).await?;
         }
         response
+    }
+
+    /// Removes the mark that the content had before this attempt, or that `create` has added.
+    async fn unmark(&self, content: &Content) -> Result<(), Error> {
+        if content.is_unfinished() || content.handle().is_none() {
+            self.patch(&Id::of(content), content.mark(false)).await?;
+        }
+        Ok(())
     }
 
     /// Asks whether something is ready that was not created for this object.

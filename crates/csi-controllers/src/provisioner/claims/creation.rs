@@ -10,8 +10,9 @@ use tonic::Code;
 use super::{Claims, source_node};
 use crate::api::error::Error;
 use crate::api::objects::Api;
-use crate::provisioner::nodes;
 use crate::provisioner::request::{CreateRequest, requested_bytes};
+use crate::provisioner::unfinished::ClaimState;
+use crate::provisioner::{nodes, references};
 use crate::runtime::context::Context;
 use crate::runtime::plugin::UNCERTAIN;
 use crate::volumes::ownership::Owner;
@@ -50,10 +51,13 @@ impl Claims {
         // The driver was asked first, because some can copy from other nodes.
         let is_elsewhere =
             error.code().is_some_and(|it| may_mean_elsewhere(it, driver.node().is_some()));
-        let source_node = match request.source.as_ref().filter(|_| is_elsewhere && driver.has_topology()) {
-            Some(source) => source_node::find(&self.context, source, &request.class, node).await,
-            None => Ok(None),
-        };
+        let source_node =
+            match request.source.as_ref().filter(|_| is_elsewhere && driver.has_topology()) {
+                Some(source) => {
+                    source_node::find(&self.context, source, &request.class, node).await
+                }
+                None => Ok(None),
+            };
         // The scheduler cannot help a driver that copies only on the node of the source. One that was
         // written for external-provisioner may copy anywhere.
         let mut can_leave = config.node_deployment;
@@ -90,6 +94,10 @@ impl Claims {
     async fn save(&self, request: &CreateRequest, created: Volume) -> Result<bool, Error> {
         let Context { client, driver, config, events, space, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
+        // An operator may have bound the PVC to this volume during the call.
+        if self.unfinished.state(&request.id()) == ClaimState::Bound {
+            return self.settle(request, id).await.map(|()| false);
+        }
         let volume = check(request, &created).map(|()| request.volume(driver, config, created));
         let volume = match driver.replaces(&request.class.provisioner) {
             Some(kind) => volume.and_then(|volume| kind.volume_from_csi(volume)),
@@ -97,8 +105,7 @@ impl Claims {
         };
         let mut volume = match volume {
             Ok(volume) => volume,
-            // After a restart, it is unknown whether the volume has been used meanwhile.
-            Err(reason) if !request.is_new || id.is_empty() || self.saved(name).await?.is_some() => {
+            Err(reason) if id.is_empty() || self.saved(name).await?.is_some() => {
                 return Err(reason.into());
             }
             Err(reason) => {
@@ -110,14 +117,21 @@ impl Claims {
         };
         volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
         space.add(Change::of(&volume));
+        self.unfinished
+            .add(&CreateRequest { volume_id: Some(id.clone()), ..request.clone() })
+            .await?;
         match Api::all(client.clone()).add(&volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
+                // This attempt has written no PV after all.
+                self.unfinished.add(request).await?;
                 return self.settle(request, id).await.map(|()| false);
             }
             Err(error) => {
                 return Err(match Error::of_change(error) {
-                    error @ Error::Unreachable(_) => error,
+                    Error::Unreachable(error) => {
+                        Error::Unreachable(format!("cannot create the PV: {error}"))
+                    }
                     error => format!("cannot create the PV: {error}").into(),
                 });
             }
@@ -129,29 +143,55 @@ impl Claims {
         Ok(true)
     }
 
-    /// Ends a request whose PersistentVolume exists already. While this node was away, the PVC may have
-    /// got a volume on another one.
+    /// Ends a request whose PVC has a PV already.
     async fn settle(&self, request: &CreateRequest, id: String) -> Result<(), Error> {
-        let saved = self.saved(&request.name).await?.ok_or(Error::Conflict)?;
-        if self.context.driver.owner_of_volume(&saved) == Owner::OtherNode {
-            let (spec, csi) = access::csi_volume(&saved)?;
-            // With the same ID, it could be the same volume.
-            if csi.volume_handle != id && spec.claim_ref.is_some_and(|it| it.uid == request.claim.uid)
-            {
-                return self.discard(request, id).await;
+        let Some(saved) = self.saved(&request.name).await? else {
+            if self.unfinished.state(&request.id()) != ClaimState::Bound {
+                return Err(Error::Conflict);
             }
-            tracing::warn!(
-                volume = id,
-                "not deleting a volume that may be unused: its PV belongs to another node"
-            );
+            return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
+        };
+        if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
+            return self.protection.finish(request).await;
         }
+        let (spec, csi) = access::csi_volume(&saved)?;
+        // With the same ID, it could be the same volume.
+        if csi.volume_handle != id
+            && spec.claim_ref.is_some_and(|claim| claim.uid == request.claim.uid)
+        {
+            return self.discard(request, id).await;
+        }
+        self.report_leak(request, Some(&id), "its PV belongs to another node").await
+    }
+
+    /// Ends a request, and leaves its volume to the operator.
+    pub(super) async fn report_leak(
+        &self,
+        request: &CreateRequest,
+        volume_id: Option<&str>,
+        reason: &str,
+    ) -> Result<(), Error> {
+        let Context { driver, events, .. } = &self.context;
+        let id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
+        let node = driver.node().map(|node| format!(" on node {}", node.name)).unwrap_or_default();
+        let text = format!(
+            "volume {}{id} may exist{node}, but {reason}; if no PV refers to the volume and nobody \
+             needs its data, delete it in the storage system",
+            request.name
+        );
+        events.leak(request.claim.clone(), &text);
         self.protection.finish(request).await
     }
 
-    /// Deletes a volume that never had a PersistentVolume. After a failure, the request is still
+    /// Deletes a volume, unless it may have had a PV. After a failure, the request is still
     /// unfinished, so the next attempt gets the volume again.
     async fn discard(&self, request: &CreateRequest, volume_id: String) -> Result<(), Error> {
         let Context { client, plugin, .. } = &self.context;
+        if request.volume_id.is_some()
+            || references::find(&self.context, &volume_id).await?.is_some()
+        {
+            return self.report_leak(request, Some(&volume_id), "its PVC cannot use it").await;
+        }
         let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
         plugin
             .call(plugin.controller().delete_volume(DeleteVolumeRequest { volume_id, secrets }))

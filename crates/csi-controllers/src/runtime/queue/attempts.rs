@@ -12,6 +12,10 @@ use crate::runtime::calls::Subject;
 const RETRY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
 /// The other writer may change the object again at once.
 const RETRY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
+/// Conflicts and errors of the API server are mostly brief, but a webhook can cause them for good. The
+/// user sees them when they have lasted this long.
+const TRANSIENT_FOR: Duration = Duration::from_secs(18);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backoff {
@@ -27,7 +31,8 @@ pub(crate) struct Attempts {
     input: u64,
     since: Instant,
     failures: u32,
-    outages: u32,
+    /// When the current series of transient errors has to be reported.
+    report_at: Option<Instant>,
     limit: Duration,
     paused_until: Instant,
     /// A hash of the last error, until the next attempt begins.
@@ -44,7 +49,7 @@ impl Default for Attempts {
             input: 0,
             since: now,
             failures: 0,
-            outages: 0,
+            report_at: None,
             limit: Duration::MAX,
             paused_until: now,
             reported: None,
@@ -79,6 +84,7 @@ impl Attempts {
 
     /// The error with which work ends that has to wait, although nothing is wrong.
     pub(crate) fn wait(&mut self, time: Duration) -> Error {
+        self.report_at = None;
         self.pause_for(time);
         Error::Paused
     }
@@ -102,32 +108,31 @@ impl Attempts {
     }
 
     /// Lets the next attempt begin at once, if it waits because of a failure.
-    pub(super) fn end_backoff(&mut self) {
+    pub(super) fn skip_pause(&mut self) {
         if self.failures > 0 {
-            (self.failures, self.paused_until) = (0, Instant::now());
+            self.paused_until = Instant::now();
         }
     }
 
+    /// Like `skip_pause`, and the next failure gets the shortest backoff.
+    pub(super) fn end_backoff(&mut self) {
+        self.skip_pause();
+        self.failures = 0;
+    }
+
     /// Sets the time of the next attempt. Returns whether the user has to see the error.
-    pub(super) fn fail(&mut self, error: &Error, backoff: Backoff) -> bool {
+    pub(super) fn fail(&mut self, error: &Error, began: Instant, backoff: Backoff) -> bool {
         match error {
             Error::Gone | Error::Paused => false,
-            Error::Conflict => {
-                self.pause_for(RETRY_AFTER_CONFLICT);
-                false
-            }
-            // Mostly all objects have this problem for a moment. A webhook can cause it for good.
-            Error::Unreachable(_) => {
-                self.pause_for(RETRY_WITHOUT_API_SERVER);
-                self.outages += 1;
-                self.outages % 150 == 10
-            }
+            Error::Conflict => self.fail_transiently(began, RETRY_AFTER_CONFLICT),
+            Error::Unreachable(_) => self.fail_transiently(began, RETRY_WITHOUT_API_SERVER),
             Error::Pending(_)
             | Error::Blocked(..)
             | Error::Forbidden(_)
             | Error::MissingApi(_)
             | Error::Driver(..)
             | Error::Failed(_) => {
+                self.report_at = None;
                 // A report can change the object, which causes another look at it.
                 let text = hash(&error.to_string());
                 if self.reported.replace(text) == Some(text) && Instant::now() < self.paused_until {
@@ -141,6 +146,16 @@ impl Attempts {
                 !matches!(error, Error::Pending(_))
             }
         }
+    }
+
+    fn fail_transiently(&mut self, began: Instant, pause: Duration) -> bool {
+        self.pause_for(pause);
+        let now = Instant::now();
+        let is_due = now >= *self.report_at.get_or_insert(began + TRANSIENT_FOR);
+        if is_due {
+            self.report_at = Some(now + REPORT_INTERVAL);
+        }
+        is_due
     }
 }
 
@@ -164,7 +179,7 @@ mod tests {
         let (mut attempts, mut pauses, mut reports) = (Attempts::default(), Vec::new(), 0);
         for _ in 0..50 {
             attempts.begin("expand", &()).unwrap();
-            reports += usize::from(attempts.fail(&error, BACKOFF));
+            reports += usize::from(attempts.fail(&error, Instant::now(), BACKOFF));
             pauses.push((attempts.paused_until - Instant::now()).as_secs());
             sleep_until(attempts.paused_until).await;
         }
@@ -181,14 +196,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_transient_error_is_reported_within_a_minute_however_long_each_attempt_takes() {
+        for error in [Error::Unreachable("timed out".into()), Error::Conflict] {
+            for seconds in [0, 10, 17, 50] {
+                let mut attempts = Attempts::default();
+                loop {
+                    let began = attempts.paused_until;
+                    sleep_until(began + Duration::from_secs(seconds)).await;
+                    assert!(attempts.age().as_secs() < 60, "{error}, {seconds} s");
+                    if attempts.fail(&error, began, BACKOFF) {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_other_input_or_a_recovery_ends_the_backoff() {
         let (mut attempts, error) = (Attempts::default(), "disk is full".into());
         attempts.begin("expand", &"10 GiB").unwrap();
-        assert!(attempts.fail(&error, BACKOFF));
-        assert!(!attempts.fail(&error, BACKOFF));
+        assert!(attempts.fail(&error, Instant::now(), BACKOFF));
+        assert!(!attempts.fail(&error, Instant::now(), BACKOFF));
         assert!(matches!(attempts.begin("expand", &"10 GiB"), Err(Error::Paused)));
         attempts.begin("expand", &"5 GiB").unwrap();
-        assert!(attempts.fail(&error, BACKOFF));
+        assert!(attempts.fail(&error, Instant::now(), BACKOFF));
         attempts.end_backoff();
         attempts.begin("expand", &"5 GiB").unwrap();
     }

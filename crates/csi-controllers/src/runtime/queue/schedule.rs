@@ -2,11 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use crate::api::key::Id;
+
+/// An edit that follows another edit sooner does not skip the backoff. A webhook that stamps each of
+/// our writes would otherwise cause retries without any pause.
+const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Schedule {
     by_uid: bool,
@@ -21,18 +26,20 @@ struct Entry {
     state: State,
     /// Of its labels and annotations, if a watch has shown them.
     fingerprint: Option<u64>,
+    edited: Option<Instant>,
 }
 
 enum State {
     Waiting { due: Instant, attempts: Option<Box<Attempts>> },
-    Running { has_changed: bool, skips_backoff: bool },
+    Running { has_changed: bool, afterwards: Option<fn(&mut Attempts)> },
 }
 
 impl State {
-    fn end_backoff(&mut self) {
+    /// Changes the backoff now, or after the running attempt.
+    fn shorten_backoff(&mut self, shorten: fn(&mut Attempts)) {
         match self {
-            Self::Running { skips_backoff, .. } => *skips_backoff = true,
-            Self::Waiting { attempts, .. } => attempts.iter_mut().for_each(|it| it.end_backoff()),
+            Self::Running { afterwards, .. } => *afterwards = Some(shorten),
+            Self::Waiting { attempts, .. } => attempts.as_deref_mut().into_iter().for_each(shorten),
         }
     }
 }
@@ -51,16 +58,17 @@ impl Schedule {
         }
         self.waiting.insert((now, Arc::clone(&id)));
         let state = State::Waiting { due: now, attempts: None };
-        self.entries.insert(Arc::clone(&id), Entry { id, state, fingerprint: None });
+        self.entries.insert(Arc::clone(&id), Entry { id, state, fingerprint: None, edited: None });
     }
 
-    /// Like `add`, and another fingerprint than the last ends the backoff.
+    /// Like `add`, and another fingerprint than the last skips the current pause.
     pub(super) fn see(&mut self, id: Id, fingerprint: u64, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id)
             && entry.fingerprint.replace(fingerprint).is_some_and(|old| old != fingerprint)
+            && entry.edited.replace(now).is_none_or(|last| now - last >= MIN_EDIT_INTERVAL)
         {
-            entry.state.end_backoff();
+            entry.state.shorten_backoff(Attempts::skip_pause);
         }
     }
 
@@ -83,7 +91,9 @@ impl Schedule {
 
     /// The cause of the failures is gone.
     pub(super) fn end_backoffs(&mut self, now: Instant) {
-        self.entries.values_mut().for_each(|entry| entry.state.end_backoff());
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.state.shorten_backoff(Attempts::end_backoff));
         self.wake_all(now);
     }
 
@@ -103,7 +113,7 @@ impl Schedule {
     pub(super) fn begin(&mut self, now: Instant) -> Option<(Arc<Id>, Attempts)> {
         self.next_due().filter(|due| *due <= now)?;
         let entry = self.entries.get_mut(&self.waiting.pop_first()?.1)?;
-        let running = State::Running { has_changed: false, skips_backoff: false };
+        let running = State::Running { has_changed: false, afterwards: None };
         let State::Waiting { attempts, .. } = std::mem::replace(&mut entry.state, running) else {
             unreachable!("only entries that wait have a turn");
         };
@@ -113,8 +123,10 @@ impl Schedule {
     /// Ends a turn, with the attempts if there is more to do.
     pub(super) fn end(&mut self, id: &Id, mut attempts: Option<Attempts>, now: Instant) {
         let Some((key, entry)) = self.find(id) else { return };
-        let State::Running { has_changed, skips_backoff } = entry.state else { return };
-        attempts.iter_mut().filter(|_| skips_backoff).for_each(Attempts::end_backoff);
+        let State::Running { has_changed, afterwards } = entry.state else { return };
+        if let Some((shorten, attempts)) = afterwards.zip(attempts.as_mut()) {
+            shorten(attempts);
+        }
         let due = match &attempts {
             _ if has_changed => now,
             Some(attempts) => attempts.paused_until(),
@@ -142,8 +154,6 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn id(name: &str, uid: &str) -> Id {

@@ -1,12 +1,13 @@
 //! Which disk was attached to which machine.
 //!
 //! A PV can be replaced by one with another disk, and a node by another machine with the same name. So
-//! the VolumeAttachment records what the driver was asked for, and a detach uses that record.
+//! the VolumeAttachment records what the driver was asked for.
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::ResourceExt;
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::api::error::Error;
@@ -16,7 +17,9 @@ use crate::volumes::access;
 pub(super) const HANDLE: &str = "csi-identity/volume-handle";
 /// As `namespace/name`.
 const SECRET: &str = "csi-identity/publish-secret";
-/// A JSON list of the machines that had the node's name before, and may still have the disk.
+/// The VolumeAttachment for which the annotations were written. Backup tools copy annotations.
+const UID: &str = "csi-identity/attachment-uid";
+/// A JSON list of the machines that had the node's name before. Only older releases write it.
 const EARLIER_NODE_IDS: &str = "csi-identity/earlier-node-ids";
 
 /// What it takes to detach a disk.
@@ -24,14 +27,6 @@ const EARLIER_NODE_IDS: &str = "csi-identity/earlier-node-ids";
 pub(super) struct Disk {
     pub(super) handle: Box<str>,
     pub(super) secret: Option<Box<SecretReference>>,
-}
-
-/// A disk, and the machines to which it may be attached.
-#[derive(Clone, Debug)]
-pub(super) struct Target {
-    pub(super) disk: Disk,
-    /// The latest is the last.
-    pub(super) node_ids: Vec<String>,
 }
 
 impl Disk {
@@ -52,37 +47,45 @@ impl Disk {
     }
 }
 
-impl Target {
-    /// A merge patch for the annotations of the VolumeAttachment.
-    pub(super) fn annotations(&self) -> Value {
-        let secret = self.disk.secret.as_ref().map(|secret| {
-            [&secret.namespace, &secret.name].map(|it| it.as_deref().unwrap_or_default()).join("/")
-        });
-        let (latest, earlier) = self.node_ids.split_last().unzip();
-        let earlier = earlier.filter(|ids| !ids.is_empty()).map(|ids| json!(ids).to_string());
-        json!({HANDLE: self.disk.handle, SECRET: secret, NODE_ID: latest, EARLIER_NODE_IDS: earlier})
-    }
-
-    /// Makes this machine the latest.
-    pub(super) fn add(&mut self, node_id: String) {
-        self.node_ids.retain(|known| *known != node_id);
-        self.node_ids.push(node_id);
-    }
+/// A merge patch for the annotations. It is empty if they record this disk and machine already.
+pub(super) fn changes(
+    attachment: &VolumeAttachment,
+    disk: &Disk,
+    node_id: &str,
+) -> BTreeMap<&'static str, Option<String>> {
+    let secret = disk.secret.as_ref().map(|secret| {
+        [&secret.namespace, &secret.name].map(|part| part.as_deref().unwrap_or_default()).join("/")
+    });
+    let mut wanted = BTreeMap::from([
+        (UID, attachment.uid()),
+        (HANDLE, Some(disk.handle.to_string())),
+        (SECRET, secret),
+        (NODE_ID, Some(node_id.to_owned())),
+        (EARLIER_NODE_IDS, None),
+    ]);
+    wanted.retain(|key, value| attachment.annotations().get(*key) != value.as_ref());
+    wanted
 }
 
-/// The machines that the VolumeAttachment has recorded. The latest is the last.
-pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
+/// Whether the annotations were written for another object, which may be in another cluster.
+pub(super) fn is_copied(attachment: &VolumeAttachment) -> bool {
+    attachment
+        .annotations()
+        .get(UID)
+        .is_some_and(|uid| Some(uid) != attachment.metadata.uid.as_ref())
+}
+
+/// All machines that the annotations name.
+pub(super) fn node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     let annotations = attachment.annotations();
-    let earlier = annotations.get(EARLIER_NODE_IDS).and_then(|it| serde_json::from_str(it).ok());
+    let earlier =
+        annotations.get(EARLIER_NODE_IDS).and_then(|json| serde_json::from_str(json).ok());
     let mut ids: Vec<String> = earlier.unwrap_or_default();
-    ids.extend(annotations.get(NODE_ID).filter(|id| !ids.contains(id)).cloned());
+    ids.extend(annotations.get(NODE_ID).cloned());
     ids
 }
 
 /// Whether the PV surely has another disk than the VolumeAttachment was created for.
-///
-/// The attacher never detaches the disk of such a PV for this VolumeAttachment. If the VolumeAttachment
-/// does not record the old disk, an event asks the user to detach the old disk.
 pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
     // The handle of an in-tree volume is the result of a translation, which may change.
     let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { return false };

@@ -1,0 +1,175 @@
+//! The objects that need work, as the watch has shown them, so that a first attempt reads nothing.
+
+use std::collections::HashMap;
+use std::marker::PhantomData;
+
+use kube::Resource;
+use kube::runtime::watcher::Event;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::api::key::{Id, Key};
+
+#[derive(Default)]
+pub(crate) struct Cache<K> {
+    /// By namespace and name, with the latest version that the watch or a write has shown.
+    entries: HashMap<Box<str>, (Option<u64>, State)>,
+    /// Whether each object that needs work has an entry.
+    is_complete: bool,
+    /// Deleted objects whose cleanup is done. False until the current list shows the object.
+    finalized: HashMap<Id, bool>,
+    kind: PhantomData<K>,
+}
+
+enum State {
+    /// As JSON, the object takes much less memory.
+    Waiting(Box<[u8]>),
+    /// An attempt has begun, so only the API server has the current object.
+    Taken,
+    /// The watch has not shown our last write yet.
+    Done,
+}
+
+pub(crate) enum Cached<K> {
+    NeedsNothing,
+    NeedsWork(Box<K>),
+    /// The caller has to read the object.
+    Unknown,
+}
+
+impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
+    /// Follows the watch. Returns false for a version from before our last write.
+    pub(crate) fn update(&mut self, event: &Event<K>, needs_work: impl FnOnce(&K) -> bool) -> bool {
+        match event {
+            Event::Apply(object) | Event::InitApply(object) => {
+                return self.apply(object, needs_work(object));
+            }
+            Event::Delete(object) => {
+                let id = Id::of(object);
+                self.entries.remove(&*id.key.to_string());
+                self.finalized.remove(&id);
+            }
+            Event::Init => {
+                (self.entries, self.is_complete) = (HashMap::new(), false);
+                self.finalized.values_mut().for_each(|exists| *exists = false);
+            }
+            Event::InitDone => {
+                self.is_complete = true;
+                self.finalized.retain(|_, exists| *exists);
+            }
+        }
+        true
+    }
+
+    /// Returns each version only once, so that a retry reads the object.
+    pub(crate) fn take(&mut self, key: &Key) -> Cached<K> {
+        let state = match self.entries.get_mut(&*key.to_string()) {
+            None if !self.is_complete => return Cached::Unknown,
+            None | Some((_, State::Done)) => return Cached::NeedsNothing,
+            Some((_, state)) => std::mem::replace(state, State::Taken),
+        };
+        let State::Waiting(json) = state else { return Cached::Unknown };
+        match serde_json::from_slice(&json) {
+            Ok(object) if !self.is_finalized(&object) => Cached::NeedsWork(Box::new(object)),
+            _ => Cached::Unknown,
+        }
+    }
+
+    /// Takes the result of a write or read after which nothing is left to do.
+    pub(crate) fn finish(&mut self, object: &K) {
+        let key = Key::of(object).to_string();
+        let Some((seen, state)) = self.entries.get_mut(&*key) else { return };
+        match seen.zip(version(object)) {
+            Some((old, new)) if old < new => (*seen, *state) = (Some(new), State::Done),
+            Some((old, new)) if old == new => drop(self.entries.remove(&*key)),
+            // The object has changed again.
+            _ => {}
+        }
+    }
+
+    /// Never returns this object again, because a late version would repeat a destructive call.
+    pub(crate) fn mark_finalized(&mut self, object: &K) {
+        self.finalized.insert(Id::of(object), true);
+    }
+
+    pub(crate) fn is_finalized(&self, object: &K) -> bool {
+        self.finalized.contains_key(&Id::of(object))
+    }
+
+    fn apply(&mut self, object: &K, needs_work: bool) -> bool {
+        let (id, seen) = (Id::of(object), version(object));
+        let key = id.key.to_string();
+        self.finalized.entry(id).and_modify(|exists| *exists = true);
+        if let Some((Some(done), State::Done)) = self.entries.get(&*key)
+            && seen.is_some_and(|seen| seen < *done)
+        {
+            return false;
+        }
+        if needs_work {
+            let json = serde_json::to_vec(object).ok().filter(|_| seen.is_some());
+            let state = json.map_or(State::Taken, |json| State::Waiting(json[..].into()));
+            self.entries.insert(key.into(), (seen, state));
+        } else {
+            self.entries.remove(&*key);
+        }
+        true
+    }
+}
+
+/// Kubernetes orders versions as numbers. With a server that has other versions, each attempt reads.
+fn version(object: &impl Resource) -> Option<u64> {
+    object.meta().resource_version.as_ref()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::storage::v1::VolumeAttachment;
+
+    use super::*;
+
+    fn at(version: u64) -> VolumeAttachment {
+        let mut attachment = VolumeAttachment::default();
+        attachment.metadata.name = Some("a".into());
+        attachment.metadata.resource_version = Some(version.to_string());
+        attachment
+    }
+
+    /// Version 1 is the deletion, and 2 has the error of a first attempt.
+    #[test]
+    fn a_late_version_does_not_detach_again() {
+        let (mut cache, key) = (Cache::default(), Key::of(&at(1)));
+        cache.update(&Event::Apply(at(1)), |_| true);
+        assert!(matches!(cache.take(&key), Cached::NeedsWork(_)));
+        cache.mark_finalized(&at(1));
+        cache.finish(&at(1));
+        for event in [Event::Init, Event::InitApply(at(1)), Event::InitDone, Event::Apply(at(2))] {
+            cache.update(&event, |_| true);
+            assert!(matches!(cache.take(&key), Cached::Unknown));
+        }
+        cache.update(&Event::Delete(at(2)), |_| true);
+        assert!(cache.entries.is_empty() && cache.finalized.is_empty());
+    }
+
+    /// Version 1 is new, 2 and 3 are our writes, and 4 is the deletion.
+    #[test]
+    fn a_deletion_is_seen_whenever_our_write_returns() {
+        for returns_after in 1..=4 {
+            let (mut cache, key) = (Cache::default(), Key::of(&at(1)));
+            cache.update(&Event::InitDone, |_| true);
+            for version in 1..=4 {
+                cache.update(&Event::Apply(at(version)), |_| version != 3);
+                if version == 1 {
+                    assert!(matches!(cache.take(&key), Cached::NeedsWork(_)));
+                    assert!(matches!(cache.take(&key), Cached::Unknown));
+                }
+                if version == returns_after {
+                    cache.finish(&at(3));
+                }
+                if (returns_after..4).contains(&version) {
+                    assert!(matches!(cache.take(&key), Cached::NeedsNothing), "{returns_after}");
+                }
+            }
+            assert!(matches!(cache.take(&key), Cached::NeedsWork(object) if *object == at(4)));
+        }
+    }
+}

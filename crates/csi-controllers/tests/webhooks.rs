@@ -1,0 +1,62 @@
+//! Admission webhooks that hang, or that change our writes.
+
+use std::time::Duration;
+
+use csi_controllers::Controller;
+use serde_json::json;
+use tokio::time::{self, sleep};
+use tonic::Status;
+
+use crate::cluster::{attachment, start_with_attachment};
+use crate::{Cluster, eventually, snapshots};
+
+#[tokio::test]
+async fn hanging_writes_of_pvs_stop_neither_the_attacher_nor_events() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.controllers.push(Controller::Provisioner);
+    let spec = attachment(&cluster)["spec"].take();
+    cluster.api.delete("volumeattachments", "a");
+    cluster.api.hang("POST persistentvolumes");
+    (0..40).for_each(|number| cluster.create_claim(&number.to_string(), &[]));
+    cluster.run_controllers();
+    eventually("the writes hang", || cluster.api.count("POST persistentvolumes") >= 16).await;
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("all PVCs have an event", || cluster.events("Provisioning").len() == 40).await;
+}
+
+#[tokio::test]
+async fn a_write_waits_longer_than_the_api_server_and_then_causes_a_warning() {
+    let cluster = Cluster::start().await;
+    cluster.api.hang("POST persistentvolumes");
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("the write hangs", || cluster.api.count("POST persistentvolumes") == 1).await;
+    for seconds in [35, 15] {
+        sleep(Duration::from_millis(200)).await;
+        assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
+        time::pause();
+        time::advance(Duration::from_secs(seconds)).await;
+        time::resume();
+    }
+    cluster.wait_for_event("ProvisioningFailed", "cannot create the PV").await;
+}
+
+#[tokio::test]
+async fn stamps_on_our_writes_do_not_remove_the_backoff() {
+    for (mut cluster, call) in [
+        (start_with_attachment().await, "ControllerPublishVolume"),
+        (snapshots::start(|_| {}).await, "CreateSnapshot"),
+    ] {
+        cluster.set("--retry-interval-start=5m");
+        cluster.api.stamp_patches();
+        cluster.driver.fail(vec![Status::internal("the cloud is down"); 10]);
+        cluster.run_controllers();
+        // The first stamp looks like an operator's edit.
+        eventually("two calls", || cluster.driver.count(call) >= 2).await;
+        sleep(Duration::from_millis(300)).await;
+        assert_eq!(cluster.driver.count(call), 2);
+        // The finalizer and two errors
+        assert!(cluster.api.count("PATCH volumeattachments") <= 3);
+    }
+}
