@@ -89,10 +89,10 @@ impl Replica {
             let is_provisioner = *controller == Controller::Provisioner;
             let has_orphans = is_provisioner && self.provisioner.has_orphans();
             tokio::select! {
-                            never = self.finish_orphans(&driver), if has_orphans => match never {},
-                            () = candidate.acquire(&lease, |reason| health.set(controllers, reason)) => {}
-                            () = presence.gone(&driver.name) => continue,
-                            () = self.stopped() => return,
+                never = self.finish_orphans(&driver), if has_orphans => match never {},
+                () = candidate.acquire(&lease, |reason| health.set(controllers, reason)) => {}
+                () = presence.gone(&driver.name) => continue,
+                () = self.stopped() => return,
             }
 
             let (busy, successor, is_stuck) = (Busy::default(), Notify::new(), Notify::new());

@@ -98,8 +98,8 @@ async fn a_file_of_the_first_release_is_finished() {
     });
     cluster.api.put("persistentvolumeclaims", json!({"metadata": metadata}));
     cluster.run_controllers();
-    // Its claim is gone.
-    eventually("the volume is deleted", || cluster.driver.count("DeleteVolume") == 1).await;
+    // Its PVC is gone, and the file does not say whether the volume had a PV.
+    cluster.wait_for_event("PossibleLeak", "pvc-3201acd0-3159-4598-91b2-bebe3d1775eb").await;
     eventually("the file is gone", || cluster.unfinished() == 0).await;
     assert_eq!(cluster.claim("source")["metadata"]["finalizers"], json!([]));
 }

@@ -103,3 +103,69 @@ async fn after_a_restart_a_volume_that_may_have_had_a_pv_stays() {
         assert_eq!(cluster.driver.count("CreateVolume"), 1);
     }
 }
+
+#[tokio::test]
+async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
+    let on = |key, node| {
+        let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
+        json!({"required": {"nodeSelectorTerms": [term]}})
+    };
+    for (affinity, is_kept) in [
+        (json!(null), true),
+        (on("kubernetes.io/hostname", "node-1"), true),
+        (on(TOPOLOGY_KEY, "node-2"), false),
+    ] {
+        for times_out in [false, true] {
+            let cluster = Cluster::start().await;
+            cluster.create_claim("data", &[]);
+            import(&cluster, "other", "Retain");
+            cluster.api.patch(
+                "persistentvolumes",
+                "by-hand",
+                &json!({"spec": {"nodeAffinity": affinity}}),
+            );
+            cluster.driver.fail(times_out.then(|| Status::deadline_exceeded("slow")));
+            let controllers = cluster.run_controllers();
+            if times_out {
+                cluster.wait_for_event("ProvisioningFailed", "slow").await;
+                controllers.abort();
+                cluster.run_controllers();
+            } else {
+                eventually("the PVC is bound", || cluster.is_bound("data")).await;
+            }
+            cluster.delete_claim("data");
+            let deletions = || cluster.driver.count("DeleteVolume");
+            eventually("a decision", || deletions() + cluster.events("PossibleLeak").len() > 0)
+                .await;
+            assert_eq!(deletions() == 0, is_kept, "{affinity}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
+    let [_, cluster] = clusters().await;
+    let spec = json!({"attacher": NAME, "source": {"persistentVolumeName": "by-hand"}});
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    import(&cluster, "gone", "Delete");
+    cluster.run_controllers();
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    cluster.delete_claim("data");
+    cluster.wait_for_event("PossibleLeak", "PV by-hand also refers to").await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    cluster.api.delete("volumeattachments", "a");
+    eventually("the volume is deleted", || cluster.driver.volumes().is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_final_error_after_a_timeout_is_reported_if_the_pvc_is_gone() {
+    let cluster = Cluster::start().await;
+    cluster.driver.fail([Status::deadline_exceeded("slow"), Status::internal("broken")]);
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
+    cluster.delete_claim("data");
+    cluster.driver.open();
+    cluster.wait_for_event("PossibleLeak", "INTERNAL: broken").await;
+}

@@ -89,7 +89,11 @@ async fn a_replaced_node_gets_its_volume_and_the_old_machine_is_reported() {
 async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
     type Change = fn(&Cluster);
     let restore: Change = |cluster| {
-        cluster.api.patch("volumeattachments", "a", &json!({"metadata": {"uid": "restored"}}));
+        cluster.api.patch(
+            "volumeattachments",
+            "a",
+            &json!({"metadata": {"uid": "restored"}, "status": null}),
+        );
     };
     let older_release: Change = |cluster| {
         let annotations = json!({"csi-identity/attachment-uid": null, "csi-identity/earlier-node-ids": r#"["first"]"#});
@@ -101,7 +105,7 @@ async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
     };
     let remove_node: Change = |cluster| cluster.api.delete("csinodes", "node-1");
     // The changes, the machine that loses the disk, and the warning
-    let cases: [(&[Change], _, _); 8] = [
+    let cases: [(&[Change], _, _); 10] = [
         (&[replace_node], Some("new machine"), LEAK),
         (&[replace_node, replace_volume], None, LEAK),
         (&[restore, replace_node], Some("new machine"), LEAK),
@@ -109,6 +113,8 @@ async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
         (&[restore, replace_volume], None, LEAK),
         (&[restore, replace_volume, remove_node], None, LEAK),
         (&[older_release, restore, replace_volume, remove_node], None, "first and id of node-1"),
+        (&[older_release, restore, remove_node], None, "may be a copy"),
+        (&[older_release, remove_node], Some("id of node-1"), "attached to first,"),
         (&[older_release, replace_volume], Some("id of node-1"), "attached to first,"),
     ];
     for (index, (changes, machine, warning)) in cases.into_iter().enumerate() {

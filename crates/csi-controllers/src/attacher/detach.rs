@@ -10,13 +10,15 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use super::record::{self, Disk};
-use super::{Attachments, finalizer};
+use super::{Attachments, finalizer, is_attached};
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::{change_finalizer, merge_finalizer};
 use crate::api::names::NODE_ID;
 use crate::runtime::context::Context;
 use crate::volumes::secrets;
+
+const COPY: &str = "this VolumeAttachment may be a copy from another cluster";
 
 impl Attachments {
     /// Returns the VolumeAttachment as it is afterwards, unless it is gone.
@@ -55,7 +57,13 @@ impl Attachments {
     /// Takes a VolumeAttachment that is gone. Somebody may have removed its finalizer, or its deletion
     /// may have begun just before it got the finalizer.
     pub(super) fn report_unless_detached(&self, attachment: &VolumeAttachment) {
-        if self.context.driver.owns_attachment(attachment)
+        let (driver, finalizers) = (&self.context.driver, attachment.finalizers());
+        // Another finalizer has kept the object after an earlier attacher detached the volume.
+        let was_detached = !is_attached(attachment)
+            && !finalizers.is_empty()
+            && !finalizers.contains(&finalizer(driver));
+        if driver.owns_attachment(attachment)
+            && !was_detached
             && !self.cache.lock().is_finalized(attachment)
         {
             let reason = "its VolumeAttachment was removed before the volume was detached";
@@ -71,7 +79,9 @@ impl Attachments {
     ) {
         let mut earlier = record::node_ids(attachment);
         earlier.retain(|node_id| node_id != current);
-        self.report_leak(attachment, Some(disk), &earlier, "the node has another ID now");
+        let reason =
+            if record::may_be_copy(attachment) { COPY } else { "the node has another ID now" };
+        self.report_leak(attachment, Some(disk), &earlier, reason);
     }
 
     fn report_leak(
@@ -105,9 +115,7 @@ impl Attachments {
         let recorded = attachment.annotations().get(NODE_ID);
         let reason = match (disk, registered, Disk::recorded(attachment)) {
             (Some(disk), Some(node_id), _) => return Ok(Some((disk, node_id))),
-            _ if record::is_copied(attachment) => {
-                "this VolumeAttachment is a copy, possibly from another cluster"
-            }
+            _ if record::may_be_copy(attachment) => COPY,
             (Some(disk), None, _) => {
                 let unknown = || format!("node {node} was deleted, and its node ID is unknown");
                 return Ok(Some((disk, recorded.ok_or_else(unknown)?.clone())));

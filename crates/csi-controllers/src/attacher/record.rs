@@ -67,12 +67,14 @@ pub(super) fn changes(
     wanted
 }
 
-/// Whether the annotations were written for another object, which may be in another cluster.
-pub(super) fn is_copied(attachment: &VolumeAttachment) -> bool {
-    attachment
-        .annotations()
-        .get(UID)
-        .is_some_and(|uid| Some(uid) != attachment.metadata.uid.as_ref())
+/// Whether the annotations may have been written for another object, such as one in another cluster.
+pub(super) fn may_be_copy(attachment: &VolumeAttachment) -> bool {
+    let annotations = attachment.annotations();
+    match annotations.get(UID) {
+        Some(uid) => Some(uid) != attachment.metadata.uid.as_ref(),
+        // external-attacher and older releases record no UID. A copy is created without the status.
+        None => annotations.contains_key(NODE_ID) && !super::is_attached(attachment),
+    }
 }
 
 /// All machines that the annotations name.

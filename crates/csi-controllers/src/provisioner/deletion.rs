@@ -131,9 +131,7 @@ impl Worker for Deletion {
         // What the watch has seen may be old, and a deleted volume does not come back.
         let volume = volumes.get(name).await?;
         let step = next_step(&volume, driver, config.features.volume_finalizer);
-        if let (Step::Delete, Some(attached)) = (step, &self.attached)
-            && attached.has_now(client, &volume).await?
-        {
+        if step == Step::Delete && self.is_attached(&volume).await? {
             attempts.begin("wait", &id.uid)?;
             events.normal(
                 volume.object_ref(&()),
@@ -196,7 +194,7 @@ impl Deletion {
             }
             secrets => (secrets?, String::new()),
         };
-        if let Some(other) = self.other_user(&csi.volume_handle).await? {
+        if let Some(other) = self.find_user(&csi.volume_handle, &volume.name_any()).await? {
             if other == volume.name_any() {
                 return Err(Error::Conflict);
             }
@@ -225,13 +223,22 @@ impl Deletion {
         Ok(())
     }
 
-    /// The name of a PV that needs a volume.
-    async fn other_user(&self, volume_id: &str) -> Result<Option<String>, Error> {
-        match self.references.may_exist(volume_id) {
-            Some(false) => Ok(None),
-            Some(true) => references::find(&self.context, volume_id).await,
-            None => Err(Error::Conflict),
+    /// The name of a PV that needs a volume, or through which the volume is attached.
+    async fn find_user(&self, volume_id: &str, released_pv: &str) -> Result<Option<String>, Error> {
+        if !self.references.may_be_shared(volume_id, released_pv).ok_or(Error::Conflict)? {
+            return Ok(None);
         }
+        for volume in references::find(&self.context, volume_id).await? {
+            if references::needs_volume(&volume) || self.is_attached(&volume).await? {
+                return Ok(volume.metadata.name);
+            }
+        }
+        Ok(None)
+    }
+
+    async fn is_attached(&self, volume: &PersistentVolume) -> Result<bool, Error> {
+        let Some(attached) = &self.attached else { return Ok(false) };
+        attached.has_now(&self.context.client, volume).await
     }
 
     /// The secret with which a volume is deleted.

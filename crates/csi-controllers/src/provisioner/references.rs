@@ -1,4 +1,4 @@
-//! Finds the PVs that still need a volume. A volume has two PVs if an operator writes a PV for it.
+//! Finds the PVs that refer to a volume. A volume has two PVs if an operator writes a PV for it.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -18,7 +18,6 @@ use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
 use crate::volumes::access::csi_volume;
 use crate::volumes::driver::Driver;
-use crate::volumes::ownership::Owner;
 
 /// Follows the watch, so that an ordinary deletion needs no list of all PVs.
 #[derive(Clone, Default)]
@@ -26,8 +25,8 @@ pub(super) struct References(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// The hash of each needed volume ID, by the hash of its PV's name.
-    needed: HashMap<u64, u64>,
+    /// By the hash of a PV's name: the hash of its volume ID, and whether it [`needs_volume`].
+    volumes: HashMap<u64, (u64, bool)>,
     is_listing: bool,
 }
 
@@ -38,14 +37,13 @@ impl References {
         watches.volumes.push(Box::new(move |event| {
             let mut state = state.lock();
             match event {
-                Event::Init => *state = State { needed: HashMap::new(), is_listing: true },
+                Event::Init => *state = State { volumes: HashMap::new(), is_listing: true },
                 Event::InitDone => state.is_listing = false,
                 Event::Apply(volume) | Event::InitApply(volume) | Event::Delete(volume) => {
                     let name = hash(&volume.name_any());
-                    match needed_id(volume, &driver).filter(|_| !matches!(event, Event::Delete(_)))
-                    {
-                        Some(id) => state.needed.insert(name, hash(&id)),
-                        None => state.needed.remove(&name),
+                    match id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_))) {
+                        Some(id) => state.volumes.insert(name, (hash(&id), needs_volume(volume))),
+                        None => state.volumes.remove(&name),
                     };
                 }
             }
@@ -57,38 +55,42 @@ impl References {
         self.0.lock().is_listing
     }
 
-    /// Whether [`find`] may find a PV. None while the watch lists the PVs.
+    /// Whether [`find`] may find more than this released PV. None while the watch lists the PVs.
     ///
     /// A watch that has not shown a PV's release still counts that PV, so a late watch is safe.
-    pub(super) fn may_exist(&self, volume_id: &str) -> Option<bool> {
-        let (state, wanted) = (self.0.lock(), hash(volume_id));
-        (!state.is_listing).then(|| state.needed.values().any(|id| *id == wanted))
+    pub(super) fn may_be_shared(&self, volume_id: &str, released_pv: &str) -> Option<bool> {
+        let (state, wanted, own) = (self.0.lock(), hash(volume_id), hash(released_pv));
+        let mut same = state.volumes.iter().filter(|(_, (id, _))| *id == wanted);
+        (!state.is_listing).then(|| same.any(|(name, (_, is_needed))| *is_needed || *name != own))
     }
 }
 
-/// Lists all PVs, and returns the name of a PV that needs the volume.
-pub(super) async fn find(context: &Context, volume_id: &str) -> Result<Option<String>, Error> {
-    let mut found = None;
-    pages::any(&Api::all(context.client.clone()), ListParams::default(), |volume| {
-        let is_same = needed_id(&volume, &context.driver).is_some_and(|id| id == volume_id);
-        found = is_same.then(|| volume.name_any());
-        is_same
+/// Lists all PVs, and returns those that refer to a volume.
+pub(super) async fn find(
+    context: &Context,
+    volume_id: &str,
+) -> Result<Vec<PersistentVolume>, Error> {
+    let mut found = Vec::new();
+    pages::for_each(&Api::all(context.client.clone()), ListParams::default(), |volume| {
+        if id_of(&volume, &context.driver).is_some_and(|id| id == volume_id) {
+            found.push(volume);
+        }
     })
     .await?;
     Ok(found)
 }
 
-/// The ID of a PV's volume, unless the PV asks for the volume's deletion or is managed elsewhere.
-fn needed_id<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
-    let spec = volume.spec.as_ref()?;
+/// False if a PV asks for the deletion of its volume.
+pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-    let policy = spec.persistent_volume_reclaim_policy.as_deref();
-    if (phase, policy) == (Some("Released"), Some("Delete"))
-        || matches!(driver.owner_of_volume(volume), Owner::OtherDriver | Owner::OtherNode)
-    {
-        return None;
-    }
-    match &spec.csi {
+    let policy =
+        volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    (phase, policy) != (Some("Released"), Some("Delete"))
+}
+
+/// The ID of a PV's volume, unless the volume is surely managed elsewhere.
+fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
+    match &volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?.csi {
         Some(csi) => Some(csi.volume_handle.as_str().into()),
         None => Some(csi_volume(volume).ok()?.1.volume_handle.into()),
     }

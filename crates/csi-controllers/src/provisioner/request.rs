@@ -57,9 +57,10 @@ pub(super) struct CreateRequest {
     /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier: Vec<CreateRequest>,
-    /// Recorded before the PV is written. From then on, a pod may have used the volume.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) volume_id: Option<String>,
+    /// Cleared before the PV is written, because a pod may use the volume from then on. The files of
+    /// older releases lack this proof.
+    #[serde(default)]
+    pub(super) never_had_pv: bool,
 }
 
 /// Whether a PVC waits for a new volume.
@@ -123,7 +124,7 @@ impl CreateRequest {
             attributes: BTreeMap::new(),
             annotations,
             earlier: Vec::new(),
-            volume_id: None,
+            never_had_pv: true,
         })
     }
 

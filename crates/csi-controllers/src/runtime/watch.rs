@@ -137,7 +137,7 @@ impl Watches {
             // Only the affinity says where a volume is. A selector would hide a PV that was written
             // again for this node with the labels of another.
             self.share(Start::Stream, true, volumes, move |volume: &PersistentVolume| {
-                driver.owner_of_volume(volume) == Owner::Us || driver.has_labelled(volume.labels())
+                driver.may_be_here(volume) || driver.has_labelled(volume.labels())
             });
         }
         self.tasks.next().await;

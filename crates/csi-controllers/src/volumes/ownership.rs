@@ -49,6 +49,25 @@ impl Driver {
         }
     }
 
+    /// Whether a PV may refer to a volume that this process manages. A handwritten PV can select our
+    /// node by labels that are not in the driver's topology.
+    pub(crate) fn may_be_here(&self, volume: &PersistentVolume) -> bool {
+        let excludes_us = |requirement: &NodeSelectorRequirement| {
+            let own = self.topology().and_then(|topology| topology.segments.get(&requirement.key));
+            requirement.operator == "In"
+                && own.is_some_and(|own| {
+                    requirement.values.iter().flatten().all(|value| value != own)
+                })
+        };
+        let affinity =
+            volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
+        self.owner_of_volume(volume) != Owner::OtherDriver
+            && affinity.is_none_or(|nodes| {
+                let mut terms = nodes.node_selector_terms.iter();
+                terms.any(|term| !term.match_expressions.iter().flatten().any(excludes_us))
+            })
+    }
+
     /// Whether a volume is ours, and no other provisioner has made it.
     pub(crate) fn may_delete(&self, volume: &PersistentVolume) -> bool {
         let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());

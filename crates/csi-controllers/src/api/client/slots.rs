@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::throttle::Throttle;
 
-/// A slower request frees its slot, so that a webhook that hangs for some objects does not stop the
-/// work on other objects. The number of workers limits such requests.
+/// A slower request frees its slot, so that a webhook that hangs for some objects delays only their
+/// own workers. The number of workers limits such requests.
 const SLOW_REQUEST: Duration = Duration::from_secs(1);
 
 pub(super) struct Slots {

@@ -26,23 +26,39 @@ impl Claims {
         presence.check_ready()?;
         let mut call = request.to_csi(driver, config)?;
         call.secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
+        let is_retry = self.unfinished.has(&request.id());
         self.protection.begin(request).await?;
         let place = driver.node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
         events.normal(request.claim.clone(), "Provisioning", &note);
         match plugin.call(plugin.controller().create_volume(call)).await {
             Ok(response) => Box::pin(self.save(request, response.volume.unwrap_or_default())).await,
-            Err(error) => Box::pin(self.recover(request, error)).await.map(|()| false),
+            Err(error) => Box::pin(self.recover(request, error, is_retry)).await.map(|()| false),
         }
     }
 
-    /// Decides where to try again. Fails unless the PVC has moved to the node of its source.
-    async fn recover(&self, request: &CreateRequest, error: Error) -> Result<(), Error> {
+    /// Decides where to try again. Fails unless the PVC has moved to the node of its source, or no
+    /// longer needs this volume.
+    async fn recover(
+        &self,
+        request: &CreateRequest,
+        error: Error,
+        is_retry: bool,
+    ) -> Result<(), Error> {
         let Context { client, driver, config, events, space, .. } = &self.context;
         let (id, node) = (request.id(), request.node.as_deref().filter(|_| driver.has_topology()));
         let outcome = Outcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
         if outcome == Outcome::Uncertain {
             return Err(format!("{error} (retrying)").into());
+        }
+        // Many drivers return a final error although an earlier call has created the volume.
+        if is_retry
+            && request.earlier.is_empty()
+            && self.unfinished.state(&id) >= ClaimState::Deleted
+        {
+            let reason =
+                format!("its PVC no longer needs it, and CreateVolume now returns {error}");
+            return self.report_leak(request, None, &reason).await;
         }
         self.protection.abandon(request).await?;
         if outcome == Outcome::NoSpace {
@@ -95,8 +111,17 @@ impl Claims {
         let Context { client, driver, config, events, space, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
-        if self.unfinished.state(&request.id()) == ClaimState::Bound {
+        let state = self.unfinished.state(&request.id());
+        if state == ClaimState::Bound {
             return self.settle(request, id).await.map(|()| false);
+        }
+        // The new PV would delete the volume. A node never knows whether its watch has shown all PVs.
+        if state == ClaimState::Deleted
+            && driver.node().is_some()
+            && let Some(other) = references::find(&self.context, &id).await?.first()
+        {
+            let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
+            return self.report_leak(request, Some(&id), &reason).await.map(|()| false);
         }
         let volume = check(request, &created).map(|()| request.volume(driver, config, created));
         let volume = match driver.replaces(&request.class.provisioner) {
@@ -117,9 +142,7 @@ impl Claims {
         };
         volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
         space.add(Change::of(&volume));
-        self.unfinished
-            .add(&CreateRequest { volume_id: Some(id.clone()), ..request.clone() })
-            .await?;
+        self.unfinished.add(&CreateRequest { never_had_pv: false, ..request.clone() }).await?;
         match Api::all(client.clone()).add(&volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
@@ -187,9 +210,7 @@ impl Claims {
     /// unfinished, so the next attempt gets the volume again.
     async fn discard(&self, request: &CreateRequest, volume_id: String) -> Result<(), Error> {
         let Context { client, plugin, .. } = &self.context;
-        if request.volume_id.is_some()
-            || references::find(&self.context, &volume_id).await?.is_some()
-        {
+        if !request.never_had_pv || !references::find(&self.context, &volume_id).await?.is_empty() {
             return self.report_leak(request, Some(&volume_id), "its PVC cannot use it").await;
         }
         let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;

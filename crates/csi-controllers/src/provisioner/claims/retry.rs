@@ -43,12 +43,11 @@ impl Claims {
         let step = if state == ClaimState::Bound { "finish" } else { "create" };
         attempts.begin(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
         let owner = self.saved(&request.name).await?.map(|volume| driver.owner_of_volume(&volume));
-        match decide(state, owner, request.volume_id.is_some()) {
+        match decide(state, owner, !request.never_had_pv) {
             Decision::Retry => {}
             Decision::Finish => return self.protection.finish(&request).await.map(|()| false),
             Decision::Report(reason) => {
-                let id = request.volume_id.as_deref();
-                return self.report_leak(&request, id, reason).await.map(|()| false);
+                return self.report_leak(&request, None, reason).await.map(|()| false);
             }
         }
         // A namespace that is being deleted has lost PVC and secret, and waits for the source.
@@ -72,18 +71,21 @@ impl Claims {
                 earlier_node = request.node,
                 "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call is unknown"
             );
-            let volume_id = request.volume_id.clone();
+            let never_had_pv = request.never_had_pv;
             earlier.truncate(MAX_EARLIER_CALLS - 1);
             earlier.push(request);
-            request = CreateRequest { volume_id, earlier, ..new };
+            request = CreateRequest { never_had_pv, earlier, ..new };
         }
         loop {
             let result = self.create(&request).await;
             let is_refused = result.is_err() && !self.unfinished.has(&request.id());
             let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
             // The refusal says nothing about the call before, which may have left a volume.
-            request =
-                CreateRequest { earlier: request.earlier, volume_id: request.volume_id, ..before };
+            request = CreateRequest {
+                earlier: request.earlier,
+                never_had_pv: request.never_had_pv,
+                ..before
+            };
             self.protection.begin(&request).await?;
             self.unfinished.observe(&request.id(), state);
             // It has worked after all, and only the same call gets its volume.
@@ -106,9 +108,8 @@ impl Claims {
                 Ok(Some(claim))
             }
             Err(Error::Gone) => {
-                // Only this node writes the PV of a local volume, and it records the ID first.
-                let never_had_pv =
-                    self.context.driver.node().is_some() && request.volume_id.is_none();
+                // Only this node writes the PV of a local volume.
+                let never_had_pv = self.context.driver.node().is_some() && request.never_had_pv;
                 if state == ClaimState::Pending || never_had_pv {
                     self.unfinished.observe(id, ClaimState::Deleted);
                 }
