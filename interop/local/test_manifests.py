@@ -83,7 +83,7 @@ def test_a_directory_with_utf16_is_read(ours, folder):
     [
         (CHART, "got a Helm chart"),
         (CHART / "templates/driver.yaml", "got a Helm template"),
-        (CHART / "values.yaml", "expected a CSIDriver"),
+        (CHART / "values.yaml", "expected the pods"),
         (ROOT / "docs", "the directory has no .yaml"),
         ("-", "expected a CSIDriver"),
     ],

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.processes import accepts, cargo, running, wait_for
-from local.volume_runs import QUICK, faulty, files, verify
+from local.volume_runs import QUICK, faulty, files, results, verify
 
 PLAIN = "--only=CSI-ID-200:filesystem"
 
@@ -35,6 +35,7 @@ def rule(report, number):
     [
         ("has-no-quota-left", [], "quota exceeded"),
         ("has-quota-for-one", ["--only=CSI-ID-200,CSI-ID-203"], "CSI-ID-200:raw-block: the storage has no capacity"),
+        ("needs-real-pvc", [PLAIN], "a real PVC"),
         ("none", ["--only=CSI-ID-208"], "needs --inline"),
         (None, [], "--controller-endpoint"),
     ],
@@ -61,6 +62,14 @@ def test_lost_data_fails_a_rule_that_is_only_advice(ours, programs, folder, faul
 def test_a_deleted_id_is_not_mounted_if_somebody_else_can_get_it(ours, programs, folder, fault, is_mounted):
     code, _, _ = verify(ours, faulty(programs, folder, fault), "--only=CSI-ID-209", f"--log={folder}/log", *QUICK)
     assert (code, "a missing volume is attached" in (folder / "log").read_text()) == (0, is_mounted)
+
+
+def test_a_rejected_snapshot_is_a_finding_only_with_a_class(ours, programs, folder):
+    flags = [faulty(programs, folder, "needs-snapshot-secret"), "--only=CSI-ID-220:restore", *QUICK]
+    code, report, failed = verify(ours, *flags)
+    assert (code, failed) == (2, {}) and "needs a VolumeSnapshotClass" in rule(report, 220)["seen"]
+    (folder / "class.yaml").write_text("pool: fast\n")
+    assert list(verify(ours, *flags, f"--snapshot-class={folder}/class.yaml")[2]) == ["CSI-ID-220"]
 
 
 def test_a_loop_device_may_take_a_moment_to_detach(ours, programs, folder):
@@ -141,6 +150,8 @@ def test_a_finding_has_the_log_and_what_is_left_but_no_secret(ours, programs, fo
     code, report, failed = verify(ours, faulty(programs, folder, "cannot-delete"), *flags)
     assert (code, list(failed)) == (1, ["CSI-ID-200"]) and "sh: ***: 1" in failed["CSI-ID-200"]
     assert report["left"] == [f"volume {volume.name}" for volume in (folder / "data").iterdir()]
+    blamed = [name for name, result in results(report).items() if result == "failed"]
+    assert blamed == ["Controller CREATE_DELETE_VOLUME"]
     assert rule(report, 200)["log"][-1].startswith("a script has failed: sh: ***")
     log = Path(report["log"])
     assert "exit status" in log.read_text() and log.stat().st_mode & 0o077 == 0

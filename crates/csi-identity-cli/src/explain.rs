@@ -2,23 +2,36 @@
 
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
+use csi_identity::{Endpoint, parse_duration};
 use csi_testkit::explain::Outcome;
+use csi_testkit::verify::Rule;
 use csi_testkit::{ObserveOptions, explain, explain_complete, observe};
 use serde_json::{Value, json};
 
 use crate::output::{Format, for_terminal, printable, write_json};
-use crate::query::Query;
+use crate::verify::selection::rule;
 
-/// Predict how each caller will react to a driver's responses
+/// Predict how each caller will react to a driver's responses, or explain a rule of verify
 ///
 /// The callers are the kubelet, the upstream sidecars, Nomad and csc. The command makes only calls
-/// that change nothing.
+/// that change nothing. It exits with 1 if a caller fails, except csc, which no cluster needs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Explain {
-    #[command(flatten)]
-    query: Query,
+    /// Explain this rule, such as CSI-ID-301, and call no driver
+    #[arg(value_parser = rule, conflicts_with_all = ["one_socket", "timeout"])]
+    rule: Option<&'static Rule>,
+    /// Call the driver on this socket, such as unix:///run/csi/csi.sock
+    #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present = "rule")]
+    endpoint: Option<Endpoint>,
+    /// Wait at most this long for a response
+    #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "DURATION")]
+    timeout: Duration,
+    /// Print the result in this format
+    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    output: Format,
     /// Assume that all services are on this socket, and report a declared service that is missing
     #[arg(long)]
     one_socket: bool,
@@ -26,7 +39,12 @@ pub(crate) struct Explain {
 
 impl Explain {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let Query { endpoint, timeout, output } = self.query;
+        let Self { rule, endpoint, timeout, output, .. } = self;
+        if let Some(rule) = rule {
+            explain_rule(rule, output, out)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let endpoint = endpoint.context("expected a rule or --endpoint")?;
         let options = ObserveOptions { timeout, gentle: true, ..ObserveOptions::default() };
         let plugin = observe(&endpoint, &options).await?.plugin;
         if let Some(reason) = &plugin.unusable {
@@ -52,6 +70,22 @@ impl Explain {
             }
         }
         let fails = |outcome| !matches!(outcome, Outcome::Works | Outcome::NotNeeded);
-        Ok(ExitCode::from(u8::from(callers.iter().any(|caller| fails(caller.outcome)))))
+        let mut needed = callers.iter().filter(|caller| caller.name != "csc");
+        Ok(ExitCode::from(u8::from(needed.any(|caller| fails(caller.outcome)))))
     }
+}
+
+fn explain_rule(rule: &Rule, format: Format, out: &mut dyn Write) -> std::io::Result<()> {
+    let Rule { id, title, severity, source, reason, fix, .. } = rule;
+    if format == Format::Json {
+        let rule = json!({
+            "id": id, "title": title, "severity": severity.to_string(),
+            "reason": reason, "fix": fix, "source": source,
+        });
+        return write_json(out, &rule);
+    }
+    let text = format!(
+        "{id} ({severity}): {title}\n  why     {reason}\n  fix     {fix}\n  source  {source}\n"
+    );
+    write!(out, "{}", for_terminal(&text))
 }

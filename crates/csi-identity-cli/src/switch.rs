@@ -62,7 +62,7 @@ impl Switch {
             "expected manifests in a pipe or in a file, got a terminal"
         );
         let mut documents = Documents::default();
-        read_each(&self.files, |text| documents.read(text))?;
+        read_each(&self.files, |_, text| documents.read(text))?;
         let summary = self.apply(&mut documents)?;
         out.write_all(documents.to_string().as_bytes())?;
         out.flush()?;

@@ -2,7 +2,7 @@
 
 pub(crate) mod manifests;
 mod reports;
-mod selection;
+pub(crate) mod selection;
 mod volumes;
 
 use std::io::{self, ErrorKind, Write, stderr};
@@ -15,9 +15,7 @@ use clap::ValueEnum;
 use csi_identity::{Endpoint, parse_duration};
 use csi_testkit::verify::manifests::{self as with_manifests, Manifests};
 use csi_testkit::verify::volumes::{self as with_volumes, Run};
-use csi_testkit::verify::{
-    Incomplete, Notes, Problem, Profile, Verdict, rules_as_markdown, rules_as_text,
-};
+use csi_testkit::verify::{Incomplete, Notes, Problem, Profile, Verdict};
 use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, observe_with};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -82,7 +80,7 @@ pub(crate) struct Verify {
     /// A correct driver rejects them. Use this only with a storage system for tests.
     #[arg(long)]
     empty_requests: bool,
-    /// Write the report as text, json, junit or markdown; add =FILE to write it to a file
+    /// Write the report as text, json, junit, markdown or github; add =FILE to write it to a file
     #[arg(
         short = 'o',
         long = "format",
@@ -118,6 +116,12 @@ struct Inputs {
     launch: Launch,
 }
 
+/// The results of the rules that need no volumes.
+struct Plain {
+    report: Report,
+    notes: Notes,
+}
+
 /// The signals by which people and CI systems stop a job.
 struct Signals([Signal; 3]);
 
@@ -129,24 +133,25 @@ impl Verify {
         // An input may also be an output, so it is read first.
         let inputs = self.inputs();
         let mut reports = Reports::open(&self.formats, out)?;
-        let mut plain = Report {
+        let report = Report {
             plugin: "verify".into(),
             rows: Vec::new(),
             strict: self.strict,
             took: Duration::ZERO,
         };
+        let mut plain = Plain { report, notes: Notes::default() };
         let checked = match &inputs {
             Ok(inputs) => self.check(inputs, &mut plain, &mut reports).await,
             Err(error) => Err(anyhow::anyhow!("{error:#}")),
         };
-        let has_rows = !plain.rows.is_empty();
+        let has_rows = !plain.report.rows.is_empty();
         let (mut results, error) = match checked {
             Ok(results) => (results, None),
             Err(error) => {
                 let reason = inputs
                     .iter()
                     .fold(format!("{error:#}"), |text, inputs| inputs.hide_secrets(&text));
-                (incomplete(plain, Incomplete::NotChecked(reason.clone())), Some(reason))
+                (plain.incomplete(Incomplete::NotChecked(reason.clone())), Some(reason))
             }
         };
         let verdict = results.verdict();
@@ -175,8 +180,8 @@ impl Verify {
         let is_readable =
             |output: &Output| matches!(output.format, Format::Text | Format::Markdown);
         ensure!(self.formats.iter().all(is_readable), "--list writes text or markdown");
-        let render =
-            |format| if format == Format::Text { rules_as_text() } else { rules_as_markdown() };
+        let rules = self.selection.listing();
+        let render = |format| if format == Format::Text { rules.text() } else { rules.markdown() };
         Reports::open(&self.formats, out)?.write(render)
     }
 
@@ -223,39 +228,41 @@ impl Verify {
     async fn check(
         &self,
         inputs: &Inputs,
-        plain: &mut Report,
+        plain: &mut Plain,
         reports: &mut Reports<'_>,
     ) -> anyhow::Result<Results> {
         if !self.has_driver() {
             self.judge(None, inputs, plain)?;
-            return Ok(Results::Plain(plain.clone(), Notes::default()));
+            return Ok(plain.results());
         }
         let directory = tempfile::tempdir()?;
         let endpoint = match &self.endpoint {
             Some(endpoint) => endpoint.clone(),
             None => Endpoint::from_path(directory.path().join("csi.sock"))?,
         };
-        plain.plugin = endpoint.path().display().to_string();
+        plain.report.plugin = endpoint.path().display().to_string();
         let mut signals = Signals::new()?;
         let seen = tokio::select! {
             seen = self.observe(&endpoint, inputs) => seen?,
             // Dropping the observation stops the driver.
-            () = signals.next() => return Ok(incomplete(plain.clone(), Incomplete::Stopped)),
+            () = signals.next() => return Ok(plain.incomplete(Incomplete::Stopped)),
         };
         self.judge(seen.as_ref(), inputs, plain)?;
         let Some(options) = inputs.volumes.clone() else {
-            return Ok(Results::Plain(plain.clone(), Notes::default()));
+            return Ok(plain.results());
         };
         if let Some(reason) = seen.and_then(|seen| seen.plugin.unusable) {
             let reason = format!("no volume could be tested: {}", inputs.hide_secrets(&reason));
-            return Ok(incomplete(plain.clone(), Incomplete::NotChecked(reason)));
+            return Ok(plain.incomplete(Incomplete::NotChecked(reason)));
         }
 
         let with_plain = |mut report: with_volumes::Report| {
-            report.rules.rows.extend(plain.rows.iter().cloned());
+            report.rules.rows.extend(plain.report.rows.iter().cloned());
             report.rules.rows.sort_by_key(|row| row.rule.id);
+            report.notes.add(plain.notes.findings.clone());
+            report.notes.gaps.extend(plain.notes.gaps.clone());
             report.rules.strict = self.strict;
-            report.rules.took += plain.took;
+            report.rules.took += plain.report.took;
             Results::WithVolumes(report)
         };
         let mut run = Run::start(endpoint, options)?;
@@ -318,18 +325,18 @@ impl Verify {
         &self,
         seen: Option<&Observation>,
         inputs: &Inputs,
-        plain: &mut Report,
+        plain: &mut Plain,
     ) -> anyhow::Result<()> {
         let mut add = |report: Report| {
-            if plain.rows.is_empty() {
-                plain.plugin = report.plugin;
+            if plain.report.rows.is_empty() {
+                plain.report.plugin = report.plugin;
             }
-            plain.took += report.took;
+            plain.report.took += report.took;
             for mut row in report.rows.into_iter().filter(|row| self.selection.wants(row.rule)) {
                 if let Err(Problem::Failed(text) | Problem::NotTested(text)) = &mut row.result {
                     *text = inputs.hide_secrets(text);
                 }
-                plain.rows.push(row);
+                plain.report.rows.push(row);
             }
         };
         if let Some(seen) = seen {
@@ -339,7 +346,14 @@ impl Verify {
             let mut options = with_manifests::Options::default();
             options.profile = self.profile.into();
             options.skip = self.selection.skip.clone();
-            add(with_manifests::check(manifests, seen, &options)?);
+            options.parser = Some(manifests::parse_agent);
+            let (report, mut notes) = with_manifests::check_with_notes(manifests, seen, &options)?;
+            add(report);
+            let messages = notes.findings.iter_mut().map(|finding| &mut finding.message);
+            for text in messages.chain(notes.gaps.iter_mut().map(|(_, reason)| reason)) {
+                *text = inputs.hide_secrets(text);
+            }
+            plain.notes = notes;
         }
         Ok(())
     }
@@ -382,8 +396,14 @@ impl From<ProfileArg> for Profile {
     }
 }
 
-fn incomplete(report: Report, why: Incomplete) -> Results {
-    let mut notes = Notes::default();
-    notes.incomplete = Some(why);
-    Results::Plain(report, notes)
+impl Plain {
+    fn results(&self) -> Results {
+        Results::Plain(self.report.clone(), self.notes.clone())
+    }
+
+    fn incomplete(&self, why: Incomplete) -> Results {
+        let mut results = self.results();
+        results.notes().incomplete = Some(why);
+        results
+    }
 }

@@ -245,6 +245,36 @@ fn a_declared_service_that_is_missing_is_found() {
 fn verify_lists_its_rules() {
     let list = run("verify --list");
     assert!(list.code == 0 && list.stdout.matches("CSI-ID-").count() > 50, "{list:#?}");
+    assert_eq!(run("verify --list --only CSI-ID-301").stdout.matches("CSI-ID-").count(), 1);
+    run("explain CSI-ID-301").expect(0, &["BREAKS", "RBAC permissions", "fix"]);
+    assert_eq!(run("explain 243 -o json").json()["id"], "CSI-ID-243");
+    run("explain CSI-ID-999").expect(2, &["no such rule"]);
+}
+
+#[test]
+fn verify_tries_the_arguments_of_our_images_on_the_real_parser() {
+    let directory = tempfile::tempdir().unwrap();
+    let [pod, other] = ["pod.yaml", "other.yaml"].map(|name| directory.path().join(name));
+    fs::write(&other, "kind: Namespace").unwrap();
+    for (image, arguments, code, words) in [
+        ("csi-provisioner", "----http-endpoint=:1", 1, "http-endpoint"),
+        ("csi-provisioner", "--timeout=soon", 1, "soon"),
+        ("csi-provisioner", "--timeout, $(HIDDEN), -leader-election=True", 0, "passed"),
+        ("csi-identity", "agent, --register, --regster-when=ready", 1, "pod.yaml:1"),
+        (
+            "csi-identity",
+            "agent, -e, /a.sock, --controllers=provisioner, --strict-topology",
+            1,
+            "needs --leader-election",
+        ),
+        ("csi-identity", "agent, --register, --timeout=$(HIDDEN)", 0, "passed"),
+    ] {
+        let container = format!("{{image: '{image}:0.1.2', envFrom: [{{}}], args: [{arguments}]}}");
+        fs::write(&pod, format!("{{kind: Pod, spec: {{containers: [{container}]}}}}")).unwrap();
+        let files = format!("{} {}", other.display(), pod.display());
+        run(&format!("verify --manifests {files} --only CSI-ID-320 -o github"))
+            .expect(code, &[words]);
+    }
 }
 
 #[test]

@@ -178,6 +178,16 @@ fn the_reference_names_each_command_and_key() {
     assert!(names.is_empty(), "docs/commands.md lacks {names:?}");
 }
 
+#[test]
+fn the_page_of_rules_is_current() {
+    let command = "verify --list --format markdown";
+    let page = fs::read_to_string(root().join("docs/verify-rules.md")).unwrap();
+    assert!(
+        page == program::run(command).stdout,
+        "run `cargo run -- {command}=docs/verify-rules.md`"
+    );
+}
+
 /// Collects the keys that a JSON Schema allows, at any depth.
 fn add_keys(schema: &Value, keys: &mut Vec<String>) {
     match schema {

@@ -31,6 +31,7 @@ mod fake_plugin;
 mod home;
 pub mod kubelet;
 mod launch;
+mod launcher;
 mod node;
 pub mod observation;
 #[doc(hidden)]

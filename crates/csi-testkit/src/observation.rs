@@ -79,7 +79,7 @@ pub struct Socket {
     pub unusable: Option<String>,
     /// Permission bits of the socket.
     pub mode: Option<u32>,
-    /// Permission bits of its directory.
+    /// Permission bits of its directory, unless that is the emptyDir of a pod.
     pub directory_mode: Option<u32>,
     /// The responses of Identity.
     pub info: Answers<GetPluginInfoResponse>,
@@ -238,7 +238,7 @@ pub async fn observe_with(
     let controller = options.controller.as_ref().filter(|controller| *controller != plugin);
     let (socket, controller, process) = match &options.command {
         Some(command) => {
-            let starter = process::Starter::new(command, plugin, controller, launch).await?;
+            let starter = process::Starter::new(command, plugin, controller, launch)?;
             let (socket, controller, process) = starter.observe(options).await?;
             (socket, controller, Some(process))
         }

@@ -1,5 +1,8 @@
 //! Judges a driver by the rules of CSI and of its callers.
 
+mod escape;
+mod finding;
+mod formats;
 mod listing;
 pub mod manifests;
 mod objects;
@@ -19,7 +22,10 @@ use tokio::time::sleep;
 
 use crate::{Observation, ObserveOptions, observe};
 
-pub use report::{Annotated, Detail, Incomplete, Notes, Verdict, printable};
+pub use escape::printable;
+pub use finding::{Finding, Location};
+pub use listing::Listing;
+pub use report::{Annotated, Detail, Incomplete, Notes, Verdict};
 pub use rules::{Problem, RULES, Rule, Severity};
 
 /// Observes the driver at an endpoint, and judges it by the rules for Kubernetes. Waits up to 10
@@ -47,18 +53,12 @@ pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
 
 /// All rules, a line for each.
 pub fn rules_as_text() -> String {
-    listing::as_text(&subjects())
+    Listing::new(|_| true).text()
 }
 
 /// All rules, with what happens to a driver that breaks them.
 pub fn rules_as_markdown() -> String {
-    listing::as_markdown(&subjects())
-}
-
-fn subjects() -> Vec<(&'static str, Vec<&'static Rule>)> {
-    let others = RULES.iter().map(|(subject, rules)| (*subject, rules.iter().collect()));
-    let others = others.chain([("Manifests, with --manifests", manifests::rules().collect())]);
-    others.chain([("Volumes, with --volumes", volumes::rules().collect())]).collect()
+    Listing::new(|_| true).markdown()
 }
 
 /// A set of rules to apply.
@@ -96,6 +96,17 @@ pub struct Row {
 }
 
 impl Row {
+    /// Sums up the findings of one rule, if there are any.
+    fn failed(findings: &[Finding], separator: &str) -> Option<Self> {
+        let rule = findings.iter().map(|finding| finding.rule).min_by_key(|rule| rule.severity)?;
+        let seen =
+            findings.iter().map(|Finding { case, message, .. }| match case.split_once(':') {
+                Some((_, name)) => format!("{name}: {message}"),
+                None => message.clone(),
+            });
+        Some(Self { rule, result: Err(Problem::Failed(Vec::from_iter(seen).join(separator))) })
+    }
+
     /// `passed`, `not tested`, or the severity of the rule that has failed.
     fn outcome(&self) -> &'static str {
         match self.result {
@@ -125,9 +136,8 @@ impl Report {
         assert!(self.passed(), "{self}");
     }
 
-    /// Whether the driver fails because of this rule.
-    fn fails(&self, row: &Row) -> bool {
-        let counts = self.strict || row.rule.severity != Severity::Advice;
-        counts && matches!(row.result, Err(Problem::Failed(_)))
+    /// Whether a finding of this rule fails the driver.
+    fn fails(&self, rule: &Rule) -> bool {
+        self.strict || rule.severity != Severity::Advice
     }
 }

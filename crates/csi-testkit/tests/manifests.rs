@@ -1,7 +1,9 @@
 //! Manifests with and without mistakes.
 
 mod input;
+mod objects;
 mod permissions;
+mod reports;
 mod running;
 
 use csi_testkit::verify::Problem;
@@ -18,6 +20,7 @@ enum Edit {
     Remove(&'static str),
     /// Removes the objects of a kind.
     Without(&'static str),
+    /// Adds an object in one line, and gives it an `apiVersion`.
     Add(&'static str),
 }
 use Edit::{Add, Remove, Replace, Without};
@@ -48,7 +51,11 @@ fn edited(edits: &[Edit]) -> String {
             Replace(old, new) => text.replace(old, new),
             Remove(part) => without("\n", part),
             Without(kind) => without("---\n", &format!("\nkind: {kind}\n")),
-            Add(object) => format!("{text}\n---\n{object}\n"),
+            Add(object) => {
+                let is_rbac = object.split(',').next().unwrap().contains("Role");
+                let version = if is_rbac { "rbac.authorization.k8s.io/v1" } else { "v1" };
+                format!("{text}\n---\n{{apiVersion: {version}, {}\n", &object[1..])
+            }
         };
         assert_ne!(changed, text, "{edit:?} changes nothing");
         changed
@@ -143,6 +150,14 @@ fn sockets_and_mounts() {
                 "313 DaemonSet/node",
             ),
             (&[Replace("/var/lib/kubelet", "/data/k0s")], ""),
+            (&[Replace("/var/lib/kubelet/plugins", "/k0s/plugins")], "313 DaemonSet/node"),
+            (
+                &[Replace(
+                    "volumeMounts:\n",
+                    "volumeMounts:\n            - {name: kubelet, subPath: pods, mountPath: /var/lib/kubelet/pods, mountPropagation: Bidirectional}\n",
+                )],
+                "318 DaemonSet/node/driver",
+            ),
             (&[NO_PROPAGATION], "315 DaemonSet/node/driver"),
             (&[Replace("Bidirectional", "HostToContainer")], "316 DaemonSet/node/driver"),
             (
@@ -219,14 +234,19 @@ fn probes_that_get_no_response() {
 fn pods_in_the_network_of_the_host_share_its_ports() {
     let port = Replace("election=true", "election=true, '--http-endpoint=:9808'");
     let on_host = Replace("    spec:\n", "    spec:\n      hostNetwork: true\n");
+    let one_pod = Replace("replicas: 2", "strategy: {type: Recreate}");
     let on_some_nodes =
         Replace("      volumes:\n", "      nodeSelector: {storage: acme}\n      volumes:\n");
     expect(
         None,
         &[
             (&[port], ""),
-            (&[port, on_host], "325 Deployment/controller/9808"),
-            (&[port, on_host, on_some_nodes], ""),
+            (&[port, on_host, one_pod], "325 Deployment/controller/9808"),
+            (&[port, on_host, on_some_nodes, one_pod], ""),
+            (
+                &[port, on_host, on_some_nodes, Remove("replicas")],
+                "325 Deployment/controller/9808/update",
+            ),
         ],
     );
 }
@@ -263,7 +283,81 @@ fn flags_and_feature_gates_depend_on_the_version() {
 }
 
 #[test]
+fn arguments_that_a_sidecar_rejects() {
+    for (arguments, case) in [
+        ("(ADDRESS), --feature-gates=Topolgy=true,", "Topolgy"),
+        ("(ADDRESS), --feature-gates=Topology,", "Topology"),
+        ("(ADDRESS), -timeout=1m,", "timeout"),
+        ("(ADDRESS), --timeout 1m,", "timeout"),
+        ("(ADDRESS), --timeout=60,", "timeout"),
+        ("(ADDRESS), ----timeout=1m,", "--timeout"),
+        ("(ADDRESS), '--metrics-address=:1', '--http-endpoint=:2',", "metrics-address"),
+    ] {
+        let edit = Replace("(ADDRESS),", arguments);
+        let case = format!("320 Deployment/controller/provisioner/{case}");
+        expect(None, &[(&[edit], &case), (&[edit, Replace(":v6.4.1", "@sha256:12")], &case)]);
+    }
+    let of_library = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=ContextualLogging=true,");
+    expect_not_tested(&[of_library], "CSI-ID-320", "ContextualLogging");
+}
+
+#[test]
+fn old_sidecars() {
+    let old_flag = Replace(
+        "v6.4.1, args: [--csi-address=$(ADDRESS), --",
+        "v1.6.0, args: [--csi-address=$(ADDRESS), --enable-",
+    );
+    expect(
+        None,
+        &[
+            (&[Replace("v4.13.1", "v2.2.0")], "326 Deployment/controller/attacher"),
+            (&[old_flag], ""),
+        ],
+    );
+}
+
+#[test]
+fn a_probe_with_the_wrong_port_names_that_port() {
+    let stray = Replace("port: health}", "port: 9909}");
+    assert!(report(&edited(&[stray]), None).to_string().contains("uses port 9909, but liveness"));
+    let in_controller = [
+        Replace("{name: driver, ", "{name: driver, livenessProbe: {httpGet: {port: 9909}}, "),
+        Replace(
+            "      volumes: [",
+            "        - {name: liveness, image: livenessprobe:v2.19.0, args: [--csi-address=/csi/controller.sock, --health-port=9909], volumeMounts: *socket}\n      volumes: [",
+        ),
+        stray,
+    ];
+    expect(None, &[(&in_controller[..2], ""), (&in_controller, "323 DaemonSet/node/driver")]);
+}
+
+#[test]
+fn an_endpoint_can_be_a_pattern_for_several_sockets() {
+    let several = [
+        Replace("unix:///csi/csi.sock", "unix:///csi/each/csi.sock"),
+        Replace(
+            "- {name: plugin, mountPath: /csi}",
+            "- {name: plugin, mountPath: /csi/disk}\n            - {name: share, mountPath: /csi/share}",
+        ),
+        Replace("volumes:\n", "volumes:\n        - {name: share, emptyDir: {}}\n"),
+        Replace("name: plugin, mountPath: /run/csi", "name: share, mountPath: /run/csi"),
+    ];
+    expect_not_tested(&several, "CSI-ID-310", "listens");
+    expect(None, &[(&several[..3], "310 DaemonSet/node")]);
+    expect_not_tested(
+        &[&several[..3], &[Replace("each", "name-replace")]].concat(),
+        "CSI-ID-310",
+        "listens",
+    );
+}
+
+#[test]
 fn csi_driver() {
+    let no_policy = Replace(", fsGroupPolicy: File", "");
+    let devices = [
+        Replace("volumeMounts:\n", "volumeMounts:\n            - {name: dev, mountPath: /dev}\n"),
+        Replace("volumes:\n", "volumes:\n        - {name: dev, hostPath: {path: /dev}}\n"),
+    ];
     let capacity = Replace("Policy: File", "Policy: File, storageCapacity: true");
     let shared_claim = Add(
         "{kind: PersistentVolumeClaim, metadata: {name: data}, spec: {storageClassName: fast, accessModes: [ReadWriteMany]}}",
@@ -291,7 +385,19 @@ fn csi_driver() {
             (&[capacity], "333 CSIDriver/disk.acme.io"),
             (&WITH_CAPACITY, "334 CSIDriver/disk.acme.io"),
             (&[&WITH_CAPACITY[..], &[capacity]].concat(), ""),
-            (&[Replace(", fsGroupPolicy: File", "")], "335 CSIDriver/disk.acme.io"),
+            (&[Replace(", fsGroupPolicy: File", "")], ""),
+            (&[no_policy, Remove("fstype")], "335 CSIDriver/disk.acme.io"),
+            (&[no_policy, Without("StorageClass")], ""),
+            (
+                &[no_policy, Without("StorageClass"), devices[0], devices[1]],
+                "335 CSIDriver/disk.acme.io",
+            ),
+            (&[Replace("disk.acme", "my_disk.acme")], "330 CSIDriver/my_disk.acme.io/name"),
+            (
+                &[Replace("disk.acme", "my_disk.acme"), Without("CSIDriver")],
+                "330 CSIDriver/my_disk.acme.io/name",
+            ),
+            (&[Replace("disk.acme", "Disk.acme")], "330 CSIDriver/Disk.acme.io/name"),
             (&[DEFAULT_POLICY], ""),
             (&[DEFAULT_POLICY, Remove("fstype")], "335 CSIDriver/disk.acme.io"),
             (

@@ -1,13 +1,17 @@
 //! The flags of `csi-identity verify --manifests`
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, ensure};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches};
 use csi_identity::read_limited;
 use csi_testkit::verify::manifests::Manifests;
 
 use crate::config::text::decode;
+use crate::{Cli, Command};
 
 /// The size limit of each file. The objects of a whole cluster can be large.
 const MAX_FILE_MIB: u32 = 64;
@@ -17,12 +21,12 @@ const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 #[command(about = None, long_about = None, next_help_heading = "With manifests")]
 #[group(id = "with-manifests")]
 pub(super) struct Args {
-    /// Check the driver's Kubernetes manifests in this file or directory; - is standard input
+    /// Check the driver's Kubernetes manifests in these files or directories; - is standard input
     ///
-    /// Pass the output of helm template, kustomize or kubectl get -o yaml. The flag can be repeated.
+    /// Pass the output of helm template, kustomize or kubectl get -o yaml.
     /// The check needs no cluster and no driver. With --endpoint or --command, it also compares the
     /// manifests with the driver's capabilities.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", num_args = 1..)]
     manifests: Vec<PathBuf>,
 }
 
@@ -33,25 +37,51 @@ impl Args {
             return Ok(None);
         }
         let mut manifests = Manifests::default();
-        read_each(&self.manifests, |text| manifests.read(text))?;
+        read_each(&self.manifests, |path, text| match path {
+            Some(path) => manifests.read_named(&path.to_string_lossy(), text),
+            None => manifests.read(text),
+        })?;
         Ok(Some(manifests))
     }
 }
 
-/// Passes the text of each file to `add`. A path can also be a directory, or `-` for the standard input.
+/// Tries the arguments of a container on the real parser. The relations between flags are checked
+/// only if the manifests show all arguments.
+pub(super) fn parse_agent(arguments: &[String], is_complete: bool) -> Result<(), String> {
+    thread_local!(static PARSER: RefCell<clap::Command> = RefCell::new(Cli::command()));
+    let line = ["csi-identity"].into_iter().chain(arguments.iter().map(String::as_str));
+    let matches = PARSER.with_borrow_mut(|parser| parser.try_get_matches_from_mut(line));
+    match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+        Ok(Cli { command: Command::Agent(agent), .. }) if is_complete => {
+            agent.controllers.for_mode().map(drop).map_err(|error| error.to_string())
+        }
+        // A variable of the container can supply a required value.
+        Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
+            let text = error.to_string();
+            Err(text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Passes the path and text of each file to `add`. A path can also be a directory, or `-` for the standard input.
 pub(crate) fn read_each(
     paths: &[PathBuf],
-    mut add: impl FnMut(&str) -> io::Result<()>,
+    mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut add = |bytes| anyhow::Ok(add(&decode(bytes)?)?);
+    let mut add = |path: Option<&Path>, bytes| anyhow::Ok(add(path, &decode(bytes)?)?);
     for path in paths {
         if path == Path::new("-") {
-            read_pipe(io::stdin()).and_then(&mut add).context("cannot use the standard input")?;
+            read_pipe(io::stdin())
+                .and_then(|bytes| add(None, bytes))
+                .context("cannot use the standard input")?;
             continue;
         }
         for file in files(path).with_context(|| format!("cannot use {}", path.display()))? {
             let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
-            bytes.and_then(&mut add).with_context(|| format!("cannot use {}", file.display()))?;
+            bytes
+                .and_then(|bytes| add(Some(&file), bytes))
+                .with_context(|| format!("cannot use {}", file.display()))?;
         }
     }
     Ok(())

@@ -18,6 +18,7 @@ pub(super) enum Format {
     Json,
     Junit,
     Markdown,
+    Github,
 }
 
 /// A format, and its file if that is not standard output.
@@ -111,6 +112,8 @@ impl Results {
             (Self::Plain(report, notes), Format::Json) => json(report.with(notes).json()),
             (Self::Plain(report, notes), Format::Junit) => report.with(notes).junit(),
             (Self::Plain(report, notes), Format::Markdown) => report.with(notes).markdown(),
+            (Self::Plain(report, notes), Format::Github) => report.with(notes).github(),
+            (Self::WithVolumes(report), Format::Github) => report.github(),
             (Self::WithVolumes(report), Format::Text) => report.to_string(),
             (Self::WithVolumes(report), Format::Json) => json(report.json()),
             (Self::WithVolumes(report), Format::Junit) => report.junit(),
@@ -139,7 +142,7 @@ impl FromStr for Output {
             None => (text, None),
         };
         let format = Format::from_str(format, false)
-            .map_err(|_| "expected text, json, junit or markdown")?;
+            .map_err(|_| "expected text, json, junit, markdown or github")?;
         Ok(Self { format, path })
     }
 }

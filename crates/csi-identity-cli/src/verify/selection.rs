@@ -1,7 +1,7 @@
 //! `--only` and `--skip`: the rules and cases that a run tests.
 
 use anyhow::bail;
-use csi_testkit::verify::{RULES, Rule, manifests, volumes};
+use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
 
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None)]
@@ -22,6 +22,18 @@ impl Selection {
     pub(super) fn wants(&self, rule: &Rule) -> bool {
         let is_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
         (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
+    }
+
+    /// The rules that are selected with all their cases, or with some.
+    pub(super) fn listing(&self) -> Listing {
+        Listing::new(|rule| {
+            let cases = volumes::cases(Some(rule.id));
+            let is_case = |selector: &String| match selector.split_once(':') {
+                Some((id, _)) => id == rule.id,
+                None => cases.iter().any(|case| case.contains(selector)),
+            };
+            self.wants(rule) || self.only.iter().any(is_case)
+        })
     }
 
     pub(super) fn wants_plain_rules(&self) -> bool {
@@ -56,6 +68,14 @@ impl Selection {
     }
 }
 
+/// Finds a rule by its ID, or by the number in its ID.
+pub(crate) fn rule(id: &str) -> Result<&'static Rule, &'static str> {
+    let is_meant = |rule: &Rule| {
+        rule.id.eq_ignore_ascii_case(id) || rule.id.strip_prefix("CSI-ID-") == Some(id)
+    };
+    Listing::new(is_meant).rules().next().ok_or("no such rule; `verify --list` shows all")
+}
+
 fn plain_rules() -> impl Iterator<Item = &'static Rule> {
     RULES.iter().flat_map(|(_, rules)| *rules)
 }
@@ -66,9 +86,7 @@ fn selector(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     let (id, case) = text.split_once(':').map_or((text, None), |(id, case)| (id, Some(case)));
-    let mut rules = plain_rules().chain(volumes::rules()).chain(manifests::rules());
-    let rule = rules.find(|rule| rule.id.eq_ignore_ascii_case(id));
-    let id = rule.ok_or("no such rule; --list shows all")?.id;
+    let id = rule(id)?.id;
     let Some(case) = case else { return Ok(id.to_owned()) };
     // The cases of a rule about manifests are the user's objects.
     let is_about_manifests = manifests::rules().any(|rule| rule.id == id);

@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::process::{ExitStatus, Stdio};
+use std::os::unix::fs::MetadataExt;
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use csi_identity::Endpoint;
 use grpc_socket::{Channel, ConnectOptions};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tempfile::TempDir;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::{ObserveOptions, Process, Restart, Socket, socket};
-use crate::{DriverLog, Launch, home};
+use crate::Launch;
+use crate::launcher::{Isolation, Launcher};
 
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
@@ -29,54 +29,24 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// How much of the driver's output to show, in bytes.
 const MAX_OUTPUT: u64 = 600;
 
-const SHELL: &[&str] = &["/bin/sh", "-c"];
-const SHELL_WITH_OWN_MOUNTS: &[&str] =
-    &["unshare", "--mount", "--propagation=slave", "/bin/sh", "-c"];
-
 /// Starts instances of one driver.
 pub(super) struct Starter<'a> {
-    command: &'a str,
+    launcher: Launcher,
     endpoint: &'a Endpoint,
     controller: Option<&'a Endpoint>,
-    /// The controller's socket if nobody served it before, so that the command has to.
-    started_controller: Option<&'a Endpoint>,
     timeout: Duration,
-    log: DriverLog,
-    /// Contains the `HOME` of an isolated driver.
-    homes: Option<TempDir>,
-    /// The binary and the arguments that run a shell command.
-    shell: &'static [&'static str],
 }
 
 impl<'a> Starter<'a> {
-    pub(super) async fn new(
+    pub(super) fn new(
         command: &'a str,
         endpoint: &'a Endpoint,
         controller: Option<&'a Endpoint>,
         launch: &Launch,
     ) -> io::Result<Self> {
-        if is_served(endpoint).await {
-            let message =
-                format!("{endpoint} is in use: stop its server or choose another endpoint");
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
-        }
-        let started_controller = match controller {
-            Some(controller) if !is_served(controller).await => Some(controller),
-            _ => None,
-        };
-        let log = launch.log_or_temporary()?;
-        let homes = launch.is_isolated.then(tempfile::tempdir).transpose()?;
-        let mut shell = SHELL;
-        if let Some(homes) = &homes {
-            home::create(&homes.path().join("home"))?;
-            let mut trial = Command::new(SHELL_WITH_OWN_MOUNTS[0]);
-            let trial = trial.args(&SHELL_WITH_OWN_MOUNTS[1..]).arg(":").stderr(Stdio::null());
-            if trial.status().await.is_ok_and(|status| status.success()) {
-                shell = SHELL_WITH_OWN_MOUNTS;
-            }
-        }
-        let timeout = launch.timeout;
-        Ok(Self { command, endpoint, controller, started_controller, timeout, log, homes, shell })
+        let isolation = if launch.is_isolated { Isolation::Files } else { Isolation::None };
+        let launcher = Launcher::new(command, endpoint, controller, launch, isolation)?;
+        Ok(Self { launcher, endpoint, controller, timeout: launch.timeout })
     }
 
     /// Returns what both sockets have said, and how the driver starts and stops.
@@ -112,12 +82,7 @@ impl<'a> Starter<'a> {
         let left_files = new_files();
         instance.kill().await;
         let restart = self.restart(options).await?;
-        // The last instance was killed, and could not remove its sockets.
-        for socket in self.sockets() {
-            if fs::symlink_metadata(socket.path()).is_ok_and(|file| file.file_type().is_socket()) {
-                let _ = fs::remove_file(socket.path());
-            }
-        }
+        self.launcher.remove_sockets(|_| true);
         Ok((
             socket,
             controller,
@@ -162,11 +127,6 @@ impl<'a> Starter<'a> {
         Ok(inode() == before)
     }
 
-    /// The sockets that the command has to serve.
-    fn sockets(&self) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
-        [self.endpoint].into_iter().chain(self.started_controller)
-    }
-
     /// The names of the driver's socket and of the files next to it, except the controller's socket.
     fn files(&self) -> BTreeSet<String> {
         let directory = self.endpoint.path().parent();
@@ -177,20 +137,8 @@ impl<'a> Starter<'a> {
     }
 
     fn spawn(&self) -> io::Result<Instance> {
-        let log_start = self.log.end();
-        // The shell outlives SIGTERM, to return the exit status of the driver.
-        let command = format!("trap : TERM\n{}", self.command);
-        let process = Command::new(self.shell[0])
-            .args(&self.shell[1..])
-            .arg(command)
-            .envs(self.homes.as_ref().map(|homes| ("HOME", homes.path().join("home"))))
-            .env("CSI_ENDPOINT", self.endpoint.to_string())
-            .envs(self.controller.map(|socket| ("CSI_CONTROLLER_ENDPOINT", socket.to_string())))
-            .stdin(Stdio::null())
-            .stdout(self.log.writer()?)
-            .stderr(self.log.writer()?)
-            .process_group(0)
-            .spawn()?;
+        let log_start = self.launcher.log.end();
+        let process = Command::from(self.launcher.command(0)?).spawn()?;
         let group = process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         Ok(Instance { process, group, log_start, connections: Vec::new() })
     }
@@ -198,7 +146,7 @@ impl<'a> Starter<'a> {
     /// Starts the driver. Returns how long it took to respond, or why it does not.
     async fn start(&self) -> io::Result<Result<(Instance, Duration), String>> {
         let ending = Instant::now();
-        for socket in self.sockets() {
+        for socket in &self.launcher.sockets {
             while is_served(socket).await && ending.elapsed() < TAKE_WITHIN {
                 // The last instance was killed, but has not terminated yet.
                 sleep(INTERVAL).await;
@@ -206,7 +154,7 @@ impl<'a> Starter<'a> {
         }
         let mut instance = self.spawn()?;
         let started = Instant::now();
-        let mut sockets = self.sockets().peekable();
+        let mut sockets = self.launcher.sockets.iter().peekable();
         while let Some(&socket) = sockets.peek() {
             if let Some(status) = instance.process.try_wait()? {
                 // The shell found no such binary, or may not run it.
@@ -242,7 +190,7 @@ impl<'a> Starter<'a> {
 
     /// The end of what an instance has written.
     fn output(&self, instance: &Instance) -> String {
-        match self.log.since(instance.log_start, MAX_OUTPUT).trim() {
+        match self.launcher.log.since(instance.log_start, MAX_OUTPUT).trim() {
             "" => "; it wrote nothing".to_owned(),
             text => format!("; it wrote: {text}"),
         }

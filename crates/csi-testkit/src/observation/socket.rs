@@ -143,7 +143,7 @@ impl Socket {
         Self {
             path: path.display().to_string(),
             mode: mode(path),
-            directory_mode: path.parent().and_then(mode),
+            directory_mode: path.parent().filter(|parent| !is_empty_dir(parent)).and_then(mode),
             unusable: None,
             info: Answers::none("Identity/GetPluginInfo"),
             capabilities: Answers::none("Identity/GetPluginCapabilities"),
@@ -310,4 +310,14 @@ async fn probe(target: Target<'_>) -> Call<ProbeResponse> {
     let started = Instant::now();
     let result = async { Connection::open(target).await?.call(PROBE, &()).await }.await;
     Call { result, took: started.elapsed() }
+}
+
+/// An emptyDir always has mode 0777, but only its pod can reach it.
+fn is_empty_dir(directory: &Path) -> bool {
+    const MARK: &str = "/kubernetes.io~empty-dir/";
+    let Ok(directory) = directory.canonicalize() else { return false };
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let is_mounted_here = |line: &str| line.split(' ').nth(4) == directory.to_str();
+    directory.to_string_lossy().contains(MARK)
+        || mounts.lines().any(|line| line.contains(MARK) && is_mounted_here(line))
 }

@@ -1,15 +1,16 @@
 //! Checks the Kubernetes manifests of a driver, without a cluster.
 //!
-//! What the manifests cannot show is reported as not tested. Each finding starts with its case, such
+//! What the manifests cannot show is reported as not tested. Each finding has a case, such
 //! as `Deployment/csi-controller/leases`, by which [`Options::skip`] can accept it.
 //!
 //! ```no_run
 //! # fn test() -> std::io::Result<()> {
-//! use csi_testkit::verify::manifests::{Manifests, Options, check};
+//! use csi_testkit::verify::manifests::{Manifests, Options, check_with_notes};
 //!
 //! let mut manifests = Manifests::default();
-//! manifests.read(&std::fs::read_to_string("deploy/driver.yaml")?)?;
-//! check(&manifests, None, &Options::default())?.assert_passed();
+//! manifests.read_named("deploy/driver.yaml", &std::fs::read_to_string("deploy/driver.yaml")?)?;
+//! let (report, notes) = check_with_notes(&manifests, None, &Options::default())?;
+//! report.with(&notes).assert_passed();
 //! # Ok(())
 //! # }
 //! ```
@@ -18,8 +19,11 @@ mod declared;
 mod findings;
 mod flags;
 mod image;
+mod index;
+mod input;
 mod installation;
 mod needs;
+mod outline;
 mod paths;
 mod rbac;
 mod rules;
@@ -28,16 +32,14 @@ mod sidecar;
 pub mod switch;
 mod workload;
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use serde_json::Value;
-
 use self::findings::Findings;
-use self::installation::Installation;
-use super::objects::{self, invalid, name, namespace, text};
-use super::{Profile, Report, Row, Rule};
+use self::input::Input;
+use self::installation::{Installation, Parser};
+use super::objects::invalid;
+use super::{Notes, Profile, Report, Rule};
 use crate::Observation;
 
 /// Returns all rules for manifests.
@@ -48,7 +50,7 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
 /// The Kubernetes objects that deploy one or more drivers.
 #[derive(Clone, Default)]
 pub struct Manifests {
-    objects: Vec<Value>,
+    input: Input,
     took: Duration,
 }
 
@@ -61,6 +63,9 @@ pub struct Options {
     pub skip: Vec<String>,
     /// Set of rules to apply. Only [`Profile::Kubernetes`] has rules for manifests.
     pub profile: Profile,
+    /// The parser of the CLI, to check the arguments of our images.
+    #[doc(hidden)]
+    pub parser: Option<Parser>,
 }
 
 impl Manifests {
@@ -71,18 +76,21 @@ impl Manifests {
     ///
     /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
+        self.add(None, file)
+    }
+
+    /// Like [`read`](Self::read), with the name of the file for the findings.
+    ///
+    /// # Errors
+    ///
+    /// As for [`read`](Self::read).
+    pub fn read_named(&mut self, name: &str, file: &str) -> io::Result<()> {
+        self.add(Some(name), file)
+    }
+
+    fn add(&mut self, name: Option<&str>, file: &str) -> io::Result<()> {
         let started = Instant::now();
-        let file = without_crds(file);
-        let read = objects::read(&file);
-        objects::reject_template(&file, read.as_deref().ok())?;
-        self.objects.extend(read?.into_iter().filter(|object| object["kind"].is_string()));
-        let mut seen = HashSet::new();
-        self.objects.reverse();
-        self.objects.retain(|object| {
-            let key = [text(&object["kind"]), namespace(object).unwrap_or_default(), name(object)];
-            name(object).is_empty() || seen.insert(key.map(str::to_owned))
-        });
-        self.objects.reverse();
+        self.input.read(name, file)?;
         self.took += started.elapsed();
         Ok(())
     }
@@ -91,7 +99,7 @@ impl Manifests {
 /// Shows no content, because manifests contain Secrets.
 impl fmt::Debug for Manifests {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Manifests({} objects)", self.objects.len())
+        write!(f, "Manifests({} objects)", self.input.objects.len())
     }
 }
 
@@ -100,25 +108,47 @@ impl fmt::Debug for Manifests {
 ///
 /// # Errors
 ///
-/// Fails if the manifests contain no part of a CSI driver, or if the profile is not Kubernetes.
+/// Fails if the manifests contain no pod of a CSI driver, or if the profile is not Kubernetes.
 pub fn check(
     manifests: &Manifests,
     driver: Option<&Observation>,
     options: &Options,
 ) -> io::Result<Report> {
+    check_with_notes(manifests, driver, options).map(|(report, _)| report)
+}
+
+/// Like [`check`]. The notes have each finding with its location and fix, for [`Report::with`].
+///
+/// # Errors
+///
+/// As for [`check`].
+pub fn check_with_notes(
+    manifests: &Manifests,
+    driver: Option<&Observation>,
+    options: &Options,
+) -> io::Result<(Report, Notes)> {
     if options.profile != Profile::Kubernetes {
         let reason = "manifests can be checked only with the profile kubernetes";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
     }
     let started = Instant::now();
-    let installation = Installation::new(&manifests.objects, driver);
-    if installation.is_empty() {
+    let input = &manifests.input;
+    let mut installation = Installation::new(&input.objects, driver);
+    installation.losses = &input.losses;
+    installation.parser = options.parser;
+    if !installation.has_pod() {
+        let hint = match input.losses.iter().find(|loss| !loss.is_override) {
+            Some(loss) => format!("at {}, {}", loss.location, loss.message),
+            None => "pass subdirectories too, or the output of `kubectl get -o yaml` if an operator creates the pods".to_owned(),
+        };
         return Err(invalid(format!(
-            "expected a CSIDriver or a pod with CSI sidecars in the manifests, got {} other objects; \
-             if an operator creates the pods, pass the output of `kubectl get -o yaml`",
-            manifests.objects.len()
+            "expected the pods of a CSI driver in the manifests, got {} other objects; {}",
+            input.objects.len(),
+            super::printable(&hint)
         )));
     }
+    let mut locate = input.locator();
+    let mut notes = Notes::default();
     let mut rows = Vec::new();
     for check in rules::all() {
         let mut accepted = Vec::new();
@@ -131,22 +161,10 @@ pub fn check(
         }
         if !is_skipped {
             let mut findings = Findings::default();
-            (check.run)(&installation, &mut findings);
-            rows.push(Row { rule: &check.rule, result: findings.into_result(&accepted) });
+            (check.test)(&installation, &mut findings);
+            rows.push(findings.into_row(&check.rule, &accepted, &mut locate, &mut notes));
         }
     }
     let took = manifests.took + started.elapsed();
-    Ok(Report { plugin: installation.title(), rows, strict: false, took })
-}
-
-/// Empties the documents with CustomResourceDefinitions. The line numbers stay.
-fn without_crds(file: &str) -> String {
-    let documents = file.split("\n---").map(|document| {
-        if objects::is_crd(document) {
-            "\n".repeat(document.matches('\n').count())
-        } else {
-            document.to_owned()
-        }
-    });
-    documents.collect::<Vec<_>>().join("\n---")
+    Ok((Report { plugin: installation.title(), rows, strict: false, took }, notes))
 }

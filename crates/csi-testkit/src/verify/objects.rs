@@ -13,6 +13,23 @@ pub(super) fn read(text: &str) -> io::Result<Vec<Value>> {
     Ok(objects.filter(|object| !object.is_null()).collect())
 }
 
+/// Splits a file before each `---`. Returns the number of lines before each part, and its text.
+pub(super) fn split(file: &str) -> Vec<(usize, String)> {
+    let lines: Vec<_> = file.split_inclusive('\n').collect();
+    let mut end = 0;
+    // A directive such as %YAML belongs to the document after it.
+    let parts = lines.chunk_by(|line, next| !is_marker(next) || line.starts_with('%'));
+    Vec::from_iter(parts.map(|lines| {
+        end += lines.len();
+        (end - lines.len(), lines.concat())
+    }))
+}
+
+pub(super) fn is_marker(line: &str) -> bool {
+    let rest = line.strip_prefix("---");
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
+}
+
 /// Returns the items of a list, or else the document itself.
 pub(super) fn items(document: &mut Value) -> &mut [Value] {
     let is_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
@@ -23,7 +40,7 @@ pub(super) fn items(document: &mut Value) -> &mut [Value] {
 }
 
 /// Returns the documents in a part of a file, which has `lines_before` lines before that part.
-pub(super) fn parse(text: &str, lines_before: u64) -> io::Result<Vec<Value>> {
+pub(super) fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
     let mut options = serde_saphyr::Options::default();
     // Charts often repeat a label, and kubectl takes the last value.
     options.duplicate_keys = DuplicateKeyPolicy::LastWins;
@@ -43,8 +60,9 @@ pub(super) fn parse(text: &str, lines_before: u64) -> io::Result<Vec<Value>> {
         };
         let Some(offset) = overflowing_number(&text, &error) else {
             // The parser's message would show the line, which may contain a secret.
+            let line = error.location().map(|place| place.line() as usize);
             let line =
-                error.location().map(|place| format!(" in line {}", lines_before + place.line()));
+                line.map(|line| format!(" in line {}{}", lines_before + line, cause(&text, line)));
             return Err(invalid(format!("invalid YAML{}", line.unwrap_or_default())));
         };
         text.to_mut().insert_str(offset, "!!str ");
@@ -56,6 +74,21 @@ fn overflowing_number(text: &str, error: &Error) -> Option<usize> {
     let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
     let (offset, first) = text.char_indices().nth(location.span().offset().try_into().ok()?)?;
     first.is_ascii_digit().then_some(offset)
+}
+
+/// Names a character that is hard to see. The parser may notice it one line late.
+fn cause(text: &str, line: usize) -> &'static str {
+    let lines = text.lines().take(line).skip(line.saturating_sub(2));
+    let mut keys = lines.filter_map(|line| line.split([':', '#']).next());
+    let cause = keys.find_map(|key| match key {
+        _ if key.contains('\t') => Some(": expected spaces, got a tab"),
+        _ if key.contains(['\u{a0}', '\u{3000}']) => {
+            Some(": expected spaces, got a no-break or full-width space")
+        }
+        _ if key.contains('\u{ff1a}') => Some(": expected a colon, got a full-width colon"),
+        _ => None,
+    });
+    cause.unwrap_or_default()
 }
 
 /// Whether a document is a CustomResourceDefinition. These are most of a large chart, and nothing reads them.

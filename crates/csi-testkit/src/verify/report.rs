@@ -1,12 +1,13 @@
-//! Writes a report for people, scripts, CI and tickets.
+//! What a report says in every format: the verdict, the findings, and what was not tested.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
+use super::{Finding, Problem, Report, Row, Severity};
 
-use super::{Problem, Report, Rule, Severity};
+/// A rule with this result leaves no gap in the check.
+pub(super) const NOT_APPLICABLE: &str = "the manifests have nothing that the rule applies to";
 
 /// The result of a whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,8 +31,12 @@ pub struct Notes {
     pub incomplete: Option<Incomplete>,
     /// The file with the driver's output.
     pub log: Option<PathBuf>,
-    /// More about the findings, by the ID of their rule.
+    /// The cases and the log of the findings, by the ID of their rule.
     pub details: BTreeMap<&'static str, Detail>,
+    /// The findings of the rules that can have several. [`Annotated::findings`] has all findings.
+    pub findings: Vec<Finding>,
+    /// The ID of such a rule, and the reason for each thing that it could not test.
+    pub gaps: Vec<(&'static str, String)>,
 }
 
 /// Why a run has not done all its work.
@@ -57,8 +62,8 @@ pub struct Detail {
 /// A report with the notes of its run. It is displayed as text for people.
 #[derive(Clone, Copy, Debug)]
 pub struct Annotated<'a> {
-    report: &'a Report,
-    notes: &'a Notes,
+    pub(super) report: &'a Report,
+    pub(super) notes: &'a Notes,
 }
 
 impl Report {
@@ -66,76 +71,20 @@ impl Report {
     pub fn with<'a>(&'a self, notes: &'a Notes) -> Annotated<'a> {
         Annotated { report: self, notes }
     }
-
-    /// For scripts.
-    pub fn json(&self) -> Value {
-        self.with(&Notes::default()).json()
-    }
-
-    /// For CI: a test case for each rule.
-    pub fn junit(&self) -> String {
-        self.with(&Notes::default()).junit()
-    }
-
-    /// For tickets: a table of the rules that failed.
-    pub fn markdown(&self) -> String {
-        self.with(&Notes::default()).markdown()
-    }
 }
 
-/// Summary, failures, and what was not tested.
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.with(&Notes::default()).fmt(f)
-    }
-}
-
-impl fmt::Display for Annotated<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}: {}", self.report.plugin, self.summary())?;
-        if let Some(reason) = self.why_incomplete() {
-            writeln!(f, "  {}", printable(&reason))?;
+impl Notes {
+    /// Adds findings, and their details.
+    pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
+        for finding in findings {
+            let first = || Detail { cases: Vec::new(), log: finding.log.clone() };
+            self.details
+                .entry(finding.rule.id)
+                .or_insert_with(first)
+                .cases
+                .push(finding.case.clone());
+            self.findings.push(finding);
         }
-        for (rule, seen) in self.failures() {
-            writeln!(f, "\n{} {}: {}", rule.severity, rule.id, rule.title)?;
-            writeln!(f, "  seen  {}", printable(seen))?;
-            writeln!(f, "  why   {}", rule.reason)?;
-            writeln!(f, "  fix   {}", rule.fix)?;
-            let Some(detail) = self.notes.details.get(rule.id) else { continue };
-            writeln!(f, "  case  {}", detail.cases.join(","))?;
-            for line in &detail.log {
-                writeln!(f, "  log   {}", printable(line))?;
-            }
-        }
-        if !self.notes.details.is_empty() {
-            writeln!(
-                f,
-                "\nPass a case to --only to repeat its finding, or to --skip to accept it."
-            )?;
-        }
-        if let Some(log) = &self.notes.log {
-            writeln!(f, "\nThe driver's log is in {}", log.display())?;
-        }
-        let mut not_tested = BTreeMap::<_, Vec<_>>::new();
-        for row in &self.report.rows {
-            if let Err(Problem::NotTested(reason)) = &row.result {
-                not_tested
-                    .entry(reason)
-                    .or_default()
-                    .push(row.rule.id.trim_start_matches("CSI-ID-"));
-            }
-        }
-        for (number, (reason, ids)) in not_tested.iter().enumerate() {
-            let heading = if number == 0 { "\nRules that were not tested:\n" } else { "" };
-            writeln!(
-                f,
-                "{heading}  {:>2}  {} (CSI-ID-{})",
-                ids.len(),
-                printable(reason),
-                ids.join(", ")
-            )?;
-        }
-        Ok(())
     }
 }
 
@@ -144,7 +93,7 @@ impl Annotated<'_> {
     pub fn verdict(&self) -> Verdict {
         if self.notes.incomplete == Some(Incomplete::Stopped) {
             Verdict::Stopped
-        } else if self.report.rows.iter().any(|row| self.report.fails(row)) {
+        } else if self.findings().iter().any(|finding| self.report.fails(finding.rule)) {
             Verdict::Failed
         } else if self.why_incomplete().is_some() {
             Verdict::NotChecked
@@ -153,108 +102,53 @@ impl Annotated<'_> {
         }
     }
 
-    /// For scripts.
-    pub fn json(&self) -> Value {
-        let rules = self.report.rows.iter().map(|row| {
-            let rule = row.rule;
-            let (result, seen) = match &row.result {
-                Ok(()) => ("passed", None),
-                Err(Problem::Failed(seen)) => ("failed", Some(seen)),
-                Err(Problem::NotTested(reason)) => ("not_tested", Some(reason)),
-            };
-            let mut entry = json!({
-                "id": rule.id, "title": rule.title, "severity": rule.severity.to_string(),
-                "result": result, "seen": seen,
-                "reason": rule.reason, "fix": rule.fix, "source": rule.source,
+    /// Panics with the report unless the driver has passed.
+    #[track_caller]
+    pub fn assert_passed(&self) {
+        assert!(self.verdict() == Verdict::Passed, "{self}");
+    }
+
+    /// All findings. The worst come first.
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings: Vec<_> =
+            self.report.rows.iter().flat_map(|row| self.findings_of(row)).collect();
+        findings.sort_by_key(|finding| finding.rule.severity);
+        findings
+    }
+
+    pub(super) fn findings_of(&self, row: &Row) -> Vec<Finding> {
+        let Err(Problem::Failed(seen)) = &row.result else { return Vec::new() };
+        let noted = self.notes.findings.iter().filter(|finding| finding.rule.id == row.rule.id);
+        let mut findings: Vec<_> = noted.cloned().collect();
+        if findings.is_empty() {
+            let finding = Finding::new(row.rule, seen.clone());
+            findings.push(match self.notes.details.get(row.rule.id) {
+                Some(Detail { cases, log }) => {
+                    Finding { case: cases.join(","), log: log.clone(), ..finding }
+                }
+                None => finding,
             });
-            if let Some(detail) = self.notes.details.get(rule.id) {
-                entry["cases"] = detail.cases.clone().into();
-                entry["log"] = detail.log.clone().into();
+        }
+        findings
+    }
+
+    /// The IDs of the rules that could not test everything, by the reason.
+    pub(super) fn gaps(&self) -> BTreeMap<&str, Vec<&'static str>> {
+        let mut gaps = BTreeMap::<_, Vec<_>>::new();
+        for Row { rule, result } in &self.report.rows {
+            let noted = self.notes.gaps.iter().filter(|(id, _)| *id == rule.id);
+            let mut reasons: Vec<_> = noted.map(|(_, reason)| reason).collect();
+            if let (Err(Problem::NotTested(reason)), true) = (result, reasons.is_empty()) {
+                reasons.push(reason);
             }
-            entry
-        });
-        json!({
-            "plugin": self.report.plugin, "passed": self.verdict() == Verdict::Passed,
-            "verdict": self.verdict().name().replace(' ', "_"), "incomplete": self.why_incomplete(),
-            "log": self.notes.log.as_ref().map(|path| path.display().to_string()),
-            "seconds": self.report.took.as_secs_f64(), "rules": rules.collect::<Value>(),
-        })
+            for reason in reasons.into_iter().filter(|reason| *reason != NOT_APPLICABLE) {
+                gaps.entry(reason.as_str()).or_default().push(rule.id);
+            }
+        }
+        gaps
     }
 
-    /// For CI: a test case for each rule, and one with an error if the run is incomplete.
-    pub fn junit(&self) -> String {
-        self.junit_with_output("")
-    }
-
-    /// For tickets: a table of the rules that failed.
-    pub fn markdown(&self) -> String {
-        let mut out = format!("**{}**: {}\n", cell(&self.report.plugin), self.summary());
-        if let Some(reason) = self.why_incomplete() {
-            out += &format!("\n{}\n", cell(&reason));
-        }
-        if self.failures().next().is_some() {
-            out += "\n| rule | seen | why | fix |\n| --- | --- | --- | --- |\n";
-        }
-        for (Rule { id, title, severity, reason, fix, .. }, seen) in self.failures() {
-            let seen = cell(seen);
-            out += &format!("| {severity} {id}: {title} | {seen} | {reason} | {fix} |\n");
-        }
-        out
-    }
-
-    pub(super) fn junit_with_output(&self, output: &str) -> String {
-        let test_case = |name: &str, result: &str| {
-            format!(
-                "  <testcase classname=\"csi-identity\" name=\"{}\">{result}</testcase>\n",
-                xml(name)
-            )
-        };
-        let mut body = String::new();
-        let mut failures = 0;
-        let mut skipped = 0;
-        for row in &self.report.rows {
-            let rule = row.rule;
-            let result = match &row.result {
-                Ok(()) => String::new(),
-                Err(Problem::Failed(seen)) if self.report.fails(row) => {
-                    failures += 1;
-                    let log =
-                        self.notes.details.get(rule.id).into_iter().flat_map(|detail| &detail.log);
-                    let lines =
-                        [seen, rule.reason, rule.fix].into_iter().chain(log.map(String::as_str));
-                    let text = lines.map(xml).collect::<Vec<_>>().join("\n");
-                    format!(
-                        "<failure message=\"{}\" type=\"{}\">{text}</failure>",
-                        xml(seen),
-                        rule.severity
-                    )
-                }
-                Err(Problem::Failed(text) | Problem::NotTested(text)) => {
-                    skipped += 1;
-                    format!("<skipped message=\"{}\"/>", xml(text))
-                }
-            };
-            body += &test_case(&format!("{} {}", rule.id, rule.title), &result);
-        }
-        let error =
-            self.why_incomplete().map(|reason| format!("<error message=\"{}\"/>", xml(&reason)));
-        let errors = usize::from(error.is_some());
-        body.extend(error.map(|error| test_case("The run is complete", &error)));
-        if !output.is_empty() {
-            let lines = output.lines().map(xml).collect::<Vec<_>>().join("\n");
-            body += &format!("  <system-out>{lines}\n  </system-out>\n");
-        }
-        let name = xml(&self.report.plugin);
-        let tests = self.report.rows.len() + errors;
-        let time = self.report.took.as_secs_f64();
-        format!(
-            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-             <testsuite name=\"{name}\" tests=\"{tests}\" failures=\"{failures}\" \
-             skipped=\"{skipped}\" errors=\"{errors}\" time=\"{time:.3}\">\n{body}</testsuite>\n"
-        )
-    }
-
-    fn why_incomplete(&self) -> Option<String> {
+    pub(super) fn why_incomplete(&self) -> Option<String> {
         let mut rows = self.report.rows.iter();
         match &self.notes.incomplete {
             Some(Incomplete::Stopped) => Some("the run was stopped before its end".to_owned()),
@@ -264,11 +158,18 @@ impl Annotated<'_> {
         }
     }
 
-    /// The verdict and the numbers of rules, in one line.
-    fn summary(&self) -> String {
+    /// The verdict, the numbers of findings, and the numbers of the other rules.
+    pub(super) fn summary(&self) -> String {
+        let mut outcomes: Vec<_> =
+            self.findings().iter().map(|finding| finding.rule.severity.name()).collect();
+        outcomes.extend(self.report.rows.iter().filter_map(|row| match &row.result {
+            Err(Problem::Failed(_)) => None,
+            Err(Problem::NotTested(reason)) if reason == NOT_APPLICABLE => None,
+            _ => Some(row.outcome()),
+        }));
         let counts =
             ["MUST", "BREAKS", "ADVICE", "passed", "not tested"].into_iter().filter_map(|name| {
-                let count = self.report.rows.iter().filter(|row| row.outcome() == name).count();
+                let count = outcomes.iter().filter(|outcome| **outcome == name).count();
                 (count > 0).then(|| format!("{count} {name}"))
             });
         match counts.collect::<Vec<_>>().join(", ") {
@@ -276,21 +177,10 @@ impl Annotated<'_> {
             counts => format!("{} ({counts})", self.verdict().name()),
         }
     }
-
-    /// The rules that failed, and what was seen. The worst come first.
-    fn failures(&self) -> impl Iterator<Item = (&'static Rule, &str)> {
-        let failed = self.report.rows.iter().filter_map(|row| match &row.result {
-            Err(Problem::Failed(seen)) => Some((row.rule, seen.as_str())),
-            _ => None,
-        });
-        let mut failed: Vec<_> = failed.collect();
-        failed.sort_by_key(|(rule, _)| rule.severity);
-        failed.into_iter()
-    }
 }
 
 impl Verdict {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Passed => "passed",
             Self::Failed => "failed",
@@ -314,20 +204,4 @@ impl fmt::Display for Severity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
     }
-}
-
-/// Escapes control characters, so that text from a driver stays in its line and cannot steer a
-/// terminal.
-pub fn printable(text: &str) -> String {
-    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
-    text.chars().map(escape).collect()
-}
-
-fn xml(text: &str) -> String {
-    let text = printable(text).replace('&', "&amp;").replace('<', "&lt;");
-    text.replace('>', "&gt;").replace('"', "&quot;")
-}
-
-fn cell(text: &str) -> String {
-    printable(text).replace('|', "\\|").replace('<', "&lt;")
 }

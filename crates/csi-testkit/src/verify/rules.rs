@@ -7,10 +7,12 @@ mod probe;
 mod process;
 mod protocol;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
 use csi_proto::csi::v1::{GetPluginInfoResponse, NodeGetInfoResponse};
+use tonic::Code;
 
 use super::Profile;
 use crate::observation::{Answers, Failure, NoAnswer, Observation, Process, Socket};
@@ -64,7 +66,7 @@ pub enum Problem {
 }
 
 /// What a rule looks at.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Test {
     /// GetPluginInfo's response on each socket.
     Info(fn(&GetPluginInfoResponse) -> Outcome),
@@ -78,11 +80,32 @@ pub(super) enum Test {
     Process(fn(&Process) -> Outcome),
     /// Everything.
     Plugin(fn(&Observation) -> Outcome),
-    /// What happens to volumes, which an observation does not have.
-    Volumes,
-    /// The Kubernetes objects that deploy the driver.
-    Manifests,
+    /// More than an observation has. The [`Check`] of the rule runs with this flag.
+    Needs(&'static str),
 }
+
+/// A rule whose test takes other input than an observation.
+pub(super) struct Check<T> {
+    pub(super) rule: Rule,
+    pub(super) test: T,
+}
+
+/// Declares such rules like all other rules. The public [`Rule`] cannot depend on their input.
+macro_rules! checks {
+    ($flag:literal, $(Rule {
+        id: $id:expr, title: $title:expr, severity: $severity:expr, source: $source:expr,
+        reason: $reason:expr, fix: $fix:expr, test: $test:expr,
+    },)+) => {
+        &[$(Check {
+            rule: $crate::verify::Rule {
+                id: $id, title: $title, severity: $severity, source: $source,
+                reason: $reason, fix: $fix, test: $crate::verify::rules::Test::Needs($flag),
+            },
+            test: $test,
+        },)+]
+    };
+}
+pub(super) use checks;
 
 const NEEDS_CONTROLLER: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
 
@@ -97,6 +120,7 @@ type Outcome = Result<(), Problem>;
 impl Rule {
     /// Judges a driver by this rule.
     pub fn check(&self, seen: &Observation) -> Result<(), Problem> {
+        let seen = &*as_called(seen);
         match self.test {
             Test::Info(test) => on_each_socket(seen, |socket| test(socket.info.first()?)),
             Test::NodeInfo(test) => test(seen.plugin.node_info.first()?),
@@ -104,8 +128,7 @@ impl Rule {
             Test::Socket(test) => on_each_socket(seen, test),
             Test::Process(test) => test(process(seen)?),
             Test::Plugin(test) => test(seen),
-            Test::Volumes => not_tested("needs --volumes"),
-            Test::Manifests => not_tested("needs --manifests"),
+            Test::Needs(flag) => not_tested(format!("needs {flag}")),
         }
     }
 
@@ -116,6 +139,47 @@ impl Rule {
             Severity::Advice => profile != Profile::Spec,
         }
     }
+}
+
+/// Leaves out the calls that nobody makes if the controller has its own socket: Controller calls to
+/// the node's socket, and Node calls to the controller's socket.
+fn as_called(seen: &Observation) -> Cow<'_, Observation> {
+    fn remove<T>(unused: &mut Answers<T>, used: &Answers<T>) {
+        for call in unused.calls.iter_mut().filter(|_| used.is_served() == Some(true)) {
+            let message = "the other socket has this service".to_owned();
+            call.result =
+                Err(Failure::Error { code: Code::Unimplemented, message, has_details: false });
+        }
+    }
+    let Some(mut controller) = seen.controller.clone() else { return Cow::Borrowed(seen) };
+    let mut node = seen.plugin.clone();
+    remove(&mut node.controller, &controller.controller);
+    remove(&mut node.group_controller, &controller.group_controller);
+    remove(&mut node.snapshot_metadata, &controller.snapshot_metadata);
+    node.with_secret.calls.clear();
+    node.declared_rpcs.retain(|(_, answers)| answers.rpc.starts_with("Node/"));
+    remove(&mut controller.node, &node.node);
+    remove(&mut controller.node_info, &node.node_info);
+    controller.declared_rpcs.retain(|(_, answers)| !answers.rpc.starts_with("Node/"));
+    let process = seen.process.clone();
+    Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*seen })
+}
+
+/// Stops the test if the only known socket seems to be meant for the `other` service. Some drivers
+/// register both services in each process, and leave the unused service empty.
+fn needs_own_socket<A, B, C>(
+    seen: &Observation,
+    (call, sibling): (&Answers<A>, &Answers<B>),
+    other: &Answers<C>,
+) -> Outcome {
+    let Err(error) = call.first() else { return Ok(()) };
+    let is_empty = error.to_string().contains("nil pointer")
+        || sibling.first().is_err_and(|same| same.failure == error.failure);
+    if is_empty && !seen.complete && other.first().is_ok() {
+        needs(call)?;
+        return not_tested(format!("{NEEDS_CONTROLLER}; {error}"));
+    }
+    Ok(())
 }
 
 /// The worst result of all sockets.

@@ -75,6 +75,44 @@ fn a_restart_changes_no_capabilities() {
 }
 
 #[test]
+fn each_service_is_judged_on_its_own_socket() {
+    let failed = |seen: &Observation| ids(seen, |problem| matches!(problem, Problem::Failed(_)));
+    let mut node = good();
+    let mut controller = good();
+    fail(&mut node.plugin.controller, Code::Internal, "nil pointer dereference");
+    fail(&mut controller.plugin.node_info, Code::Internal, "nil pointer dereference");
+    for alone in [&node, &controller] {
+        assert_eq!(failed(alone).len(), 1);
+        assert_eq!(failed(&Observation { complete: false, ..alone.clone() }), [""; 0]);
+    }
+    fail(&mut node.plugin.with_secret, Code::Unimplemented, "");
+    let swapped = Observation { controller: Some(node.plugin.clone()), ..controller.clone() };
+    assert_eq!(failed(&swapped), ["CSI-ID-052", "CSI-ID-057", "CSI-ID-089"]);
+    assert_eq!(failed(&Observation { controller: Some(controller.plugin), ..node }), [""; 0]);
+}
+
+#[test]
+fn a_removed_capability_has_its_name() {
+    let mut seen = good();
+    FAULTS.iter().find(|(id, _)| *id == "CSI-ID-031").unwrap().1(&mut seen);
+    assert!(
+        Report::new(&seen, Profile::Kubernetes)
+            .to_string()
+            .contains("Node declares VOLUME_CONDITION")
+    );
+}
+
+#[test]
+fn the_mode_of_an_empty_dir_does_not_count() {
+    let pod = tempfile::tempdir().unwrap();
+    for (name, counts) in [("kubernetes.io~empty-dir/socket", false), ("socket", true)] {
+        let directory = pod.path().join(name);
+        std::fs::create_dir_all(&directory).unwrap();
+        assert_eq!(Socket::new(&directory.join("csi.sock")).directory_mode.is_some(), counts);
+    }
+}
+
+#[test]
 fn reports_escape_what_a_plugin_says() {
     let mut seen = good();
     seen.process = None;
@@ -83,7 +121,7 @@ fn reports_escape_what_a_plugin_says() {
     assert!(!report.passed());
     let text = report.to_string();
     assert!(text.starts_with(r"\u{1b}<a&|b>.io 1.2.3 at /run/csi/csi.sock: failed (1 M"), "{text}");
-    assert!(report.markdown().contains(r"\u{1b}&lt;a&\|b>.io"));
+    assert!(report.markdown().contains(r"\\u{1b}\<a\&\|b\>.io"));
     let junit = report.junit();
     assert!(junit.contains(r#"failures="1" skipped="12""#), "{junit}");
     assert!(junit.contains(r"\u{1b}&lt;a&amp;|b&gt;.io"), "{junit}");

@@ -83,7 +83,8 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
 /// [`Options::skip`] and [`Options::only`] take for all rules at once.
 pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
     let of_rule = |id| rules::all().into_iter().find(|check| check.rule.id == id);
-    let cases = rule.map_or(&case::GROUPS[..], |id| of_rule(id).map_or(&[], |check| check.cases));
+    let cases =
+        rule.map_or(&case::GROUPS[..], |id| of_rule(id).map_or(&[], |check| check.test.cases));
     cases.iter().map(|case| case.name()).collect()
 }
 

@@ -28,7 +28,10 @@ fn a_later_file_replaces_an_object() {
     let mut manifests = Manifests::default();
     manifests.read(&edited(&[NO_PROPAGATION])).unwrap();
     manifests.read(GOOD).unwrap();
-    check(&manifests, None, &Options::default()).unwrap().assert_passed();
+    assert_eq!(
+        findings(&check(&manifests, None, &Options::default()).unwrap()),
+        "361 DaemonSet/node"
+    );
 }
 
 #[test]
@@ -36,6 +39,10 @@ fn unusable_input_is_an_error_that_names_the_cause() {
     let crd = "kind: CustomResourceDefinition\nspec: {}\n---\n";
     for (text, expected) in [
         ("", "got 0 other objects"),
+        ("{kind: CSIDriver, metadata: {name: disk.acme.io}}", "expected the pods"),
+        ("kind: DaemonSet\nkind: CSIDriver\n", "a --- is missing"),
+        ("spec:\n\ta: b\n", "got a tab"),
+        ("a: b\nc\u{ff1a}d\ne: f\n", "got a full-width colon"),
         (
             "{kind: Deployment, spec: {template: {spec: {containers: [{image: 'nfs-subdir-external-provisioner:v4.0.2'}]}}}}",
             "got 1 other objects",
@@ -97,7 +104,7 @@ proptest! {
         manifests.read(&json!({"kind": "List", "items": items}).to_string()).unwrap();
         match check(&manifests, None, &Options::default()) {
             Ok(report) => prop_assert_eq!(report.rows.len(), rules().count()),
-            Err(error) => prop_assert!(error.to_string().starts_with("expected a CSIDriver")),
+            Err(error) => prop_assert!(error.to_string().starts_with("expected the pods")),
         }
     }
 }

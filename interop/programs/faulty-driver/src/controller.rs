@@ -37,6 +37,9 @@ impl Controller for Driver {
         if self.has(LogsSecrets) {
             println!("{:?}", request.secrets);
         }
+        if self.has(NeedsRealPvc) {
+            return Err(Status::internal("no such PVC"));
+        }
         if self.has(HasNoQuotaLeft) || (self.has(HasQuotaForOne) && !request.name.ends_with("-1")) {
             return Err(Status::resource_exhausted("quota exceeded"));
         }
@@ -106,6 +109,9 @@ impl Controller for Driver {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Answer<CreateSnapshotResponse> {
+        if self.has(NeedsSnapshotSecret) && request.get_ref().secrets.is_empty() {
+            return Err(Status::invalid_argument("no secret"));
+        }
         let CreateSnapshotRequest { name, source_volume_id, .. } = request.into_inner();
         println!("creating {name}");
         if !self.is_done(&name) || self.has(SnapshotsAgain) {

@@ -74,6 +74,8 @@ enum Fault {
     CannotDelete,
     /// Its IDs say nothing about whose volumes they are, and each CreateVolume leaks one.
     LeaksAnonymousVolumes,
+    NeedsRealPvc,
+    NeedsSnapshotSecret,
     HasNoQuotaLeft,
     HasQuotaForOne,
     /// Like `UnpublishDeletesFiles`, with the whole volume.

@@ -1,13 +1,73 @@
 //! Collects what one rule finds in all objects.
 
-use crate::verify::Problem;
+use std::collections::{BTreeSet, HashSet};
+use std::fmt;
+
+use serde_json::Value;
+
+use crate::verify::objects::label;
+use crate::verify::report::NOT_APPLICABLE;
+use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
+
+/// What a finding is about. It is displayed as the name that `--skip` takes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Case {
+    name: String,
+    /// The address of an object, and those of ever more exact places in it. They are only compared.
+    places: Vec<*const Value>,
+    location: Option<Location>,
+    hides_value: bool,
+    /// What to do, and the YAML to paste.
+    fix: Option<(String, String)>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// The case of each finding, and what was seen.
-    failed: Vec<(String, String)>,
-    not_tested: Vec<String>,
+    failed: Vec<(Case, String)>,
+    gaps: BTreeSet<String>,
     has_passed: bool,
+}
+
+impl Case {
+    pub(super) fn of(object: &Value) -> Self {
+        Self::named(label(object), None).at(object)
+    }
+
+    pub(super) fn named(name: String, location: Option<Location>) -> Self {
+        Self { name, location, ..Self::default() }
+    }
+
+    /// Extends the name.
+    pub(super) fn part(self, part: impl fmt::Display) -> Self {
+        Self { name: format!("{}/{part}", self.name), ..self }
+    }
+
+    /// Points at a value in the object, if the object has that value.
+    pub(super) fn at(mut self, value: &Value) -> Self {
+        self.places.push(value);
+        self
+    }
+
+    /// Like `at`, for a value that may be a password.
+    pub(super) fn at_key(self, value: &Value) -> Self {
+        Self { hides_value: true, ..self.at(value) }
+    }
+
+    /// Points at another object, and keeps the name.
+    pub(super) fn in_object(self, object: &Value) -> Self {
+        Self { places: Vec::new(), ..self }.at(object)
+    }
+
+    pub(super) fn fix(self, advice: impl Into<String>, paste: impl Into<String>) -> Self {
+        Self { fix: Some((advice.into(), paste.into())), ..self }
+    }
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Commas separate the values of --skip.
+        f.write_str(&self.name.replace(',', "_"))
+    }
 }
 
 impl Findings {
@@ -15,49 +75,60 @@ impl Findings {
         self.has_passed = true;
     }
 
-    pub(super) fn fail(&mut self, case: impl Into<String>, seen: impl Into<String>) {
-        let finding = (case.into(), seen.into());
-        if !self.failed.contains(&finding) {
-            self.failed.push(finding);
-        }
+    pub(super) fn fail(&mut self, case: Case, message: impl Into<String>) {
+        self.failed.push((case, message.into()));
     }
 
-    pub(super) fn fail_if(&mut self, is_wrong: bool, case: impl Into<String>, seen: &str) {
-        if is_wrong { self.fail(case, seen) } else { self.pass() }
+    pub(super) fn fail_if(&mut self, is_wrong: bool, case: Case, message: &str) {
+        if is_wrong { self.fail(case, message) } else { self.pass() }
     }
 
     pub(super) fn not_tested(&mut self, reason: impl Into<String>) {
-        let reason = reason.into();
-        if !self.not_tested.contains(&reason) {
-            self.not_tested.push(reason);
-        }
+        self.gaps.insert(reason.into());
     }
 
     /// A rule passes only if it could test everything that it applies to. An accepted case without a
     /// finding is mentioned, because it is misspelled or no longer needed.
-    pub(super) fn into_result(mut self, accepted: &[&str]) -> Result<(), Problem> {
-        let is_found = |case: &str| self.failed.iter().any(|(found, _)| found == case);
-        let unused: Vec<_> = accepted.iter().copied().filter(|case| !is_found(case)).collect();
-        let remark = (!unused.is_empty())
-            .then(|| format!("no finding has the accepted case {}", unused.join(" or ")));
-        self.not_tested.extend(remark.clone());
-        let mut failed = Vec::new();
-        for (case, seen) in std::mem::take(&mut self.failed) {
-            if accepted.contains(&case.as_str()) {
-                self.not_tested(format!("the finding {case} is accepted"));
-            } else {
-                failed.push(format!("{case}: {seen}"));
+    pub(super) fn into_row(
+        mut self,
+        rule: &'static Rule,
+        accepted: &[&str],
+        mut locate: impl FnMut(&[*const Value], bool) -> Option<Location>,
+        notes: &mut Notes,
+    ) -> Row {
+        let mut unused = accepted.to_vec();
+        let mut seen = HashSet::new();
+        let mut findings = Vec::new();
+        for (case, message) in self.failed {
+            let name = case.to_string();
+            unused.retain(|other| *other != name);
+            if accepted.contains(&name.as_str()) {
+                self.gaps.insert(format!("the finding {name} is accepted"));
+            } else if seen.insert((name.clone(), message.clone(), case.places.first().copied())) {
+                let (fix, paste) = case.fix.unzip();
+                findings.push(Finding {
+                    case: format!("{}:{name}", rule.id),
+                    location: case.location.or_else(|| locate(&case.places, !case.hides_value)),
+                    fix: fix.unwrap_or_else(|| rule.fix.to_owned()),
+                    paste,
+                    ..Finding::new(rule, message)
+                });
             }
         }
-        if !failed.is_empty() {
-            let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
-            Err(Problem::Failed(failed.join("; ") + &remark))
-        } else if !self.not_tested.is_empty() {
-            Err(Problem::NotTested(self.not_tested.join("; ")))
-        } else if self.has_passed {
-            Ok(())
-        } else {
-            Err(Problem::NotTested("the manifests have nothing that the rule applies to".into()))
-        }
+        let remark = (!unused.is_empty())
+            .then(|| format!("no finding has the accepted case {}", unused.join(" or ")));
+        let gaps: Vec<_> = self.gaps.into_iter().chain(remark.clone()).collect();
+        let result = match (Row::failed(&findings, "; ").map(|row| row.result), remark) {
+            (Some(Err(Problem::Failed(seen))), Some(remark)) => {
+                Err(Problem::Failed(format!("{seen} ({remark})")))
+            }
+            (Some(failed), _) => failed,
+            _ if !gaps.is_empty() => Err(Problem::NotTested(gaps.join("; "))),
+            _ if self.has_passed => Ok(()),
+            _ => Err(Problem::NotTested(NOT_APPLICABLE.to_owned())),
+        };
+        notes.add(findings);
+        notes.gaps.extend(gaps.into_iter().map(|reason| (rule.id, reason)));
+        Row { rule, result }
     }
 }

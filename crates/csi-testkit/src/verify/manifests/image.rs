@@ -4,7 +4,7 @@ use crate::sidecars::{Job, Version};
 
 const SEPARATORS: [char; 3] = ['-', '_', '.'];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Image<'a> {
     /// Everything before the tag and the digest.
     pub(super) repository: &'a str,

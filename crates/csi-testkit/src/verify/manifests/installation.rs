@@ -1,19 +1,32 @@
 //! Finds the drivers in the manifests, and the pods and classes of each driver.
 
-use std::collections::HashMap;
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ptr;
 
 use serde_json::Value;
 
 use super::declared::Declared;
+use super::findings::Case;
+use super::index::Index;
+use super::input::Loss;
+use super::paths::Place;
 use super::sidecar::{CONTROLLERS, Job, Sidecar};
 use super::workload::{Container, Workload};
 use crate::Observation;
 use crate::verify::objects::{entries, name, of_kind, text};
 
+/// Takes arguments of `csi-identity` and whether they are complete, and returns why they are invalid.
+pub(super) type Parser = fn(&[String], bool) -> Result<(), String>;
+
 /// Everything that the rules look at.
 #[derive(Debug)]
 pub(super) struct Installation<'a> {
-    pub(super) objects: &'a [Value],
+    pub(super) objects: Index<'a>,
+    pub(super) losses: &'a [Loss],
+    pub(super) parser: Option<Parser>,
+    /// Where any driver may listen. A rule fills this in when it needs it.
+    pub(super) sockets: OnceCell<HashSet<Place>>,
     /// The workloads that have a sidecar.
     pub(super) workloads: Vec<Workload<'a>>,
     /// The other workloads. One of them may serve a socket on the host.
@@ -22,8 +35,10 @@ pub(super) struct Installation<'a> {
     names: Vec<&'a str>,
     /// The CSIDriver and the classes, by the name of their driver.
     by_driver: HashMap<&'a str, Vec<&'a Value>>,
-    /// For each workload, the names of its drivers. Empty if the manifests do not tell.
-    owners: Vec<Vec<&'a str>>,
+    /// The name of the driver, by the address of a workload that has exactly one driver.
+    owners: HashMap<*const Value, &'a str>,
+    /// The positions of the workloads, by their driver. `None` if the manifests do not show the driver.
+    members: HashMap<Option<&'a str>, Vec<usize>>,
 }
 
 /// The objects of one driver.
@@ -45,33 +60,43 @@ impl<'a> Installation<'a> {
 
         let mut names: Vec<_> = of_kind(objects, "CSIDriver").map(name).collect();
         let of_classes = of_kind(objects, "StorageClass").map(|class| text(&class["provisioner"]));
-        for candidate in of_classes.chain(running.name()).filter(|name| !name.is_empty()) {
-            let is_deployed = workloads.iter().any(|workload| workload.mentions(candidate));
-            if is_deployed && !names.contains(&candidate) {
-                names.push(candidate);
-            }
-        }
+        let deployed: HashSet<_> =
+            workloads.iter().flat_map(Workload::mentioned).map(String::as_str).collect();
+        let mut known: HashSet<_> = names.iter().copied().collect();
+        let candidates = of_classes.chain(running.name()).filter(|name| !name.is_empty());
+        names.extend(candidates.filter(|name| deployed.contains(name) && known.insert(name)));
         if names.is_empty() {
             names.extend(running.name());
         }
 
         let mentioned = |workload: &Workload<'_>| -> Vec<_> {
-            let is_its = |name: &&str| names.len() == 1 || workload.mentions(name);
-            names.iter().copied().filter(is_its).collect()
+            let own = workload.mentioned().iter().filter_map(|word| known.get(word.as_str()));
+            if names.len() == 1 { names.clone() } else { own.copied().collect() }
         };
         let direct: Vec<_> = workloads.iter().map(mentioned).collect();
         // A controller often has the name only in its code, but shares its image with the node pods.
-        let owners = workloads.iter().zip(&direct).map(|(workload, own)| {
-            if !own.is_empty() {
-                return own.clone();
-            }
+        let mut by_image = HashMap::<_, BTreeSet<&str>>::new();
+        for (workload, own) in workloads.iter().zip(&direct) {
+            workload
+                .drivers()
+                .for_each(|driver| by_image.entry(driver.image).or_default().extend(own));
+        }
+        let mut owners = HashMap::new();
+        let mut members = HashMap::<_, Vec<_>>::new();
+        for (position, (workload, mut own)) in workloads.iter().zip(direct).enumerate() {
             let related =
-                workloads.iter().zip(&direct).filter(|(other, _)| share_driver(workload, other));
-            let mut names: Vec<_> = related.flat_map(|(_, names)| names).copied().collect();
-            names.dedup();
-            if names.len() == 1 { names } else { Vec::new() }
-        });
-        let owners = owners.collect();
+                workload.drivers().flat_map(|driver| by_image[&driver.image].iter().take(2));
+            let related: BTreeSet<_> = related.collect();
+            if own.is_empty() && related.len() == 1 {
+                own.extend(related);
+            }
+            match own[..] {
+                [] => members.entry(None).or_default().push(position),
+                [only] => _ = owners.insert(ptr::from_ref(workload.object), only),
+                _ => {}
+            }
+            own.into_iter().for_each(|name| members.entry(Some(name)).or_default().push(position));
+        }
         let mut by_driver = HashMap::<_, Vec<_>>::new();
         for object in objects {
             let of_class = ["provisioner", "driver", "driverName"]
@@ -82,11 +107,33 @@ impl<'a> Installation<'a> {
                 by_driver.entry(driver).or_default().push(object);
             }
         }
-        Self { objects, workloads, other_workloads, running, names, by_driver, owners }
+        Self {
+            objects: Index::new(objects, |_| true),
+            losses: &[],
+            parser: None,
+            sockets: OnceCell::new(),
+            members,
+            workloads,
+            other_workloads,
+            running,
+            names,
+            by_driver,
+            owners,
+        }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.workloads.is_empty() && of_kind(self.objects, "CSIDriver").next().is_none()
+    /// A driver without sidecars registers itself.
+    pub(super) fn has_pod(&self) -> bool {
+        let registers = |workload: &Workload<'_>| workload.mentioned().contains("plugins_registry");
+        !self.workloads.is_empty()
+            || (self.objects.has("CSIDriver") && self.other_workloads.iter().any(registers))
+    }
+
+    /// Returns the workloads with and without sidecars, except the other software in a cluster's export.
+    pub(super) fn own_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
+        let others =
+            self.other_workloads.iter().filter(|other| other.object["metadata"]["uid"].is_null());
+        self.workloads.iter().chain(others)
     }
 
     pub(super) fn title(&self) -> String {
@@ -104,11 +151,14 @@ impl<'a> Installation<'a> {
 
     /// Returns the driver of a workload. If that is not known, the result has no objects.
     pub(super) fn driver_of(&'a self, workload: &Workload<'_>) -> Driver<'a> {
-        let mut owners = self.workloads.iter().zip(&self.owners);
-        match owners.find(|(other, _)| std::ptr::eq(other.object, workload.object)) {
-            Some((_, names)) if names.len() == 1 => self.driver(names[0]),
+        match self.owners.get(&ptr::from_ref(workload.object)) {
+            Some(name) => self.driver(name),
             _ => Driver { name: "", object: None, declared: Declared(None), all: self },
         }
+    }
+
+    fn workloads_of(&'a self, driver: Option<&'a str>) -> impl Iterator<Item = &'a Workload<'a>> {
+        self.members.get(&driver).into_iter().flatten().map(|position| &self.workloads[*position])
     }
 
     fn objects_of(&'a self, driver: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Value> {
@@ -131,8 +181,10 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns the case of a finding about the driver as a whole.
-    pub(super) fn case(self) -> String {
-        format!("CSIDriver/{}", self.name)
+    pub(super) fn case(self) -> Case {
+        let pod = || self.all.workloads_of(Some(self.name)).next().map(|workload| workload.object);
+        Case::named(format!("CSIDriver/{}", self.name), None)
+            .at(self.object.or_else(pod).unwrap_or(&Value::Null))
     }
 
     /// Returns its StorageClasses, VolumeSnapshotClasses or other classes.
@@ -160,9 +212,7 @@ impl<'a> Driver<'a> {
         self,
         job: Job,
     ) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
-        let workloads = self.all.workloads.iter().zip(&self.all.owners);
-        let own = workloads.filter(move |(_, names)| names.contains(&self.name));
-        own.flat_map(move |(workload, _)| {
+        self.all.workloads_of(Some(self.name)).flat_map(move |workload| {
             workload.doing(job).map(move |(container, sidecar)| (workload, container, sidecar))
         })
     }
@@ -176,8 +226,8 @@ impl<'a> Driver<'a> {
         if self.doing(job).next().is_some() {
             return Ok(true);
         }
-        for (workload, names) in self.all.workloads.iter().zip(&self.all.owners) {
-            if names.is_empty() && workload.doing(job).next().is_some() {
+        for workload in self.all.workloads_of(None) {
+            if workload.doing(job).next().is_some() {
                 return Err(format!("the manifests do not show the driver of {}", workload.label));
             }
         }
@@ -188,8 +238,4 @@ impl<'a> Driver<'a> {
             Err(format!("the manifests have no controller of {}", self.name))
         }
     }
-}
-
-fn share_driver(one: &Workload<'_>, other: &Workload<'_>) -> bool {
-    one.drivers().any(|driver| other.drivers().any(|candidate| candidate.image == driver.image))
 }

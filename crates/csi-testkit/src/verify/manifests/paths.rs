@@ -11,7 +11,7 @@ use super::workload::{Container, Workload};
 use crate::verify::objects::{entries, text};
 
 /// Where a file of a container is stored.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Place {
     /// In the container's own filesystem.
     Container,

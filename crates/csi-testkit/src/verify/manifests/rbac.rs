@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use crate::verify::objects::{entries, label, name, namespace, of_kind, text};
+use super::index::{Index, may_be_equal};
+use crate::verify::objects::{entries, label, name, namespace, text};
 
 /// Roles of Kubernetes and OpenShift that charts bind, and that grant nothing that a sidecar needs.
 const IRRELEVANT: [&str; 3] =
@@ -30,20 +31,17 @@ pub(super) enum Verdict {
 /// The permissions of a service account.
 #[derive(Debug)]
 pub(super) struct Account<'a> {
-    objects: &'a [Value],
-    bindings: Vec<&'a Value>,
-    /// The objects with a name that a binding refers to.
-    roles: Vec<&'a Value>,
+    objects: &'a Index<'a>,
+    pub(super) bindings: Vec<&'a Value>,
     /// Whether a ClusterRoleBinding is meant for it, and not for every user.
     pub(super) is_bound_in_cluster: bool,
 }
 
 impl<'a> Account<'a> {
-    pub(super) fn new(objects: &'a [Value], account: &str, home: Option<&str>) -> Self {
+    pub(super) fn new(objects: &'a Index<'a>, account: &str, home: Option<&str>) -> Self {
         let mut bindings = Vec::new();
         let mut is_bound_in_cluster = false;
-        for binding in of_kind(objects, "ClusterRoleBinding").chain(of_kind(objects, "RoleBinding"))
-        {
+        for binding in objects.bindings_for(account) {
             let subjects = entries(&binding["subjects"]).iter();
             let own: Vec<_> =
                 subjects.filter(|subject| includes(subject, binding, account, home)).collect();
@@ -57,43 +55,49 @@ impl<'a> Account<'a> {
                     subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
                 });
         }
-        let names: Vec<_> = bindings.iter().map(|it| text(&it["roleRef"]["name"])).collect();
-        let roles = objects.iter().filter(|object| names.contains(&name(object))).collect();
-        Self { objects, bindings, roles, is_bound_in_cluster }
+        Self { objects, bindings, is_bound_in_cluster }
     }
 
     /// `resource` is written as for kubectl: `volumeattachments.storage.k8s.io/status`.
     pub(super) fn may(&self, verb: &str, resource: &str, scope: &Scope) -> Verdict {
         let mut verdict = Verdict::Denied;
-        for binding in &self.bindings {
-            let applies = match scope {
-                _ if binding["kind"] == "ClusterRoleBinding" => true,
-                Scope::Cluster => false,
-                Scope::Namespace(place) | Scope::Object(place, _) => {
-                    may_be_equal(namespace(binding), place.as_deref())
-                }
-            };
-            if applies {
-                match self.through(binding, verb, resource, scope) {
-                    Verdict::Allowed => return Verdict::Allowed,
-                    Verdict::Denied => {}
-                    unknown => verdict = unknown,
-                }
+        for binding in self.bindings_in(scope) {
+            match self.through(binding, verb, resource, scope) {
+                Verdict::Allowed => return Verdict::Allowed,
+                Verdict::Denied => {}
+                unknown => verdict = unknown,
             }
         }
         verdict
     }
 
+    /// Returns the role to which a permission for a container is best added.
+    pub(super) fn role_for(&self, container: &str, scope: &Scope) -> Option<&'a Value> {
+        // Other users must not get the permission too.
+        let own = self.bindings_in(scope).filter(|binding| is_for_accounts(binding));
+        let roles = own.flat_map(|binding| self.objects.roles_of(binding));
+        let job = container.rsplit('-').next().unwrap_or_default();
+        roles
+            .filter(|role| role["aggregationRule"].is_null() && !is_built_in(name(role)))
+            .max_by_key(|role| {
+                (role["kind"] == "Role", name(role).contains(job), entries(&role["rules"]).len())
+            })
+    }
+
+    fn bindings_in(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
+        self.bindings.iter().copied().filter(move |binding| match scope {
+            _ if binding["kind"] == "ClusterRoleBinding" => true,
+            Scope::Cluster => false,
+            Scope::Namespace(place) | Scope::Object(place, _) => {
+                may_be_equal(namespace(binding), place.as_deref())
+            }
+        })
+    }
+
     fn through(&self, binding: &Value, verb: &str, resource: &str, scope: &Scope) -> Verdict {
         let kind = text(&binding["roleRef"]["kind"]);
         let wanted = text(&binding["roleRef"]["name"]);
-        let mut roles: Vec<_> = self
-            .roles
-            .iter()
-            .copied()
-            .filter(|role| role["kind"] == kind && name(role) == wanted)
-            .filter(|role| kind != "Role" || may_be_equal(namespace(role), namespace(binding)))
-            .collect();
+        let mut roles: Vec<_> = self.objects.roles_of(binding).collect();
         let mut verdict = match roles.first() {
             None if wanted == "cluster-admin" => return Verdict::Allowed,
             None if IRRELEVANT.iter().any(|known| wanted.starts_with(known)) => Verdict::Denied,
@@ -120,7 +124,7 @@ impl<'a> Account<'a> {
             if role["aggregationRule"].is_null() {
                 continue;
             }
-            for part in of_kind(self.objects, "ClusterRole").filter(|part| aggregates(role, part)) {
+            for part in self.objects.of_kind("ClusterRole").filter(|part| aggregates(role, part)) {
                 if !roles.iter().any(|known| std::ptr::eq(*known, part)) {
                     roles.push(part);
                 }
@@ -131,13 +135,13 @@ impl<'a> Account<'a> {
 }
 
 /// Whether a ClusterRole has another purpose than the sidecars, such as admitting privileged pods.
-fn is_irrelevant(objects: &[Value], wanted: &str) -> bool {
+fn is_irrelevant(objects: &Index<'_>, wanted: &str) -> bool {
     let only_admits = |role: &Value| {
         let rules = entries(&role["rules"]);
         !rules.is_empty() && rules.iter().all(|rule| entries(&rule["verbs"]) == ["use"])
     };
     IRRELEVANT.iter().any(|known| wanted.starts_with(known))
-        || of_kind(objects, "ClusterRole").any(|role| name(role) == wanted && only_admits(role))
+        || objects.named("ClusterRole", wanted, None).any(only_admits)
 }
 
 /// Whether a role allows a request for every object.
@@ -145,9 +149,21 @@ pub(super) fn role_allows(role: &Value, verb: &str, resource: &str) -> bool {
     allows(role, verb, resource, |_| false)
 }
 
-/// A namespace that is chosen at installation may be any namespace.
-pub(super) fn may_be_equal(one: Option<&str>, other: Option<&str>) -> bool {
-    one.is_none() || other.is_none() || one == other
+/// Whether clusters come with a role of this name.
+pub(super) fn is_built_in(role: &str) -> bool {
+    let names = ["cluster-admin", "admin", "edit", "view"];
+    role.starts_with("system:") || names.contains(&role) || IRRELEVANT.contains(&role)
+}
+
+/// Returns the API group, and the resource as a role names it.
+pub(super) fn split_resource(resource: &str) -> (&str, String) {
+    let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
+    let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+    (group, format!("{plural}{subresource}"))
+}
+
+fn is_for_accounts(binding: &Value) -> bool {
+    entries(&binding["subjects"]).iter().all(|subject| subject["kind"] == "ServiceAccount")
 }
 
 fn includes(subject: &Value, binding: &Value, account: &str, home: Option<&str>) -> bool {
@@ -169,8 +185,8 @@ fn includes(subject: &Value, binding: &Value, account: &str, home: Option<&str>)
 }
 
 fn allows(role: &Value, verb: &str, resource: &str, fits: impl Fn(&[Value]) -> bool) -> bool {
-    let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-    let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+    let (group, resource) = split_resource(resource);
+    let wildcard = format!("*{}", resource.find('/').map_or("", |slash| &resource[slash..]));
     let has = |list: &Value, wanted: &str| {
         // The API server reads null as the empty string, which is the core group.
         entries(list).iter().any(|entry| entry == "*" || text(entry) == wanted)
@@ -179,8 +195,7 @@ fn allows(role: &Value, verb: &str, resource: &str, fits: impl Fn(&[Value]) -> b
         let names = entries(&rule["resourceNames"]);
         has(&rule["verbs"], verb)
             && has(&rule["apiGroups"], group)
-            && (has(&rule["resources"], &format!("{plural}{subresource}"))
-                || has(&rule["resources"], &format!("*{subresource}")))
+            && (has(&rule["resources"], &resource) || has(&rule["resources"], &wildcard))
             && (names.is_empty() || fits(names))
     })
 }

@@ -1,34 +1,45 @@
 //! The rules for manifests, by subject.
 
+mod arguments;
 mod capabilities;
 mod classes;
 mod containers;
 mod csi_driver;
 mod mounts;
+mod objects;
 mod permissions;
+mod references;
 mod sockets;
 
 use super::findings::Findings;
 use super::installation::Installation;
-use crate::verify::{Profile, Rule, Severity};
+use crate::verify::{Profile, Severity};
 
 const BREAKS: Severity = Severity::Breaks(&[Profile::Kubernetes]);
 
 /// A rule, and the function that applies it to every object.
-pub(super) struct Check {
-    pub(super) rule: Rule,
-    pub(super) run: fn(&Installation<'_>, &mut Findings),
-}
+pub(super) type Check = crate::verify::rules::Check<fn(&Installation<'_>, &mut Findings)>;
 
+/// Sorted by ID.
 pub(super) fn all() -> impl Iterator<Item = &'static Check> {
     let subjects = [
-        permissions::CHECKS,
-        sockets::CHECKS,
-        mounts::CHECKS,
-        containers::CHECKS,
-        csi_driver::CHECKS,
-        classes::CHECKS,
-        capabilities::CHECKS,
+        permissions::RULES,
+        references::RULES,
+        sockets::RULES,
+        mounts::RULES,
+        arguments::RULES,
+        containers::RULES,
+        csi_driver::RULES,
+        classes::RULES,
+        capabilities::RULES,
+        objects::RULES,
     ];
-    subjects.into_iter().flatten()
+    let mut all: Vec<_> = subjects.into_iter().flatten().collect();
+    all.sort_by_key(|check| check.rule.id);
+    all.into_iter()
+}
+
+fn is_misspelling(word: &str, of: &str) -> bool {
+    word != of
+        && strsim::osa_distance(&word.to_lowercase(), &of.to_lowercase()) <= (of.len() / 6).min(2)
 }

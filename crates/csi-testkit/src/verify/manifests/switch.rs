@@ -71,7 +71,7 @@ pub fn switch(
         summaries.push((position, notes));
     }
 
-    let rbac = permissions::Rbac::new(&after);
+    let rbac = permissions::lasting(&after);
     let installation = Installation::new(&after, None);
     let mut summary = Vec::new();
     for (position, mut notes) in summaries {

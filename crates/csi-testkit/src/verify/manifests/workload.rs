@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
+use super::findings::Case;
 use super::flags::{Flags, HIDDEN, Setting, expand};
 use super::image::Image;
+use super::index::Index;
 use super::sidecar::{Job, Origin, REPLACES, Sidecar};
 use crate::sidecars::go::Syntax;
-use crate::verify::objects::{entries, label, name, namespace, of_kind, text};
+use crate::verify::objects::{entries, label, name, namespace, text};
 
 const KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
 
@@ -101,8 +103,18 @@ impl<'a> Workload<'a> {
     }
 
     /// Returns the case of a finding about one container.
-    pub(super) fn case(&self, container: &Container<'_>) -> String {
-        format!("{}/{}", self.label, container.name)
+    pub(super) fn case(&self, container: &Container<'_>) -> Case {
+        Case::of(self.object).part(container.name).at(container.spec)
+    }
+
+    /// Returns the specifications of all containers, including those that run only at the start.
+    pub(super) fn container_specs(&self) -> impl Iterator<Item = &'a Value> {
+        entries(&self.pod["containers"]).iter().chain(entries(&self.pod["initContainers"]))
+    }
+
+    /// Returns the case of a finding about the service account.
+    pub(super) fn account_case(&self) -> Case {
+        Case::of(self.object).at(&self.pod["serviceAccount"]).at(&self.pod["serviceAccountName"])
     }
 
     pub(super) fn service_account(&self) -> &'a str {
@@ -115,10 +127,9 @@ impl<'a> Workload<'a> {
     }
 
     /// Whether the pods get no token of their service account.
-    pub(super) fn lacks_token(&self, objects: &[Value]) -> bool {
-        let account = of_kind(objects, "ServiceAccount").find(|account| {
-            name(account) == self.service_account() && namespace(account) == self.namespace
-        });
+    pub(super) fn lacks_token(&self, objects: &Index<'_>) -> bool {
+        let mut accounts = objects.named("ServiceAccount", self.service_account(), None);
+        let account = accounts.find(|account| namespace(account) == self.namespace);
         let of_account =
             account.and_then(|account| account["automountServiceAccountToken"].as_bool());
         let mut mounts =
@@ -134,14 +145,13 @@ impl<'a> Workload<'a> {
             || self.host_paths().any(|path| path.contains('\\') || path.get(1..2) == Some(":"))
     }
 
-    /// Whether a word is in the arguments, variables or host paths.
-    pub(super) fn mentions(&self, word: &str) -> bool {
-        let words = self.mentioned.get_or_init(|| {
+    /// Returns the words in the arguments, variables and host paths.
+    pub(super) fn mentioned(&self) -> &HashSet<String> {
+        self.mentioned.get_or_init(|| {
             let tokens = self.containers.iter().flat_map(Container::tokens);
             let texts = tokens.chain(self.host_paths().collect::<Vec<_>>());
             texts.flat_map(|text| text.split(['/', '\\'])).map(str::to_owned).collect()
-        });
-        words.contains(word)
+        })
     }
 
     fn host_paths(&self) -> impl Iterator<Item = &'a str> {
@@ -196,6 +206,16 @@ impl<'a> Container<'a> {
     /// Returns what follows the binary, with the variables expanded.
     pub(super) fn arguments(&self) -> &[String] {
         &self.words[entries(&self.spec["command"]).len().min(1)..]
+    }
+
+    /// Returns the last argument with a flag, or null.
+    pub(super) fn argument(&self, flag: &str) -> &'a Value {
+        let mut words = entries(&self.spec["command"]).iter().chain(entries(&self.spec["args"]));
+        let has_flag = |word: &&Value| {
+            text(word).trim_start_matches('-').split('=').next()
+                == Some(flag.trim_start_matches('-'))
+        };
+        words.rfind(has_flag).unwrap_or(&Value::Null)
     }
 
     /// Reads the command line of any container, for flags that many drivers have.

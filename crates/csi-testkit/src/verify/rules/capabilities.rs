@@ -16,7 +16,7 @@ use super::Test::{Plugin, Socket};
 use super::process::{restart, same};
 use super::{
     NEEDS_CONTROLLER, Outcome, Problem, Rule, controller_plugin, fails_if, needs, needs_no_abort,
-    never, not_tested, on_each_socket, process, unchanged,
+    needs_own_socket, never, not_tested, on_each_socket, on_socket, process, unchanged,
 };
 use crate::observation::{Answers, Failure, Observation, Socket as Answered};
 use crate::verify::Profile::{Kubernetes, Nomad};
@@ -42,7 +42,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, ControllerServiceCapability and NodeServiceCapability",
         reason: "UNKNOWN has no meaning, and CSI has removed VOLUME_CONDITION (11 in the \
                  Controller service, 4 in the Node service). Current callers ignore these values.",
-        fix: "Leave out UNKNOWN. Report the health of volumes with GET_VOLUME_HEALTH.",
+        fix: "Leave out the capability. Report the health of volumes with GET_VOLUME_HEALTH.",
         test: Socket(|plugin| {
             let controller = plugin.controller.good().take(1).flat_map(|it| &it.capabilities);
             let controller =
@@ -52,9 +52,13 @@ pub(super) static RULES: &[Rule] = &[
             let node = plugin.node.good().take(1).flat_map(|it| &it.capabilities);
             let node = node.map(|it| it.r#type.map_or(0, |NodeType::Rpc(rpc)| rpc.r#type));
             let node = node.filter(|it| *it == 0 || NodeRpc::try_from(*it).is_err());
-            let found = controller.map(|it| format!("Controller declares UNKNOWN({it})"));
+            let describe = |service, number, removed| match number == removed {
+                true => format!("{service} declares VOLUME_CONDITION, which CSI has removed"),
+                false => format!("{service} declares UNKNOWN({number})"),
+            };
+            let found = controller.map(|number| describe("Controller", number, 11));
             let found: Vec<_> =
-                found.chain(node.map(|it| format!("Node declares UNKNOWN({it})"))).collect();
+                found.chain(node.map(|number| describe("Node", number, 4))).collect();
             plugin.node.first().map(drop).or(plugin.controller.first().map(drop))?;
             fails_if!(!found.is_empty(), "{}", found.join(", "))
         }),
@@ -71,7 +75,7 @@ pub(super) static RULES: &[Rule] = &[
             let capabilities = &plugin.capabilities.first()?.capabilities;
             let unknown = |name: &String| name.starts_with("UNKNOWN") && name != "UNKNOWN(0)";
             let found = capabilities.iter().map(name).find(unknown);
-            fails_if!(found.is_some(), "{}", found.unwrap_or_default())
+            fails_if!(found.is_some(), "the driver declares {}", found.unwrap_or_default())
         }),
     },
     Rule {
@@ -86,7 +90,10 @@ pub(super) static RULES: &[Rule] = &[
             let capabilities = &plugin.capabilities.first()?.capabilities;
             let different: BTreeSet<_> = capabilities.iter().map(name).collect();
             let (all, different) = (capabilities.len(), different.len());
-            fails_if!(different < all, "{all} entries, of which {different} are different")
+            fails_if!(
+                different < all,
+                "the driver lists {all} capabilities, of which only {different} are different"
+            )
         }),
     },
     Rule {
@@ -296,9 +303,18 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-provisioner, external-attacher, external-resizer, external-snapshotter",
         reason: "The sidecars call it at startup, and exit if it fails.",
         fix: "Return the list from memory.",
-        test: Socket(|plugin| {
-            needs(&plugin.controller)?;
-            never(plugin.controller.failures(), |failure| matches!(failure, Failure::Error { .. }))
+        test: Plugin(|seen| {
+            on_socket(seen.controller.as_ref().unwrap_or(&seen.plugin), |plugin| {
+                needs(&plugin.controller)?;
+                needs_own_socket(
+                    seen,
+                    (&plugin.controller, &plugin.with_secret),
+                    &plugin.node_info,
+                )?;
+                never(plugin.controller.failures(), |failure| {
+                    matches!(failure, Failure::Error { .. })
+                })
+            })
         }),
     },
     Rule {

@@ -139,7 +139,7 @@ pub(super) static RULES: &[Rule] = &[
             let at_ends = |c: char| c == '-' || c == '.';
             let good =
                 name.chars().all(allowed) && !name.starts_with(at_ends) && !name.ends_with(at_ends);
-            fails_if!(!good, "the name is {name:?}")
+            fails_if!(!good, "the name {name:?} has an invalid character")
         }),
     },
     Rule {
@@ -152,7 +152,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Remove double dots, and dashes next to dots.",
         test: Info(|info| {
             let bad = ["..", ".-", "-."].iter().any(|bad| info.name.contains(bad));
-            fails_if!(bad, "the name is {:?}", info.name)
+            fails_if!(bad, "the name {:?} has a dot next to a dot or dash", info.name)
         }),
     },
     Rule {
@@ -164,7 +164,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Use lower case, in the manifests too.",
         test: Info(|info| {
             let upper_case = info.name.contains(|c: char| c.is_ascii_uppercase());
-            fails_if!(upper_case, "the name is {:?}", info.name)
+            fails_if!(upper_case, "the name {:?} has capital letters", info.name)
         }),
     },
     Rule {
@@ -176,7 +176,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Add your domain: disk.example.com instead of disk.",
         test: Info(|info| {
             let short = !info.name.is_empty() && !info.name.contains('.');
-            fails_if!(short, "the name is {:?}", info.name)
+            fails_if!(short, "the name {:?} has no domain", info.name)
         }),
     },
     Rule {
@@ -209,7 +209,10 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Return a version such as 1.2.3 or 1.2.3-rc.1.",
         test: Info(|info| {
             let version = &info.vendor_version;
-            fails_if!(!version.is_empty() && !is_semver(version), "vendor_version is {version:?}")
+            fails_if!(
+                !version.is_empty() && !is_semver(version),
+                "vendor_version {version:?} is not a semantic version"
+            )
         }),
     },
     Rule {

@@ -6,8 +6,8 @@ use csi_identity::{check_label_syntax, reserved_labels};
 use csi_proto::csi::v1::NodeGetInfoResponse;
 
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::{Node, NodeInfo};
-use super::{Rule, fails_if, needs, never, unchanged};
+use super::Test::{Node, NodeInfo, Plugin};
+use super::{Rule, fails_if, needs, needs_own_socket, never, on_socket, unchanged};
 use crate::observation::Failure;
 use crate::verify::Profile::{Kubernetes, Nomad};
 
@@ -94,7 +94,7 @@ pub(super) static RULES: &[Rule] = &[
             let prefix =
                 |key: &String| key.rsplit_once('/').map_or("", |(prefix, _)| prefix).to_owned();
             let prefixes: BTreeSet<_> = keys(node).map(prefix).collect();
-            fails_if!(prefixes.len() > 1, "the prefixes are {prefixes:?}")
+            fails_if!(prefixes.len() > 1, "the topology keys have different prefixes: {prefixes:?}")
         }),
     },
     Rule {
@@ -108,7 +108,7 @@ pub(super) static RULES: &[Rule] = &[
             let different: BTreeSet<_> = keys(node).map(|key| key.to_lowercase()).collect();
             fails_if!(
                 different.len() < keys(node).count(),
-                "the keys are {:?}",
+                "topology keys differ only in case: {:?}",
                 Vec::from_iter(keys(node))
             )
         }),
@@ -122,7 +122,9 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Use a shorter domain, such as topology.example.com/zone.",
         test: NodeInfo(|node| {
             let long = keys(node).find(|key| key.rfind('/').is_some_and(|len| len > 63));
-            long.map_or(Ok(()), |key| fails_if!(true, "the key is {key:?}"))
+            long.map_or(Ok(()), |key| {
+                fails_if!(true, "the topology key {key:?} has too long a prefix")
+            })
         }),
     },
     Rule {
@@ -191,9 +193,14 @@ pub(super) static RULES: &[Rule] = &[
         source: "kubelet, Nomad",
         reason: "The kubelet refuses the driver. Before Kubernetes 1.36, it does not retry.",
         fix: "Get the node information before you start serving, and return it from memory.",
-        test: Node(|plugin| {
-            needs(&plugin.node_info)?;
-            never(plugin.node_info.failures(), |failure| matches!(failure, Failure::Error { .. }))
+        test: Plugin(|seen| {
+            on_socket(&seen.plugin, |plugin| {
+                needs(&plugin.node_info)?;
+                needs_own_socket(seen, (&plugin.node_info, &plugin.node), &plugin.controller)?;
+                never(plugin.node_info.failures(), |failure| {
+                    matches!(failure, Failure::Error { .. })
+                })
+            })
         }),
     },
 ];

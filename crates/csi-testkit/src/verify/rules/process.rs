@@ -17,7 +17,11 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Tools find sockets by this extension.",
         fix: "Set CSI_ENDPOINT to a path such as unix:///csi/csi.sock.",
         test: Socket(|plugin| {
-            fails_if!(!plugin.path.ends_with(".sock"), "the path is {}", plugin.path)
+            fails_if!(
+                !plugin.path.ends_with(".sock"),
+                "the path {} does not end in .sock",
+                plugin.path
+            )
         }),
     },
     Rule {
@@ -43,7 +47,7 @@ pub(super) static RULES: &[Rule] = &[
         test: Socket(|plugin| {
             let mode = plugin.directory_mode.unwrap_or_default();
             // With the sticky bit, as on /tmp, only the owner may replace a file.
-            fails_if!(mode & 0o1002 == 0o002, "the directory has mode {mode:04o}")
+            fails_if!(mode & 0o1002 == 0o002, "the socket's directory has mode {mode:04o}")
         }),
     },
     Rule {
@@ -109,7 +113,7 @@ pub(super) static RULES: &[Rule] = &[
         test: Process(|process| {
             fails_if!(
                 !process.extra_files.is_empty(),
-                "the driver created {}",
+                "the driver created {} next to its socket",
                 process.extra_files.join(", ")
             )
         }),

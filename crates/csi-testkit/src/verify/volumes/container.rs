@@ -2,37 +2,23 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileTypeExt;
-use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use csi_identity::Endpoint;
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 
 use super::Options;
-use crate::{DriverLog, home};
+use crate::home;
+use crate::launcher::{Isolation, Launcher, is_free};
 
 /// A process that is stuck in the kernel does not end.
 const END_WITHIN: Duration = Duration::from_secs(30);
 
-/// The first part ends the container with us, also if we are killed.
-const CONTAINER: &str = "--pdeathsig KILL \
-    unshare --pid --fork --kill-child --mount-proc --propagation unchanged /bin/sh -c";
-
 pub(super) struct Container {
-    command: String,
-    endpoint: Endpoint,
-    controller: Option<Endpoint>,
-    /// The sockets that nobody served before the first start.
-    sockets: Vec<PathBuf>,
-    log: DriverLog,
-    /// Has a `HOME` for each start.
-    homes: TempDir,
+    launcher: Launcher,
     starts: u32,
     unshare: Option<Child>,
     /// Whether we have terminated the last container.
@@ -42,41 +28,19 @@ pub(super) struct Container {
 impl Container {
     /// Returns `None` for a driver that somebody else starts.
     pub(super) fn new(endpoint: &Endpoint, options: &Options) -> io::Result<Option<Self>> {
-        let Some(command) = options.command.clone() else { return Ok(None) };
-        let is_free = |socket: &&Endpoint| UnixStream::connect(socket.path()).is_err();
-        if !is_free(&endpoint) {
-            let message =
-                format!("{endpoint} is in use: stop its server or choose another endpoint");
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
-        }
-        let sockets = options.controller.iter().filter(is_free).chain([endpoint]);
-        Ok(Some(Self {
-            command,
-            endpoint: endpoint.clone(),
-            controller: options.controller.clone(),
-            sockets: sockets.map(|socket| socket.path().to_owned()).collect(),
-            log: options.launch.log_or_temporary()?,
-            homes: tempfile::tempdir()?,
-            starts: 0,
-            unshare: None,
-            was_killed: false,
-        }))
+        let Options { command: Some(command), controller, launch, .. } = options else {
+            return Ok(None);
+        };
+        let launcher =
+            Launcher::new(command, endpoint, controller.as_ref(), launch, Isolation::Container)?;
+        Ok(Some(Self { launcher, starts: 0, unshare: None, was_killed: false }))
     }
 
     /// The container terminates with the calling thread.
     pub(super) fn start(&mut self) -> io::Result<()> {
         self.starts += 1;
         self.was_killed = false;
-        home::create(&self.home(self.starts))?;
-        let mut command = Command::new("setpriv");
-        command.args(CONTAINER.split_whitespace()).arg(&self.command);
-        command.env("CSI_ENDPOINT", self.endpoint.to_string()).env("HOME", self.home(self.starts));
-        if let Some(controller) = &self.controller {
-            command.env("CSI_CONTROLLER_ENDPOINT", controller.to_string());
-        }
-        command.stdin(Stdio::null()).stdout(self.log.writer()?).stderr(self.log.writer()?);
-        // Ctrl-C must not reach the driver, because it has to delete its volumes afterwards.
-        let started = command.process_group(0).spawn();
+        let started = self.launcher.command(self.starts)?.spawn();
         let missing =
             |error| io::Error::other(format!("cannot run setpriv of util-linux: {error}"));
         self.unshare = Some(started.map_err(missing)?);
@@ -103,7 +67,7 @@ impl Container {
 
     /// A name that the previous container has created in its `HOME`, and that this container lacks.
     pub(super) fn lost_from_home(&self) -> Option<PathBuf> {
-        home::new_entry(&self.home(self.starts.checked_sub(1)?))
+        home::new_entry(&self.launcher.home(self.starts.checked_sub(1)?)?)
     }
 
     /// The command lines of the processes that the command has started.
@@ -117,22 +81,12 @@ impl Container {
         }
         all
     }
-
-    fn home(&self, start: u32) -> PathBuf {
-        self.homes.path().join(format!("home-{start}"))
-    }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
         self.kill();
-        for path in self.sockets.iter().filter(|_| self.starts > 0) {
-            let is_socket =
-                fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
-            if is_socket && UnixStream::connect(path).is_err() {
-                let _ = fs::remove_file(path);
-            }
-        }
+        self.launcher.remove_sockets(|socket| self.starts > 0 && is_free(socket));
     }
 }
 

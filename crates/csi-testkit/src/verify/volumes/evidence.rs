@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use csi_identity::ControllerCapability::{CreateDeleteVolume, PublishUnpublishVolume};
+use csi_identity::NodeCapability::StageUnstageVolume;
+
 use super::capability::Capability;
 use super::case::Case;
-use super::outcome::{Finding, Step, Stop};
+use super::outcome::{Step, Stop, Violation};
 use crate::verify::{Rule, Severity};
 
 pub(super) struct Evidence {
@@ -32,7 +35,7 @@ pub(super) struct Shown {
 }
 
 impl Evidence {
-    pub(super) fn finding(&self) -> Option<&Finding> {
+    pub(super) fn finding(&self) -> Option<&Violation> {
         if let Err(Stop::Failed(finding)) = &self.result { Some(finding) } else { None }
     }
 
@@ -41,6 +44,25 @@ impl Evidence {
         let finding = self.finding();
         finding
             .is_some_and(|finding| finding.is_data_loss || self.rule.severity != Severity::Advice)
+    }
+
+    /// Whether the case has failed because of one of its subjects, and not of another subject or rule.
+    pub(super) fn counts_against(&self, subject: Capability) -> bool {
+        let Some(finding) = self.finding().filter(|_| self.duplicate_of.is_none()) else {
+            return false;
+        };
+        let owner: Option<Capability> = match finding.rpc().unwrap_or_default() {
+            "CreateVolume" | "DeleteVolume" => Some(CreateDeleteVolume.into()),
+            "ControllerPublishVolume" | "ControllerUnpublishVolume" => {
+                Some(PublishUnpublishVolume.into())
+            }
+            "NodeStageVolume" | "NodeUnstageVolume" => Some(StageUnstageVolume.into()),
+            _ => None,
+        };
+        match owner.filter(|owner| self.shown.subjects.contains(owner)) {
+            Some(owner) => subject == owner,
+            None => subject != Capability::RawBlock || self.shown.subjects.len() == 1,
+        }
     }
 
     /// The value for `--skip` or `--only` that selects this case.

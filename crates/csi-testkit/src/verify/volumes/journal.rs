@@ -15,7 +15,7 @@ use super::proofs::proofs;
 use super::report::Report;
 use super::resources::Ledger;
 use super::rules::{self, BASE, LEAKS};
-use crate::verify::{self, Detail, Incomplete, Notes, Problem, Row};
+use crate::verify::{self, Finding, Incomplete, Notes, Problem, Row};
 
 pub(super) struct Journal {
     /// The driver's name, version and socket.
@@ -57,9 +57,7 @@ impl Journal {
                 result: Err(Problem::NotTested("the run ended before this rule".into())),
             });
             let has_failed = matches!(row.result, Err(Problem::Failed(_)));
-            if has_failed {
-                notes.details.insert(rule.id, self.detail(rule.id));
-            }
+            notes.add(self.findings(rule.id));
             if has_failed || cases.iter().any(|case| case.is_selected) {
                 rows.push(row);
             }
@@ -89,28 +87,11 @@ impl Journal {
     pub(super) fn row(&self, id: &str) -> Option<Row> {
         let cases = self.evidence.iter().filter(|case| case.rule.id == id);
         let first = cases.clone().next()?;
-        let mut rule = first.rule;
-        let mut seen = Vec::new();
-        for case in self.findings(id) {
-            let Err(stop) = &case.result else { continue };
-            rule = if stop.is_data_loss() { rules::with_lost_data(case.rule) } else { rule };
-            let name = if case.is_one_of_several {
-                format!("{}: ", case.case.name())
-            } else {
-                String::new()
-            };
-            let is_forced = id == BASE && !case.is_selected;
-            let note = if is_forced {
-                " (this case always runs, because all others depend on it)"
-            } else {
-                ""
-            };
-            seen.push(format!("{name}{stop}{note}"));
+        if let Some(row) = Row::failed(&self.findings(id), ". ") {
+            return Some(row);
         }
         let mut selected = cases.filter(|case| case.is_selected);
-        let result = if !seen.is_empty() {
-            Err(Problem::Failed(seen.join(". ")))
-        } else if let Some(other) = selected.clone().find_map(|case| case.duplicate_of) {
+        let result = if let Some(other) = selected.clone().find_map(|case| case.duplicate_of) {
             Err(Problem::NotTested(format!("it runs into the same error as {other}")))
         } else if selected.clone().any(|case| case.result.is_ok()) {
             Ok(())
@@ -118,19 +99,24 @@ impl Journal {
             let case = selected.next().unwrap_or(first);
             case.result.clone().map_err(|stop| Problem::NotTested(stop.to_string()))
         };
-        Some(Row { rule, result })
+        Some(Row { rule: first.rule, result })
     }
 
-    fn findings(&self, id: &str) -> impl Iterator<Item = &Evidence> {
-        let cases = self.evidence.iter().filter(move |case| case.rule.id == id);
-        cases.filter(|case| case.finding().is_some() && case.duplicate_of.is_none())
-    }
-
-    fn detail(&self, id: &str) -> Detail {
-        Detail {
-            cases: self.findings(id).map(Evidence::selector).collect(),
-            log: self.findings(id).next().map(|case| case.shown.log.clone()).unwrap_or_default(),
-        }
+    fn findings(&self, id: &str) -> Vec<Finding> {
+        let cases =
+            self.evidence.iter().filter(|case| case.rule.id == id && case.duplicate_of.is_none());
+        let finding = |case: &Evidence| {
+            let Err(stop @ Stop::Failed(_)) = &case.result else { return None };
+            let rule =
+                if stop.is_data_loss() { rules::with_lost_data(case.rule) } else { case.rule };
+            let mut message = stop.to_string();
+            if id == BASE && !case.is_selected {
+                message += " (this case always runs, because all others depend on it)";
+            }
+            let log = case.shown.log.clone();
+            Some(Finding { case: case.selector(), log, ..Finding::new(rule, message) })
+        };
+        cases.filter_map(finding).collect()
     }
 
     fn why_cut_short(&self) -> Option<String> {

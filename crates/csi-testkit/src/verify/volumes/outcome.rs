@@ -13,7 +13,7 @@ pub(super) enum Stop {
     /// A call has failed, and can be retried. Without a code, there was no response.
     Call { code: Option<Code>, text: String },
     /// The driver breaks the rule.
-    Failed(Finding),
+    Failed(Violation),
     /// The driver or the machine does not let the rule get as far as its question.
     NotTested(String),
     /// The user wants the run to end.
@@ -21,7 +21,7 @@ pub(super) enum Stop {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Finding {
+pub(super) struct Violation {
     /// When it happened: empty, or words that end in a colon and a space.
     situation: String,
     cause: String,
@@ -31,11 +31,15 @@ pub(super) struct Finding {
 
 impl Stop {
     pub(super) fn failed(cause: impl Into<String>) -> Self {
-        Self::Failed(Finding { situation: String::new(), cause: cause.into(), is_data_loss: false })
+        Self::Failed(Violation {
+            situation: String::new(),
+            cause: cause.into(),
+            is_data_loss: false,
+        })
     }
 
     pub(super) fn lost_data(cause: String) -> Self {
-        Self::Failed(Finding { situation: String::new(), cause, is_data_loss: true })
+        Self::Failed(Violation { situation: String::new(), cause, is_data_loss: true })
     }
 
     pub(super) fn code(&self) -> Option<Code> {
@@ -50,8 +54,14 @@ impl Stop {
         })
     }
 
+    /// Whether other parameters or secrets might have avoided this error.
+    pub(super) fn is_rejection(&self) -> bool {
+        self.is_final()
+            && !matches!(self.code(), Some(Code::Unimplemented | Code::ResourceExhausted))
+    }
+
     pub(super) fn is_data_loss(&self) -> bool {
-        matches!(self, Self::Failed(Finding { is_data_loss: true, .. }))
+        matches!(self, Self::Failed(Violation { is_data_loss: true, .. }))
     }
 
     /// Ignores a failure, but not the user's wish to stop.
@@ -68,7 +78,7 @@ impl Stop {
         match self.settled() {
             Self::Failed(finding) => {
                 let situation = format!("{situation}: {}", finding.situation);
-                Self::Failed(Finding { situation, ..finding })
+                Self::Failed(Violation { situation, ..finding })
             }
             other => other,
         }
@@ -86,7 +96,12 @@ impl Stop {
     }
 }
 
-impl Finding {
+impl Violation {
+    /// The RPC whose response is the cause.
+    pub(super) fn rpc(&self) -> Option<&str> {
+        self.cause.split_once(" returns ").map(|(rpc, _)| rpc).filter(|rpc| !rpc.contains(' '))
+    }
+
     /// Whether both have one cause, apart from names and numbers. Data can be lost for many
     /// reasons, and looks the same afterwards.
     pub(super) fn has_cause_of(&self, other: &Self) -> bool {
@@ -102,7 +117,7 @@ impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Call { text, .. } | Self::NotTested(text) => text.fmt(f),
-            Self::Failed(Finding { situation, cause, .. }) => write!(f, "{situation}{cause}"),
+            Self::Failed(Violation { situation, cause, .. }) => write!(f, "{situation}{cause}"),
             Self::Interrupted => "the run was stopped".fmt(f),
         }
     }

@@ -24,7 +24,7 @@ pub(super) fn plan(options: &Options) -> Vec<Planned> {
     let mut plan = Vec::new();
     for check in rules::all() {
         let id = check.rule.id;
-        for &case in check.cases {
+        for &case in check.test.cases {
             let is_in = |list: &[String]| list.iter().any(|item| case.is_selected_by(id, item));
             let is_allowed = check.rule.applies(options.profile) && !is_in(&options.skip);
             let is_selected = is_allowed && (options.only.is_empty() || is_in(&options.only));
@@ -44,7 +44,7 @@ pub(super) fn estimate(plan: &[Planned], driver: &Driver) -> u32 {
             && *case != Case::Inline
             && (!case.is_clone() || driver.has(CloneVolume))
             && (!case.uses_snapshot() || driver.has(CreateDeleteSnapshot))
-            && (!check.kills || driver.can_be_killed())
+            && (!check.test.kills || driver.can_be_killed())
     };
-    plan.iter().filter(can_run).map(|planned| planned.check.creates).sum()
+    plan.iter().filter(can_run).map(|planned| planned.check.test.creates).sum()
 }

@@ -68,13 +68,10 @@ fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
         rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, evidence))
     });
     let cases = evidence.iter().filter(|case| case.shown.subjects.contains(&capability));
-    let failed = cases.clone().filter(|case| match effect {
-        Ok(()) => case.fails_run(),
-        Err(_) => case.finding().is_some(),
-    });
-    let failed = failed.map(|case| match case.duplicate_of.unwrap_or(case.rule.id) {
-        id if case.duplicate_of.is_some() || case.fails_run() => id.to_owned(),
-        id => format!("{id} (only ADVICE)"),
+    let failed = cases.clone().filter(|case| case.counts_against(capability));
+    let failed = failed.filter_map(|case| match case.fails_run() {
+        true => Some(case.rule.id.to_owned()),
+        false => effect.is_err().then(|| format!("{} (only ADVICE)", case.rule.id)),
     });
     let failed: BTreeSet<_> = failed.collect();
     let result = match effect {
@@ -87,7 +84,9 @@ fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
     let cases = cases.filter(|case| result.is_ok() && (has_block || !case.case.is_block()));
     let gaps = cases.filter_map(|case| match &case.result {
         Err(Stop::NotTested(reason)) => Some(format!("{}: {reason}", case.selector())),
-        _ => None,
+        _ => {
+            case.duplicate_of.map(|other| format!("{}: {other} has to pass first", case.selector()))
+        }
     });
     let gaps = gaps.collect();
     Proof { capability: capability.to_string(), result, gaps }
@@ -103,7 +102,7 @@ fn effect_in_rule(capability: Capability, rule: &str, evidence: &[Evidence]) -> 
         let reason = match (&case.result, case.shown.effects.get(&capability)) {
             (Ok(()), Some(Ok(()))) => return Ok(()),
             (_, Some(Err(reason))) => reason.clone(),
-            (Err(Stop::Failed(_)), _) => format!("{rule} fails"),
+            (Err(Stop::Failed(_)), _) => format!("{} fails", case.duplicate_of.unwrap_or(rule)),
             (Err(stop), _) => stop.to_string(),
             (Ok(()), None) => continue,
         };

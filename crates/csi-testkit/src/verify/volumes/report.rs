@@ -56,16 +56,17 @@ impl Report {
 
     /// For CI: a test case for each rule, and the rest of the text as the suite's output.
     pub fn junit(&self) -> String {
-        self.annotated().junit_with_output(&self.rest())
+        self.annotated().junit_with(&self.rest())
     }
 
-    /// For tickets: the rules that failed, and the rest of the text.
+    /// For tickets: the findings, and the rest of the text.
     pub fn markdown(&self) -> String {
-        format!(
-            "{}\n```{}\n```\n",
-            self.annotated().markdown(),
-            self.rest().trim_end().replace('`', "'")
-        )
+        self.annotated().markdown_with(&self.rest())
+    }
+
+    /// For GitHub Actions: an annotation for each finding, and one with the rest of the text.
+    pub fn github(&self) -> String {
+        self.annotated().github_with(&self.rest())
     }
 
     fn annotated(&self) -> Annotated<'_> {

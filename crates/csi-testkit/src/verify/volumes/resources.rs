@@ -37,6 +37,8 @@ pub(super) struct Testbed {
     /// What the running case says about capabilities.
     pub(super) shown: Mutex<Shown>,
     objects: Mutex<Vec<Arc<Object>>>,
+    /// The last error of CreateSnapshot, until one call succeeds.
+    snapshots: Mutex<Option<Step>>,
     count: AtomicU32,
 }
 
@@ -56,6 +58,7 @@ impl Testbed {
             ledger,
             shown: Mutex::default(),
             objects: Mutex::default(),
+            snapshots: Mutex::default(),
             count: 0.into(),
         }
     }
@@ -135,7 +138,16 @@ impl Testbed {
                 return not_tested(format!("the driver has no raw block volumes: {refusal}"));
             }
         }
-        volume.ensure_created()?;
+        let is_first = self.count.load(Ordering::SeqCst) == 1;
+        match volume.ensure_created() {
+            Err(error) if is_first && error.is_rejection() => {
+                return not_tested(format!(
+                    "the driver rejects the first volume, so it may need other --class or --secrets, \
+                     or a real PVC, which verify does not create: {error}"
+                ));
+            }
+            created => created?,
+        }
         volume.mount(0)?;
         Ok(volume)
     }
@@ -144,6 +156,19 @@ impl Testbed {
     pub(super) fn filled(&self, is_block: bool) -> Step<(Resource<'_>, Data)> {
         let volume = self.mounted(is_block)?;
         volume.write(0).map(|data| (volume, data))
+    }
+
+    /// Ends a case if the driver has rejected every snapshot, probably for lack of a class.
+    pub(super) fn needs_snapshot_class(&self) -> Step {
+        let settings = &self.driver.settings;
+        let Some(Err(error)) = &*self.snapshots.lock() else { return Ok(()) };
+        let needs_settings = !settings.parameters.is_empty()
+            || settings.secrets("CreateVolume") != settings.secrets("CreateSnapshot")
+            || error.code() == Some(Code::InvalidArgument);
+        if settings.has_snapshot_class || !needs_settings || !error.is_rejection() {
+            return Ok(());
+        }
+        not_tested(format!("needs a VolumeSnapshotClass in --class, because {error}"))
     }
 
     /// An ID that no volume or snapshot has.

@@ -20,7 +20,6 @@ use super::machine::can_grow_ext4;
 use super::outcome::{Step, not_tested};
 use super::resources::{Resource, Spec, Testbed};
 use crate::verify::Profile::{Kubernetes, Nomad};
-use crate::verify::rules::Test;
 use crate::verify::{Rule, Severity};
 
 /// The rule about plain use. It runs first, and its first case is [`Case::Files`].
@@ -37,9 +36,11 @@ const BREAKS: Severity = Severity::Breaks(&[Kubernetes, Nomad]);
 const NO_LIMIT: &str = "the volume has no size limit";
 const EXT4_MAGIC: u32 = 0xef53;
 
-pub(super) struct Check {
-    pub(super) rule: Rule,
-    pub(super) test: fn(&Testbed, Case) -> Step,
+pub(super) type Check = crate::verify::rules::Check<Steps>;
+
+/// How a rule is tested.
+pub(super) struct Steps {
+    pub(super) run: fn(&Testbed, Case) -> Step,
     pub(super) cases: &'static [Case],
     /// More rules that are foundations for this one.
     pub(super) relies_on: &'static [&'static str],
@@ -63,7 +64,7 @@ pub(super) fn all() -> Vec<&'static Check> {
     all.sort_by_key(|check| {
         let id = check.rule.id;
         let foundation = FOUNDATIONS.iter().position(|first| *first == id);
-        let last_needed = check.relies_on.iter().copied().max().unwrap_or_default();
+        let last_needed = check.test.relies_on.iter().copied().max().unwrap_or_default();
         (foundation.unwrap_or(usize::MAX), id.max(last_needed), last_needed > id, id)
     });
     all
@@ -75,33 +76,15 @@ pub(super) fn with_lost_data(rule: &'static Rule) -> &'static Rule {
         let advice = all().into_iter().filter(|check| check.rule.severity == Severity::Advice);
         let reason =
             "A pod loses data. That fails the run, although the rule itself is only ADVICE.";
-        advice
-            .map(|check| Rule { severity: BREAKS, reason, test: Test::Volumes, ..check.rule })
-            .collect()
+        advice.map(|check| Rule { severity: BREAKS, reason, ..check.rule }).collect()
     });
     RAISED.iter().find(|raised| raised.id == rule.id).unwrap_or(rule)
 }
 
-impl Check {
-    /// A rule with one case, which creates one volume.
-    const fn new(
-        id: &'static str,
-        title: &'static str,
-        severity: Severity,
-        test: fn(&Testbed, Case) -> Step,
-    ) -> Self {
-        let rule =
-            Rule { id, title, severity, source: "", reason: "", fix: "", test: Test::Volumes };
-        Self { rule, test, cases: &[Case::Files], relies_on: &[], creates: 1, kills: false }
-    }
-
-    const fn explained(
-        self,
-        source: &'static str,
-        reason: &'static str,
-        fix: &'static str,
-    ) -> Self {
-        Self { rule: Rule { source, reason, fix, ..self.rule }, ..self }
+impl Steps {
+    /// One case, which creates one volume.
+    const fn new(run: fn(&Testbed, Case) -> Step) -> Self {
+        Self { run, cases: &[Case::Files], relies_on: &[], creates: 1, kills: false }
     }
 
     const fn cases(self, cases: &'static [Case]) -> Self {

@@ -100,7 +100,10 @@ fn try_case(planned: &Planned, search: &mut LeakSearch) -> Evidence {
     if check.rule.id == LEAKS {
         result = search.finish(result);
     } else if result.is_ok() {
-        let tested = (check.test)(testbed, case).map_err(Stop::settled);
+        let mut tested = (check.test.run)(testbed, case).map_err(Stop::settled);
+        if matches!(&tested, Err(Stop::Failed(cause)) if cause.rpc() == Some("CreateSnapshot")) {
+            tested = testbed.needs_snapshot_class().and(tested);
+        }
         log = driver.log_lines(log_start);
         result = match (tested, testbed.clean_up()) {
             (Ok(()) | Err(Stop::NotTested(_)), Err(error)) => {
@@ -115,7 +118,7 @@ fn try_case(planned: &Planned, search: &mut LeakSearch) -> Evidence {
     let mut evidence = Evidence {
         rule: &check.rule,
         case,
-        is_one_of_several: check.cases.len() > 1,
+        is_one_of_several: check.test.cases.len() > 1,
         is_selected,
         result,
         duplicate_of: None,
@@ -133,7 +136,7 @@ fn obstacle(testbed: &Testbed, planned: &Planned, earlier: &[Evidence]) -> Step 
     let Planned { check, case, .. } = *planned;
     for evidence in earlier {
         let id = evidence.rule.id;
-        let is_named = check.relies_on.contains(&id);
+        let is_named = check.test.relies_on.contains(&id);
         let is_needed = is_named || FOUNDATIONS.contains(&id);
         // The rule about leaks is about the cases of all other rules.
         if !(evidence.case.covers(case) || (is_named && check.rule.id == LEAKS)) {
@@ -151,10 +154,10 @@ fn obstacle(testbed: &Testbed, planned: &Planned, earlier: &[Evidence]) -> Step 
             _ => {}
         }
     }
-    if check.kills && !testbed.driver.can_be_killed() {
+    if check.test.kills && !testbed.driver.can_be_killed() {
         return not_tested("needs --command or --restart-command, to kill the driver");
     }
-    Ok(())
+    if case.uses_snapshot() { testbed.needs_snapshot_class() } else { Ok(()) }
 }
 
 /// Another rule that already fails the run for the same cause.

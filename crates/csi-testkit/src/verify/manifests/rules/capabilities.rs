@@ -3,74 +3,65 @@
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 
 use super::{BREAKS, Check};
-use crate::verify::Rule;
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::installation::{Driver, Installation};
 use crate::verify::manifests::sidecar::{Job, Origin};
-use crate::verify::objects::{name, of_kind};
-use crate::verify::rules::Test::Manifests;
+use crate::verify::objects::name;
+use crate::verify::rules::checks;
 
 const NEEDS_DRIVER: &str =
     "needs --endpoint or --command, to compare the manifests with the driver";
 const NEEDS_CONTROLLER: &str = "needs --controller-endpoint, to know the Controller's capabilities";
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-350",
-            title: "The CSIDriver has the name that the driver returns",
-            severity: BREAKS,
-            source: "Kubernetes API, CSIDriver",
-            reason: "Kubernetes ignores the CSIDriver, and the sidecars ignore classes with its name.",
-            fix: "Use the name that GetPluginInfo returns. If a flag sets that name, start the driver \
-                with the same flag as in the manifests.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-350",
+        title: "The CSIDriver has the name that the driver returns",
+        severity: BREAKS,
+        source: "Kubernetes API, CSIDriver",
+        reason: "Kubernetes ignores the CSIDriver, and the sidecars ignore classes with its name.",
+        fix: "Use the name that GetPluginInfo returns. If a flag sets that name, start the driver \
+            with the same flag as in the manifests.",
+        test: |all, findings| {
             let Some(running) = all.running.name() else {
                 return findings.not_tested(NEEDS_DRIVER);
             };
-            let names: Vec<_> = of_kind(all.objects, "CSIDriver").map(name).collect();
-            if let Some(first) = names.first() {
-                let seen = format!("GetPluginInfo returns the name {running}");
-                findings.fail_if(!names.contains(&running), format!("CSIDriver/{first}"), &seen);
+            let names: Vec<_> = all.objects.of_kind("CSIDriver").map(name).collect();
+            if let Some(first) = all.objects.of_kind("CSIDriver").next() {
+                let seen = format!("GetPluginInfo returns the name {running}, not {}", name(first));
+                findings.fail_if(!names.contains(&running), Case::of(first), &seen);
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-351",
-            title: "Kubernetes attaches the volumes of a driver that declares PUBLISH_UNPUBLISH_VOLUME",
-            severity: BREAKS,
-            source: "CSI specification, ControllerPublishVolume; CSIDriver.spec.attachRequired",
-            reason: "ControllerPublishVolume is never called, so the node does not find the volume.",
-            fix: "Set attachRequired: true and add the attacher, or do not declare the capability.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-351",
+        title: "Kubernetes attaches the volumes of a driver that declares PUBLISH_UNPUBLISH_VOLUME",
+        severity: BREAKS,
+        source: "CSI specification, ControllerPublishVolume; CSIDriver.spec.attachRequired",
+        reason: "ControllerPublishVolume is never called, so the node does not find the volume.",
+        fix: "Set attachRequired: true and add the attacher, or do not declare the capability.",
+        test: |all, findings| {
             let Some(driver) = running(all, findings) else { return };
             match driver.declared.controller(Rpc::PublishUnpublishVolume) {
                 Some(attaches) => findings.fail_if(
                     attaches && *driver.spec("attachRequired") == false,
-                    driver.case(),
+                    driver.case().at(driver.spec("attachRequired")),
                     "the driver declares PUBLISH_UNPUBLISH_VOLUME, but attachRequired is false",
                 ),
                 None => findings.not_tested(NEEDS_CONTROLLER),
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-352",
-            title: "The driver declares the capability that each upstream sidecar requires",
-            severity: BREAKS,
-            source: "the main function of external-resizer and csi-snapshotter",
-            reason: "The sidecar exits when it starts, so the pod never becomes ready.",
-            fix: "Remove the sidecar, or implement and declare the capability.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-352",
+        title: "The driver declares the capability that each upstream sidecar requires",
+        severity: BREAKS,
+        source: "the main function of external-resizer and csi-snapshotter",
+        reason: "The sidecar exits when it starts, so the pod never becomes ready.",
+        fix: "Remove the sidecar, or implement and declare the capability.",
+        test: |all, findings| {
             let Some(driver) = running(all, findings) else { return };
             let modifies = driver.declared.controller(Rpc::ModifyVolume) == Some(true);
             for (job, capability, is_declared) in [
@@ -101,35 +92,29 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-353",
-            title: "The manifests deploy each capability that the driver declares",
-            severity: Advice,
-            source: "CSI specification, ControllerGetCapabilities",
-            reason: "Users cannot use the capability in Kubernetes.",
-            fix: "Add the sidecar or the flag. If the capability is left out on purpose, accept the finding.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-353",
+        title: "The manifests deploy each capability that the driver declares",
+        severity: Advice,
+        source: "CSI specification, ControllerGetCapabilities",
+        reason: "Users cannot use the capability in Kubernetes.",
+        fix: "Add the sidecar or the flag. If the capability is left out on purpose, accept the finding.",
+        test: |all, findings| {
             if let Some(driver) = running(all, findings) {
                 report_unused(driver, findings);
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-354",
-            title: "The provisioner uses topology if the driver's nodes report one, and only then",
-            severity: Advice,
-            source: "external-provisioner, feature gate Topology",
-            reason: "Without the feature gate, PVs get no node affinity, so pods start on nodes that \
-                cannot reach their volume. With the gate but no node with a topology, PVCs stay Pending.",
-            fix: "Set --feature-gates=Topology=true or false in the provisioner. The default is true \
-                since v5.0.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-354",
+        title: "The provisioner uses topology if the driver's nodes report one, and only then",
+        severity: Advice,
+        source: "external-provisioner, feature gate Topology",
+        reason: "Without the feature gate, PVs get no node affinity, so pods start on nodes that \
+            cannot reach their volume. With the gate but no node with a topology, PVCs stay Pending.",
+        fix: "Set --feature-gates=Topology=true or false in the provisioner. The default is true \
+            since v5.0.",
+        test: |all, findings| {
             let Some(driver) = running(all, findings) else { return };
             for (workload, container, sidecar) in driver.doing(Job::Provisioner) {
                 let asks_nodes = sidecar.flags.switch("immediate-topology", true) == Some(true)
@@ -176,7 +161,7 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
             (None, _) => findings.not_tested(NEEDS_CONTROLLER),
             (Some(true), Err(reason)) => findings.not_tested(reason),
             (Some(true), Ok(false)) if !is_offered => findings.fail(
-                format!("{}/{}", driver.case(), job.name()),
+                driver.case().part(job.name()),
                 format!("the driver declares {capability}, but no container runs a {}", job.name()),
             ),
             (Some(_), _) => findings.pass(),
@@ -189,6 +174,6 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
         && provisioners.all(|(_, _, sidecar)| sidecar.publishes_capacity() == Some(false))
     {
         let seen = "the driver declares GET_CAPACITY, but the provisioner lacks --enable-capacity";
-        findings.fail(format!("{}/capacity", driver.case()), seen);
+        findings.fail(driver.case().part("capacity"), seen);
     }
 }

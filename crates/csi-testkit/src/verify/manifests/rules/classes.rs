@@ -3,14 +3,13 @@
 use serde_json::Value;
 
 use super::{BREAKS, Check};
-use crate::verify::Rule;
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::installation::{Driver, Installation};
 use crate::verify::manifests::sidecar::{Job, Origin};
-use crate::verify::objects::{label, of_kind, text};
+use crate::verify::objects::{label, text};
 use crate::verify::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
-use crate::verify::rules::Test::Manifests;
+use crate::verify::rules::checks;
 
 /// A kind of class, and the parameters that its sidecar knows.
 struct Kind {
@@ -24,55 +23,47 @@ const KINDS: [Kind; 2] = [
     Kind { name: "VolumeSnapshotClass", job: Job::Snapshotter, reserved: FOR_SNAPSHOTS },
 ];
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-340",
-            title: "The sidecars know each parameter that starts with csi.storage.k8s.io/",
-            severity: BREAKS,
-            source: "the source code of external-provisioner and csi-snapshotter",
-            reason: "The sidecar refuses every PVC or VolumeSnapshot of the class.",
-            fix: "Correct the name of the parameter, remove the parameter, or upgrade the sidecar.",
-            test: Manifests,
-        },
-        run: |all, findings| for_each_class(all, findings, report_parameters),
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-340",
+        title: "The sidecars know each parameter that starts with csi.storage.k8s.io/",
+        severity: BREAKS,
+        source: "the source code of external-provisioner and csi-snapshotter",
+        reason: "The sidecar refuses every PVC or VolumeSnapshot of the class.",
+        fix: "Correct the name of the parameter, remove the parameter, or upgrade the sidecar.",
+        test: |all, findings| for_each_class(all, findings, report_parameters),
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-341",
-            title: "A class gives both the name and the namespace of each Secret",
-            severity: BREAKS,
-            source: "the source code of external-provisioner and csi-snapshotter",
-            reason: "The sidecar refuses the PVCs or VolumeSnapshots of the class.",
-            fix: "Set both parameters to a value that is not empty, or remove both.",
-            test: Manifests,
-        },
-        run: |all, findings| for_each_class(all, findings, report_secrets),
+    Rule {
+        id: "CSI-ID-341",
+        title: "A class gives both the name and the namespace of each Secret",
+        severity: BREAKS,
+        source: "the source code of external-provisioner and csi-snapshotter",
+        reason: "The sidecar refuses the PVCs or VolumeSnapshots of the class.",
+        fix: "Set both parameters to a value that is not empty, or remove both.",
+        test: |all, findings| for_each_class(all, findings, report_secrets),
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-342",
-            title: "Volumes of a StorageClass with allowVolumeExpansion can be expanded",
-            severity: BREAKS,
-            source: "Kubernetes API, StorageClass.allowVolumeExpansion",
-            reason: "Kubernetes accepts a larger size in the PVC, but the volume never grows.",
-            fix: "Add the resizer, which is also needed if only the node expands volumes. If the \
-                driver cannot expand volumes, remove allowVolumeExpansion.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-342",
+        title: "Volumes of a StorageClass with allowVolumeExpansion can be expanded",
+        severity: BREAKS,
+        source: "Kubernetes API, StorageClass.allowVolumeExpansion",
+        reason: "Kubernetes accepts a larger size in the PVC, but the volume never grows.",
+        fix: "Add the resizer, which is also needed if only the node expands volumes. If the \
+            driver cannot expand volumes, remove allowVolumeExpansion.",
+        test: |all, findings| {
             for driver in all.drivers() {
                 for class in driver
                     .classes("StorageClass")
                     .filter(|class| class["allowVolumeExpansion"] == true)
                 {
+                    let case = Case::of(class).at(&class["allowVolumeExpansion"]);
                     match (driver.has(Job::Resizer), driver.declared.expansion()) {
                         (_, Some(false)) => {
-                            findings
-                                .fail(label(class), "the driver does not declare EXPAND_VOLUME");
+                            findings.fail(case, "the driver does not declare EXPAND_VOLUME");
                         }
                         (Ok(has), _) => {
-                            findings.fail_if(!has, label(class), "no container runs a resizer");
+                            findings.fail_if(!has, case, "no container runs a resizer");
                         }
                         (Err(reason), _) => findings.not_tested(reason),
                     }
@@ -80,23 +71,24 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-343",
-            title: "A driver with a VolumeSnapshotClass has a snapshotter",
-            severity: BREAKS,
-            source: "Kubernetes API, VolumeSnapshotClass",
-            reason: "The VolumeSnapshots of the class never become ready.",
-            fix: "Add csi-snapshotter next to the driver, or remove the class. The snapshot-controller \
-                does not call the driver.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-343",
+        title: "A driver with a VolumeSnapshotClass has a snapshotter",
+        severity: BREAKS,
+        source: "Kubernetes API, VolumeSnapshotClass",
+        reason: "The VolumeSnapshots of the class never become ready.",
+        fix: "Add csi-snapshotter next to the driver, or remove the class. The snapshot-controller \
+            does not call the driver.",
+        test: |all, findings| {
             for driver in all.drivers() {
                 for class in driver.classes("VolumeSnapshotClass") {
                     match driver.has(Job::Snapshotter) {
                         Ok(has) => {
-                            findings.fail_if(!has, label(class), "no container runs a snapshotter");
+                            findings.fail_if(
+                                !has,
+                                Case::of(class),
+                                "no container runs a snapshotter",
+                            );
                         }
                         Err(reason) => findings.not_tested(reason),
                     }
@@ -104,18 +96,15 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-344",
-            title: "The classes use the name of the CSIDriver",
-            severity: Advice,
-            source: "Kubernetes API, StorageClass.provisioner and VolumeSnapshotClass.driver",
-            reason: "Unless the class is for another driver, nothing handles its PVCs or snapshots, or \
-                the settings of the CSIDriver do not apply.",
-            fix: "Use the name that GetPluginInfo returns in the CSIDriver and in each class.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-344",
+        title: "The classes use the name of the CSIDriver",
+        severity: Advice,
+        source: "Kubernetes API, StorageClass.provisioner and VolumeSnapshotClass.driver",
+        reason: "Unless the class is for another driver, nothing handles its PVCs or snapshots, or \
+            the settings of the CSIDriver do not apply.",
+        fix: "Use the name that GetPluginInfo returns in the CSIDriver and in each class.",
+        test: |all, findings| {
             let drivers: Vec<_> = all.drivers().filter(|driver| driver.object.is_some()).collect();
             // The objects of a whole cluster have many classes that belong to no CSIDriver.
             let [driver] = drivers[..] else { return };
@@ -123,14 +112,18 @@ pub(super) static CHECKS: &[Check] = &[
                 [("StorageClass", "provisioner"), ("VolumeSnapshotClass", "driver")]
             {
                 for class in
-                    of_kind(all.objects, kind).filter(|class| !text(&class[field]).contains('/'))
+                    all.objects.of_kind(kind).filter(|class| !text(&class[field]).contains('/'))
                 {
                     let seen = format!(
                         "expected the {field} {}, got {}",
                         driver.name,
                         text(&class[field])
                     );
-                    findings.fail_if(class[field] != driver.name, label(class), &seen);
+                    findings.fail_if(
+                        class[field] != driver.name,
+                        Case::of(class).at(&class[field]),
+                        &seen,
+                    );
                 }
             }
         },
@@ -143,7 +136,7 @@ fn for_each_class(
     report: fn(Driver<'_>, &Kind, &Value, &mut Findings),
 ) {
     if all.drivers().next().is_none() {
-        for class in KINDS.iter().flat_map(|kind| of_kind(all.objects, kind.name)) {
+        for class in KINDS.iter().flat_map(|kind| all.objects.of_kind(kind.name)) {
             findings.not_tested(format!(
                 "without a CSIDriver, the manifests do not show whether {} is for this driver",
                 label(class)
@@ -171,7 +164,9 @@ fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &
     let origin = reader.filter(|it| !it.has_unknown_version()).map(|sidecar| sidecar.origin);
     findings.pass();
     for parameter in keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
-        let case = format!("{}/{parameter}", label(class));
+        let case = Case::of(class)
+            .part(parameter)
+            .at_key(&class["parameters"][format!("{RESERVED}{parameter}")]);
         let sidecar = kind.job.name();
         match (kind.reserved.known_since(parameter), origin) {
             (Some(since), Some(Origin::Upstream(version))) if version < since => findings.fail(
@@ -195,7 +190,10 @@ fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &
         key.eq_ignore_ascii_case("fstype") || key.strip_prefix(RESERVED) == Some("fstype")
     };
     if kind.job == Job::Provisioner && keys(class).filter(is_fs_type).count() > 1 {
-        findings.fail(format!("{}/fstype", label(class)), "two parameters set the filesystem type");
+        findings.fail(
+            Case::of(class).part("fstype").at(&class["parameters"]),
+            "two parameters set the filesystem type",
+        );
     }
 }
 
@@ -218,7 +216,7 @@ fn report_secrets(_: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Find
             };
             match pair.iter().find(is_empty) {
                 Some(key) => findings.fail(
-                    format!("{}/{purpose}secret", label(class)),
+                    Case::of(class).part(format!("{purpose}secret")).at(&class["parameters"]),
                     format!("{key} is missing or empty"),
                 ),
                 None => findings.pass(),

@@ -1,66 +1,49 @@
-//! Whether the sidecars start, and whether liveness probes reach them.
+//! Whether the sidecars can run side by side, and whether liveness probes reach them.
+
+use std::collections::HashMap;
 
 use serde_json::Value;
 
 use super::{BREAKS, Check};
-use crate::sidecars::{Flag, Translation, go};
-use crate::verify::Rule;
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::Findings;
-use crate::verify::manifests::flags::{HIDDEN, Setting};
+use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::flags::Setting;
+use crate::verify::manifests::installation::Installation;
 use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
 use crate::verify::manifests::workload::{Container, Workload};
 use crate::verify::objects::{entries, text};
-use crate::verify::rules::Test::Manifests;
+use crate::verify::rules::checks;
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-320",
-            title: "Each sidecar knows its flags, and has the variables that they require",
-            severity: BREAKS,
-            source: "the main function of each upstream sidecar",
-            reason: "The sidecar exits when it starts.",
-            fix: "Remove a flag or feature gate that this version does not know. Set a variable with a \
-                fieldRef: NODE_NAME from spec.nodeName, NAMESPACE from metadata.namespace, and \
-                POD_NAME from metadata.name.",
-            test: Manifests,
-        },
-        run: |all, findings| {
-            for workload in &all.workloads {
-                for (container, sidecar) in workload.sidecars() {
-                    report_unknown_options(workload, container, sidecar, findings);
-                    for (flag, variable) in required_variables(sidecar) {
-                        findings.fail_if(
-                            container.variable(variable) == Setting::Absent,
-                            format!("{}/{variable}", workload.case(container)),
-                            &format!("--{flag} needs the variable {variable}"),
-                        );
-                    }
-                }
-            }
-        },
-    },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-321",
-            title: "Controllers with several replicas elect a leader",
-            severity: Advice,
-            source: "the sidecars' flag --leader-election",
-            reason: "All replicas call the driver for the same volume at the same time.",
-            fix: "Add --leader-election, or run one replica.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-321",
+        title: "Controllers with several replicas elect a leader",
+        severity: Advice,
+        source: "the sidecars' flag --leader-election",
+        reason: "All replicas call the driver for the same volume at the same time.",
+        fix: "Add --leader-election, or run one replica.",
+        test: |all, findings| {
             for workload in &all.workloads {
                 let has_replicas = workload.has_replicas();
                 for (container, sidecar) in
                     workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller())
                 {
-                    match (sidecar.elects_leader(), sidecar.is_per_node()) {
+                    // The provisioner had this flag before version 2.
+                    let old = sidecar.flags.switch("enable-leader-election", false);
+                    match (
+                        old.filter(|is_on| *is_on).or(sidecar.elects_leader()),
+                        sidecar.is_per_node(),
+                    ) {
                         (Some(false), Some(false)) if has_replicas => findings.fail(
-                            workload.case(container),
-                            "several pods run this controller without --leader-election",
+                            workload.case(container).fix(
+                                "Run one replica, or add this argument:",
+                                "- --leader-election",
+                            ),
+                            format!(
+                                "several pods run {} without --leader-election",
+                                container.name
+                            ),
                         ),
                         (None, _) if has_replicas => findings.not_tested(hidden(workload)),
                         _ => findings.pass(),
@@ -69,24 +52,21 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-322",
-            title: "The sidecars of a pod listen on different ports",
-            severity: BREAKS,
-            source: "Kubernetes, the network of a pod",
-            reason: "The containers of a pod share their ports, so the second sidecar exits.",
-            fix: "Give each sidecar its own port in --http-endpoint or --health-port.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-322",
+        title: "The sidecars of a pod listen on different ports",
+        severity: BREAKS,
+        source: "Kubernetes, the network of a pod",
+        reason: "The containers of a pod share their ports, so the second sidecar exits.",
+        fix: "Give each sidecar its own port in --http-endpoint or --health-port.",
+        test: |all, findings| {
             for workload in &all.workloads {
                 let listeners = listeners(workload);
                 for (index, one) in listeners.iter().enumerate() {
                     let rival = listeners[..index].iter().find(|other| other.overlaps(one));
                     match rival {
                         Some(other) => findings.fail(
-                            format!("{}/{}", workload.label, one.port),
+                            one.case(),
                             format!(
                                 "{} and {} both listen on port {}",
                                 other.container.name, one.container.name, one.port
@@ -98,70 +78,76 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-323",
-            title: "Each liveness probe reaches the sidecar that it asks",
-            severity: BREAKS,
-            source: "Kubernetes, liveness probes",
-            reason: "The probe always fails, so the kubelet restarts the container again and again.",
-            fix: "Use the same port in the probe and in --http-endpoint or --health-port. Listen on \
-                localhost only with hostNetwork and with host: localhost in the probe. \
-                /healthz/leader-election needs --leader-election.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-323",
+        title: "Each liveness probe reaches the sidecar that it asks",
+        severity: BREAKS,
+        source: "Kubernetes, liveness probes",
+        reason: "The probe always fails, so the kubelet restarts the container again and again.",
+        fix: "Use the same port in the probe and in --http-endpoint or --health-port. Listen on \
+            localhost only with hostNetwork and with host: localhost in the probe. \
+            /healthz/leader-election needs --leader-election.",
+        test: |all, findings| {
+            let by_port = listeners_by_port(all);
             for workload in &all.workloads {
                 for container in &workload.containers {
                     report_probe(workload, container, findings);
                 }
+                if let Some((case, seen)) = probe_for_other_pod(workload, &by_port) {
+                    findings.fail(case, seen);
+                }
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-324",
-            title: "A liveness probe restarts the driver when the driver hangs, and only then",
-            severity: Advice,
-            source: "Kubernetes, liveness probes; the livenessprobe sidecar",
-            reason: "A driver that hangs is never restarted, or a healthy driver is restarted.",
-            fix: "Give the driver's container a livenessProbe for /healthz on the port of \
-                livenessprobe, or for /livez of csi-identity. Declare a named port in that container.",
-            test: Manifests,
-        },
-        run: |all, findings| {
-            for workload in &all.workloads {
+    Rule {
+        id: "CSI-ID-324",
+        title: "A liveness probe restarts the driver when the driver hangs, and only then",
+        severity: Advice,
+        source: "Kubernetes, liveness probes; the livenessprobe sidecar",
+        reason: "A driver that hangs is never restarted, or a healthy driver is restarted.",
+        fix: "Give the driver's container a livenessProbe for /healthz on the port of \
+            livenessprobe, or for /livez of csi-identity. Declare a named port in that container.",
+        test: |all, findings| {
+            let by_port = listeners_by_port(all);
+            for workload in all
+                .workloads
+                .iter()
+                .filter(|workload| probe_for_other_pod(workload, &by_port).is_none())
+            {
                 match useless_probe(workload) {
-                    Some((container, seen)) => findings.fail(workload.case(container), seen),
+                    Some((case, seen)) => findings.fail(case, seen),
                     None if listeners(workload).is_empty() => {}
                     None => findings.pass(),
                 }
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-325",
-            title: "Pods in the network of the host listen on different ports",
-            severity: Advice,
-            source: "Kubernetes, hostNetwork",
-            reason: "If both pods are on one node, the second sidecar exits, or its pod stays Pending.",
-            fix: "Give each pod its own port in --http-endpoint or --health-port, and in its probes.",
-            test: Manifests,
-        },
-        run: |all, findings| {
-            let on_host = || all.workloads.iter().filter(|it| it.pod["hostNetwork"] == true);
-            for node_pod in on_host().filter(|it| it.object["kind"] == "DaemonSet") {
-                for other in on_host().filter(|other| runs_next_to(node_pod, other)) {
-                    let taken = listeners(node_pod);
-                    for one in listeners(other) {
-                        findings.fail_if(
-                            taken.iter().any(|rival| rival.overlaps(&one)),
-                            format!("{}/{}", other.label, one.port),
-                            &format!("{} listens on the same port of the host", node_pod.label),
-                        );
+    Rule {
+        id: "CSI-ID-325",
+        title: "Pods in the network of the host listen on different ports",
+        severity: Advice,
+        source: "Kubernetes, hostNetwork",
+        reason: "If both pods are on one node, the second sidecar exits, or its pod stays Pending.",
+        fix: "Give each pod its own port in --http-endpoint or --health-port, and in its probes.",
+        test: |all, findings| {
+            let by_port = listeners_by_port(all);
+            for workload in
+                all.workloads.iter().filter(|workload| workload.pod["hostNetwork"] == true)
+            {
+                for one in listeners(workload) {
+                    let mut rivals = by_port[&one.port].iter().filter(|rival| rival.overlaps(&one));
+                    match rivals.find(|rival| runs_next_to(rival.workload, workload)) {
+                        Some(rival) => findings.fail(
+                            one.case(),
+                            format!(
+                                "{} listens on port {} of the host too",
+                                rival.workload.label, one.port
+                            ),
+                        ),
+                        None => findings.pass(),
                     }
                 }
+                report_own_rival(workload, findings);
             }
         },
     },
@@ -171,6 +157,7 @@ const LOCALHOST: [&str; 4] = ["localhost", "127.0.0.1", "[::1]", "::1"];
 
 /// The HTTP server of a sidecar.
 struct Listener<'a> {
+    workload: &'a Workload<'a>,
     container: &'a Container<'a>,
     sidecar: &'a Sidecar,
     /// Empty for all addresses.
@@ -179,6 +166,11 @@ struct Listener<'a> {
 }
 
 impl Listener<'_> {
+    fn case(&self) -> Case {
+        let case = Case::of(self.workload.object).part(self.port).at(self.container.spec);
+        case.at(self.container.argument("health-port")).at(self.container.argument("http-endpoint"))
+    }
+
     fn overlaps(&self, other: &Self) -> bool {
         self.port == other.port
             && (self.host == other.host || self.host.is_empty() || other.host.is_empty())
@@ -189,79 +181,53 @@ impl Listener<'_> {
 fn runs_next_to(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
     let mut selector = daemon_set.pod["nodeSelector"].as_object().into_iter().flatten();
     other.object["kind"] != "DaemonSet"
+        && daemon_set.object["kind"] == "DaemonSet"
+        && daemon_set.pod["hostNetwork"] == true
         && daemon_set.pod["affinity"]["nodeAffinity"].is_null()
         && selector
             .all(|(key, value)| *value == "linux" || other.pod["nodeSelector"][key] == *value)
 }
 
+/// The scheduler keeps two pods apart only if they declare a port, or have an anti-affinity.
+fn report_own_rival(workload: &Workload<'_>, findings: &mut Findings) {
+    let strategy = &workload.object["spec"]["strategy"];
+    let surge = &strategy["rollingUpdate"]["maxSurge"];
+    let overlaps = workload.has_replicas()
+        || !(strategy["type"] == "Recreate" || *surge == 0 || surge == "0%");
+    let is_apart = workload.pod["affinity"]["podAntiAffinity"].is_object()
+        || workload
+            .containers
+            .iter()
+            .any(|container| !entries(&container.spec["ports"]).is_empty());
+    if let Some(one) = listeners(workload).first()
+        && workload.object["kind"] == "Deployment"
+        && overlaps
+        && !is_apart
+    {
+        let advice =
+            "Run one replica with the strategy Recreate, or declare the port for the scheduler:";
+        findings.fail(
+            one.case()
+                .part("update")
+                .fix(advice, format!("ports:\n  - containerPort: {}", one.port)),
+            format!(
+                "two pods of {} can need port {} of one host, as during an update",
+                workload.label, one.port
+            ),
+        );
+    }
+}
+
+fn listeners_by_port<'a>(all: &'a Installation<'a>) -> HashMap<u16, Vec<Listener<'a>>> {
+    let mut by_port = HashMap::<_, Vec<_>>::new();
+    for listener in all.workloads.iter().flat_map(listeners) {
+        by_port.entry(listener.port).or_default().push(listener);
+    }
+    by_port
+}
+
 fn hidden(workload: &Workload<'_>) -> String {
     format!("the manifests do not show all flags of {}", workload.label)
-}
-
-fn report_unknown_options(
-    workload: &Workload<'_>,
-    container: &Container<'_>,
-    sidecar: &Sidecar,
-    findings: &mut Findings,
-) {
-    let (Origin::Upstream(_) | Origin::StandIn, &[job]) = (sidecar.origin, &sidecar.jobs[..])
-    else {
-        return;
-    };
-    if sidecar.flags.is_hidden() {
-        return findings.not_tested(hidden(workload));
-    }
-    findings.pass();
-    let Origin::Upstream(version) = sidecar.origin else {
-        let arguments: Vec<_> =
-            container.arguments().iter().map(|it| it.replace(HIDDEN, "$()")).collect();
-        if let Err(reason) = Translation::new(job, &arguments, &|_| None, &|_| Ok(())) {
-            findings.fail(workload.case(container), reason);
-        }
-        return;
-    };
-    let case = |name: &str| format!("{}/{name}", workload.case(container));
-    let release = format!("the {} {}", job.name(), container.image.tag);
-    // A vendor's build, which has a suffix in its tag, may have flags of its own.
-    let may_have_more = sidecar.has_unknown_version() || container.image.tag.contains(['-', '_']);
-    for go::Argument { name, value, .. } in &sidecar.flags.values {
-        let value = value.as_deref().unwrap_or("true");
-        match Flag::named(name).find(|flag| flag.is_for(job)) {
-            Some(flag) if flag.exists_upstream(job, version) => findings.fail_if(
-                !value.contains(HIDDEN)
-                    && !value.contains("${")
-                    && go::normalize(flag.kind, value.trim_start_matches('-')).is_none(),
-                case(name),
-                &format!("{release} rejects the value {value:?} for {name}"),
-            ),
-            None if may_have_more => findings
-                .not_tested(format!("the rules do not know whether {release} has the flag {name}")),
-            _ => findings.fail(case(name), format!("{release} does not know the flag {name}")),
-        }
-    }
-    // The sidecars also accept the gates of Kubernetes' libraries, which the table does not list.
-    for gate in sidecar.flags.gates().filter_map(|(name, _)| Flag::gate(job, name)) {
-        let seen = format!("{release} does not know the feature gate {}", gate.name);
-        findings.fail_if(!gate.exists_upstream(job, version), case(gate.name), &seen);
-    }
-}
-
-/// Returns flags that are set, each with a variable that it needs.
-fn required_variables(sidecar: &Sidecar) -> Vec<(&'static str, &'static str)> {
-    let Origin::Upstream(version) = sidecar.origin else { return Vec::new() };
-    let is_provisioner = sidecar.does(Job::Provisioner) && version >= (2, 2, 0);
-    let is_snapshotter = sidecar.does(Job::Snapshotter) && version >= (5, 0, 0);
-    let level = sidecar.flags.get("capacity-ownerref-level").or(Setting::Given("1"));
-    let has_owner = level.given().is_some_and(|level| !level.starts_with('-'));
-    [
-        (is_provisioner || is_snapshotter, "node-deployment", "NODE_NAME"),
-        (is_provisioner, "enable-capacity", "NAMESPACE"),
-        (is_provisioner && has_owner, "enable-capacity", "POD_NAME"),
-    ]
-    .into_iter()
-    .filter(|(applies, flag, _)| *applies && sidecar.flags.switch(flag, false) == Some(true))
-    .map(|(_, flag, variable)| (flag, variable))
-    .collect()
 }
 
 /// Returns `HOST:PORT`, or only the port.
@@ -282,7 +248,7 @@ fn listeners<'a>(workload: &'a Workload<'a>) -> Vec<Listener<'a>> {
         let (host, port) = address.rsplit_once(':').unwrap_or(("", address));
         let host = if ["0.0.0.0", "[::]"].contains(&host) { "" } else { host };
         let port = port.parse().ok().filter(|port| *port != 0)?;
-        Some(Listener { container, sidecar, host, port })
+        Some(Listener { workload, container, sidecar, host, port })
     };
     workload.sidecars().filter_map(listener).collect()
 }
@@ -298,13 +264,13 @@ fn port(container: &Container<'_>, request: &Value) -> Option<u16> {
 }
 
 fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &mut Findings) {
-    let request = &container.spec["livenessProbe"]["httpGet"];
+    let request = probe(container);
     let Some(port) = port(container, request) else { return };
     let listeners = listeners(workload);
     let on_port: Vec<_> = listeners.iter().filter(|listener| listener.port == port).collect();
     if !on_port.is_empty() {
         return match unanswered(workload, request, port, &on_port) {
-            Some(seen) => findings.fail(workload.case(container), seen),
+            Some(seen) => findings.fail(workload.case(container).at(request), seen),
             None => findings.pass(),
         };
     }
@@ -322,7 +288,7 @@ fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &m
         findings.not_tested(hidden(workload));
     } else if is_sidecar && !is_mentioned && !is_declared {
         findings.fail(
-            workload.case(container),
+            workload.case(container).at(&request["port"]),
             format!("the probe uses port {port}, on which no container listens"),
         );
     }
@@ -356,33 +322,86 @@ fn unanswered(
     }
 }
 
-fn useless_probe<'a>(workload: &'a Workload<'a>) -> Option<(&'a Container<'a>, String)> {
+fn useless_probe(workload: &Workload<'_>) -> Option<(Case, String)> {
     let listeners = listeners(workload);
-    let mut probed = Vec::new();
     for container in &workload.containers {
-        let request = &container.spec["livenessProbe"]["httpGet"];
-        let path = text(&request["path"]);
+        let request = probe(container);
+        let case = |field| workload.case(container).at(&request[field]);
         let Some(port) = port(container, request) else {
             let Some(name) = request["port"].as_str() else { continue };
-            return Some((
-                container,
-                format!("the probe never runs, because the container has no port named {name}"),
-            ));
+            let seen =
+                format!("the probe never runs, because the container has no port named {name}");
+            return Some((case("port"), seen));
         };
         let is_ours =
             listeners.iter().any(|listener| listener.port == port && listener.sidecar.is_ours());
-        if is_ours && path == "/readyz" {
-            return Some((
-                container,
-                "the probe uses /readyz, which also fails while the storage system is down".into(),
-            ));
+        if is_ours && request["path"] == "/readyz" {
+            let seen = "the probe uses /readyz, which also fails while the storage system is down";
+            return Some((case("path"), seen.into()));
         }
-        probed.push(port);
     }
-    let unused = listeners.iter().find(|listener| {
+    let Listener { container, port, .. } = unused_sidecar(workload)?;
+    let case = workload.case(container);
+    Some(match stray_probe(workload) {
+        Some((driver, other)) => (
+            case.at(&probe(driver)["port"]),
+            format!(
+                "the probe of {} uses port {other}, but {} listens on port {port}",
+                driver.name, container.name
+            ),
+        ),
+        None => (
+            case.fix(
+                "Add this to the driver's container:",
+                format!("livenessProbe:\n  httpGet: {{path: /healthz, port: {port}}}"),
+            ),
+            format!("no liveness probe uses port {port} of {}", container.name),
+        ),
+    })
+}
+
+/// Finds a probe that has the port of another pod's livenessprobe, in place of its own pod's port.
+fn probe_for_other_pod(
+    workload: &Workload<'_>,
+    by_port: &HashMap<u16, Vec<Listener<'_>>>,
+) -> Option<(Case, String)> {
+    let own = unused_sidecar(workload)?.port;
+    let (driver, port) = stray_probe(workload)?;
+    let has_driver =
+        |other: &Workload<'_>| other.drivers().any(|sibling| sibling.image == driver.image);
+    let other = by_port
+        .get(&port)?
+        .iter()
+        .find(|other| other.sidecar.does(Job::LivenessProbe) && has_driver(other.workload))?;
+    let case = workload.case(driver).at(&probe(driver)["port"]);
+    Some((
+        case.fix("Use the port of this pod's livenessprobe:", format!("port: {own}")),
+        format!("the probe uses port {port}, which belongs to {}", other.workload.label),
+    ))
+}
+
+fn probe<'a>(container: &Container<'a>) -> &'a Value {
+    &container.spec["livenessProbe"]["httpGet"]
+}
+
+/// Finds a livenessprobe sidecar that no probe calls.
+fn unused_sidecar<'a>(workload: &'a Workload<'a>) -> Option<Listener<'a>> {
+    listeners(workload).into_iter().find(|listener| {
         listener.sidecar.jobs == [Job::LivenessProbe]
             && listener.sidecar.origin != Origin::Agent
-            && !probed.contains(&listener.port)
-    })?;
-    Some((unused.container, format!("no liveness probe uses port {} of this sidecar", unused.port)))
+            && workload
+                .containers
+                .iter()
+                .all(|other| port(other, probe(other)) != Some(listener.port))
+    })
+}
+
+/// Finds a driver whose probe has a port that no argument or variable in the pod has.
+fn stray_probe<'a>(workload: &'a Workload<'a>) -> Option<(&'a Container<'a>, u16)> {
+    let mut probes =
+        workload.drivers().filter_map(|driver| Some((driver, port(driver, probe(driver))?)));
+    probes.find(|(_, port)| {
+        !workload.mentioned().contains(&port.to_string())
+            && listeners(workload).iter().all(|own| own.port != *port)
+    })
 }

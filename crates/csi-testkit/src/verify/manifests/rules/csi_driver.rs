@@ -1,50 +1,46 @@
 //! Whether the CSIDriver object fits the rest of the manifests.
 
+use csi_identity::PluginName;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 use serde_json::Value;
 
 use super::{BREAKS, Check};
-use crate::verify::Rule;
 use crate::verify::Severity::{Advice, Must};
-use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::flags::Setting;
 use crate::verify::manifests::installation::{Driver, Installation};
-use crate::verify::manifests::sidecar::Job;
-use crate::verify::objects::{entries, label, name, of_kind, text};
-use crate::verify::rules::Test::Manifests;
+use crate::verify::manifests::paths::{Place, mounts};
+use crate::verify::manifests::sidecar::{Job, Origin};
+use crate::verify::objects::{entries, label, name, text};
+use crate::verify::rules::checks;
 
 const SWITCHES: [&str; 5] =
     ["attachRequired", "podInfoOnMount", "storageCapacity", "requiresRepublish", "seLinuxMount"];
 const DEFAULT_POLICY: &str = "ReadWriteOnceWithFSType";
 const SHARED_FILESYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "smb", "lustre", "glusterfs"];
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-330",
-            title: "The CSIDriver and the StorageClasses have valid values",
-            severity: Must,
-            source: "Kubernetes API, CSIDriver and StorageClass",
-            reason: "The API server rejects the object.",
-            fix: "Correct the value. Quote the parameters of a StorageClass, but not true and false in \
-                a CSIDriver.",
-            test: Manifests,
-        },
-        run: |all, findings| all.drivers().for_each(|driver| report_values(driver, findings)),
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-330",
+        title: "The CSIDriver and the StorageClasses have valid values",
+        severity: Must,
+        source: "Kubernetes API, CSIDriver and StorageClass",
+        reason: "The API server rejects the object.",
+        fix: "Correct the value. Quote the parameters of a StorageClass, but not true and false in \
+            a CSIDriver.",
+        test: |all, findings| all.drivers().for_each(|driver| report_values(driver, findings)),
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-331",
-            title: "A driver whose CSIDriver requires attaching has an attacher",
-            severity: BREAKS,
-            source: "Kubernetes API, CSIDriver.spec.attachRequired",
-            reason: "Kubernetes waits for a VolumeAttachment that nothing completes, so pods stay in \
-                ContainerCreating. attachRequired is true by default.",
-            fix: "Add the attacher, or set attachRequired: false if the driver attaches nothing.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-331",
+        title: "A driver whose CSIDriver requires attaching has an attacher",
+        severity: BREAKS,
+        source: "Kubernetes API, CSIDriver.spec.attachRequired",
+        reason: "Kubernetes waits for a VolumeAttachment that nothing completes, so pods stay in \
+            ContainerCreating. attachRequired is true by default.",
+        fix: "Add the attacher, or set attachRequired: false if the driver attaches nothing.",
+        test: |all, findings| {
             for driver in all.drivers().filter(|driver| driver.object.is_some()) {
                 let is_required = driver
                     .spec("attachRequired")
@@ -56,7 +52,7 @@ pub(super) static CHECKS: &[Check] = &[
                     }
                     Ok(has) => findings.fail_if(
                         !has,
-                        driver.case(),
+                        driver.case().at(driver.spec("attachRequired")),
                         "attachRequired is true, but no container runs an attacher",
                     ),
                     Err(reason) => findings.not_tested(reason),
@@ -64,48 +60,42 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-332",
-            title: "A driver without an attacher has a CSIDriver",
-            severity: Advice,
-            source: "Kubernetes API, CSIDriver.spec.attachRequired",
-            reason: "Unless something else creates the CSIDriver, Kubernetes waits for an attacher, \
-                and pods stay in ContainerCreating.",
-            fix: "Add a CSIDriver with attachRequired: false, or add the attacher.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-332",
+        title: "A driver without an attacher has a CSIDriver",
+        severity: Advice,
+        source: "Kubernetes API, CSIDriver.spec.attachRequired",
+        reason: "Unless something else creates the CSIDriver, Kubernetes waits for an attacher, \
+            and pods stay in ContainerCreating.",
+        fix: "Add a CSIDriver with attachRequired: false, or add the attacher.",
+        test: |all, findings| {
             let has_attacher =
                 all.workloads.iter().any(|workload| workload.doing(Job::Attacher).count() > 0);
-            if has_attacher || of_kind(all.objects, "CSIDriver").next().is_some() {
+            if has_attacher || all.objects.has("CSIDriver") {
                 return findings.pass();
             }
             for workload in
                 all.workloads.iter().filter(|workload| workload.doing(Job::Provisioner).count() > 0)
             {
                 findings.fail(
-                    &workload.label,
+                    Case::of(workload.object),
                     "the manifests have neither a CSIDriver nor an attacher",
                 );
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-333",
-            title: "A driver whose CSIDriver sets storageCapacity publishes its capacity",
-            severity: BREAKS,
-            source: "Kubernetes API, CSIDriver.spec.storageCapacity",
-            reason: "The scheduler finds no node with free space, so pods with a new \
-                WaitForFirstConsumer volume stay Pending.",
-            fix: "Add --enable-capacity to the provisioner and implement GetCapacity, or set \
-                storageCapacity: false.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-333",
+        title: "A driver whose CSIDriver sets storageCapacity publishes its capacity",
+        severity: BREAKS,
+        source: "Kubernetes API, CSIDriver.spec.storageCapacity",
+        reason: "The scheduler finds no node with free space, so pods with a new \
+            WaitForFirstConsumer volume stay Pending.",
+        fix: "Add --enable-capacity to the provisioner and implement GetCapacity, or set \
+            storageCapacity: false.",
+        test: |all, findings| {
             for driver in all.drivers().filter(|driver| *driver.spec("storageCapacity") == true) {
-                let has_objects = of_kind(all.objects, "CSIStorageCapacity").next().is_some();
+                let has_objects = all.objects.has("CSIStorageCapacity");
                 let seen = match (
                     publishes_capacity(driver),
                     driver.declared.controller(Rpc::GetCapacity),
@@ -129,7 +119,7 @@ pub(super) static CHECKS: &[Check] = &[
                     }
                 };
                 if driver.waits_for_consumer() && !has_objects {
-                    findings.fail(driver.case(), seen);
+                    findings.fail(driver.case().at(driver.spec("storageCapacity")), seen);
                 } else {
                     findings.not_tested(format!(
                         "{seen}, which matters only for a StorageClass with WaitForFirstConsumer"
@@ -138,17 +128,14 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-334",
-            title: "The scheduler uses the capacity that the provisioner publishes",
-            severity: Advice,
-            source: "Kubernetes API, CSIDriver.spec.storageCapacity",
-            reason: "The scheduler ignores the CSIStorageCapacities, and chooses nodes without free space.",
-            fix: "Set storageCapacity: true in the CSIDriver, or remove --enable-capacity.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-334",
+        title: "The scheduler uses the capacity that the provisioner publishes",
+        severity: Advice,
+        source: "Kubernetes API, CSIDriver.spec.storageCapacity",
+        reason: "The scheduler ignores the CSIStorageCapacities, and chooses nodes without free space.",
+        fix: "Set storageCapacity: true in the CSIDriver, or remove --enable-capacity.",
+        test: |all, findings| {
             for driver in all.drivers().filter(|driver| driver.object.is_some()) {
                 let mut provisioners = driver.doing(Job::Provisioner);
                 if provisioners.any(|(_, _, sidecar)| {
@@ -158,27 +145,30 @@ pub(super) static CHECKS: &[Check] = &[
                         "the provisioner has --enable-capacity, but storageCapacity is not true";
                     let is_off = driver.spec("storageCapacity").is_null()
                         || *driver.spec("storageCapacity") == false;
-                    findings.fail_if(is_off, driver.case(), seen);
+                    findings.fail_if(
+                        is_off,
+                        driver.case().at(driver.spec("storageCapacity")),
+                        seen,
+                    );
                 }
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-335",
-            title: "The CSIDriver's fsGroupPolicy covers the driver's volumes",
-            severity: Advice,
-            source: "Kubernetes API, CSIDriver.spec.fsGroupPolicy",
-            reason: "With the default policy, the kubelet ignores a pod's fsGroup unless the volume is \
-                ReadWriteOnce and has a filesystem type. Pods that do not run as root cannot write.",
-            fix: "Set fsGroupPolicy: File, or None if the storage system does not allow chown. To keep \
-                the default, state it, and set csi.storage.k8s.io/fstype in each StorageClass.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-335",
+        title: "The CSIDriver's fsGroupPolicy covers the driver's volumes",
+        severity: Advice,
+        source: "Kubernetes API, CSIDriver.spec.fsGroupPolicy",
+        reason: "With the default policy, the kubelet ignores a pod's fsGroup unless the volume is \
+            ReadWriteOnce and has a filesystem type. Pods that do not run as root cannot write.",
+        fix: "Set fsGroupPolicy: File, or None if the storage system does not allow chown. To keep \
+            the default, give the provisioner --default-fstype=ext4.",
+        test: |all, findings| {
             for driver in all.drivers().filter(|driver| driver.object.is_some()) {
                 match ignored_fs_group(all, driver) {
-                    Some(seen) => findings.fail(driver.case(), seen),
+                    Some(seen) => {
+                        findings.fail(driver.case().at(driver.spec("fsGroupPolicy")), seen)
+                    }
                     None => findings.pass(),
                 }
             }
@@ -187,15 +177,24 @@ pub(super) static CHECKS: &[Check] = &[
 ];
 
 fn report_values(driver: Driver<'_>, findings: &mut Findings) {
+    let wrong_name =
+        driver.name.parse::<PluginName>().err().map(|error| error.to_string()).or_else(|| {
+            let has_capitals = driver.object.is_some() && driver.name.contains(char::is_uppercase);
+            has_capitals.then(|| format!("the driver name {:?} has capital letters", driver.name))
+        });
+    if let Some(message) = wrong_name {
+        findings.fail(driver.case().part("name"), message);
+    }
     let mut expect =
         |object: &Value, field: &str, value: &Value, is_valid: bool, expected: &str| {
             // A parameter may be a password.
             let is_parameter = object["parameters"].get(field).is_some();
             let got = if is_parameter { "another type".to_owned() } else { value.to_string() };
-            let seen = format!("expected {expected}, got {got}");
+            let seen = format!("expected {expected} for {field}, got {got}");
+            let case = Case::of(object).part(field);
             findings.fail_if(
                 !is_valid && !value.is_null(),
-                format!("{}/{field}", label(object)),
+                if is_parameter { case.at_key(value) } else { case.at(value) },
                 &seen,
             );
         };
@@ -245,24 +244,32 @@ fn publishes_capacity(driver: Driver<'_>) -> Option<bool> {
 fn ignored_fs_group(all: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
     let applies_it_itself = driver.declared.node(NodeRpc::VolumeMountGroup) == Some(true);
     let policy = driver.spec("fsGroupPolicy");
-    if applies_it_itself || driver.has_only_inline_volumes() {
-        return None;
-    } else if policy.is_null() {
-        return Some("fsGroupPolicy is not set".to_owned());
-    } else if policy != DEFAULT_POLICY {
+    let is_default = policy.is_null() || policy == DEFAULT_POLICY;
+    if applies_it_itself || driver.has_only_inline_volumes() || !is_default {
         return None;
     }
     let mut provisioners = driver.doing(Job::Provisioner).peekable();
     let has_no_default = provisioners.peek().is_some()
-        && provisioners
-            .all(|(_, _, sidecar)| sidecar.flags.get("default-fstype") == Setting::Absent);
+        && provisioners.all(|(_, _, sidecar)| {
+            // Before version 2, the default is ext4.
+            sidecar.origin != Origin::Other
+                && sidecar.flags.get("default-fstype") == Setting::Absent
+        });
+    // Drivers for network filesystems often avoid a recursive chown on purpose.
+    let has_disks = driver.doing(Job::Registrar).any(|(workload, ..)| {
+        let mut mounts = workload.drivers().flat_map(|driver| mounts(workload, driver));
+        mounts.any(|mount| mount.source == Place::Host("/dev".into()))
+    });
+    if has_disks && has_no_default && policy.is_null() && !driver.has_class("StorageClass") {
+        return Some("the provisioner has no --default-fstype, so fsGroup is ignored unless each StorageClass sets a filesystem type".to_owned());
+    }
     driver.classes("StorageClass").find_map(|class| {
         let mut parameters = class["parameters"].as_object().into_iter().flatten();
         let fs_type = parameters.find(|(key, _)| {
             *key == "csi.storage.k8s.io/fstype" || key.eq_ignore_ascii_case("fstype")
         });
         let fs_type = fs_type.map_or("", |(_, value)| text(value));
-        let shared_claim = of_kind(all.objects, "PersistentVolumeClaim").find(|claim| {
+        let shared_claim = all.objects.of_kind("PersistentVolumeClaim").find(|claim| {
             claim["spec"]["storageClassName"] == name(class)
                 && entries(&claim["spec"]["accessModes"]) == ["ReadWriteMany"]
         });
@@ -275,6 +282,6 @@ fn ignored_fs_group(all: &Installation<'_>, driver: Driver<'_>) -> Option<String
         } else {
             return None;
         };
-        Some(format!("fsGroupPolicy is {DEFAULT_POLICY}, but {cause}"))
+        Some(format!("the default fsGroupPolicy ignores fsGroup, because {cause}"))
     })
 }

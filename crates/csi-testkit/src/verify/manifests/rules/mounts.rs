@@ -5,32 +5,29 @@ use std::path::Path;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 
 use super::{BREAKS, Check};
-use crate::verify::Rule;
 use crate::verify::Severity::{Advice, Must};
-use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::installation::Installation;
 use crate::verify::manifests::paths::{Place, kubelet_directory, mounts};
 use crate::verify::manifests::sidecar::Job;
 use crate::verify::manifests::workload::{Container, Workload};
-use crate::verify::rules::Test::Manifests;
+use crate::verify::rules::checks;
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-315",
-            title: "The driver mounts the kubelet's directory of pods with Bidirectional propagation",
-            severity: BREAKS,
-            source: "Kubernetes, mount propagation",
-            reason: "The driver's mounts stay in its container. Pods get an empty directory on the \
-                node's disk in place of their volume, and lose what they write there.",
-            fix: "Set mountPropagation: Bidirectional on the driver's volumeMount.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-315",
+        title: "The driver mounts the kubelet's directory of pods with Bidirectional propagation",
+        severity: BREAKS,
+        source: "Kubernetes, mount propagation",
+        reason: "The driver's mounts stay in its container. Pods get an empty directory on the \
+            node's disk in place of their volume, and lose what they write there.",
+        fix: "Set mountPropagation: Bidirectional on the driver's volumeMount.",
+        test: |all, findings| {
             for_each_node_pod(all, findings, |workload, kubelet, findings| {
                 match propagation(workload, &kubelet.join("pods")) {
                     Propagation::Private(driver) => findings.fail(
-                        workload.case(driver),
+                        with_fix(workload, driver, &kubelet.join("pods")),
                         format!(
                             "{} is mounted without propagation",
                             kubelet.join("pods").display()
@@ -45,31 +42,28 @@ pub(super) static CHECKS: &[Check] = &[
             });
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-316",
-            title: "Mounts propagate from the driver to the host, also for staged volumes",
-            severity: Advice,
-            source: "Kubernetes, mount propagation",
-            reason: "A mount that the driver makes there stays in its container, and is lost when the \
-                container restarts. That is harmless only if another process makes the mounts.",
-            fix: "Mount the kubelet's directories pods and plugins, or the directory above them, with \
-                mountPropagation: Bidirectional.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-316",
+        title: "Mounts propagate from the driver to the host, also for staged volumes",
+        severity: Advice,
+        source: "Kubernetes, mount propagation",
+        reason: "A mount that the driver makes there stays in its container, and is lost when the \
+            container restarts. That is harmless only if another process makes the mounts.",
+        fix: "Mount the kubelet's directories pods and plugins, or the directory above them, with \
+            mountPropagation: Bidirectional.",
+        test: |all, findings| {
             for_each_node_pod(all, findings, |workload, kubelet, findings| {
                 let stages = all.driver_of(workload).declared.node(NodeRpc::StageUnstageVolume);
                 let pods = kubelet.join("pods");
                 let staging = kubelet.join("plugins/kubernetes.io/csi");
                 match (propagation(workload, &pods), propagation(workload, &staging)) {
                     (Propagation::Doubtful(driver), _) => findings.fail(
-                        workload.case(driver),
+                        with_fix(workload, driver, &pods),
                         format!("{} is not mounted with Bidirectional", pods.display()),
                     ),
                     (Propagation::Both, Propagation::Both) => findings.pass(),
                     (Propagation::Both, _) => match stages {
-                        Some(stages) => findings.fail_if(stages, &workload.label, &format!(
+                        Some(stages) => findings.fail_if(stages, Case::of(workload.object), &format!(
                             "the driver declares STAGE_UNSTAGE_VOLUME, but {} is not mounted with Bidirectional",
                             staging.display()
                         )),
@@ -80,23 +74,36 @@ pub(super) static CHECKS: &[Check] = &[
             });
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-317",
-            title: "Only privileged containers use Bidirectional propagation",
-            severity: Must,
-            source: "Kubernetes API, VolumeMount",
-            reason: "The API server rejects the object.",
-            fix: "Set securityContext.privileged: true in the driver. Sidecars need no propagation.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-317",
+        title: "Only privileged containers use Bidirectional propagation",
+        severity: Must,
+        source: "Kubernetes API, VolumeMount",
+        reason: "The API server rejects the object.",
+        fix: "Set securityContext.privileged: true in the driver. Sidecars need no propagation.",
+        test: |all, findings| {
             for workload in &all.workloads {
                 for container in &workload.containers {
                     if mounts(workload, container).iter().any(|mount| mount.is_bidirectional()) {
                         let seen = "the container has a Bidirectional mount, but is not privileged";
                         findings.fail_if(!is_privileged(container), workload.case(container), seen);
                     }
+                }
+            }
+        },
+    },
+    Rule {
+        id: "CSI-ID-318",
+        title: "No Bidirectional mount is inside another",
+        severity: Advice,
+        source: "Linux, shared subtrees",
+        reason: "The inner mount propagates back to the host. Each restart of the container can \
+            double the node's mounts, until no pod starts.",
+        fix: "Remove the inner volumeMount, because the outer one has the same files.",
+        test: |all, findings| {
+            for workload in &all.workloads {
+                for container in &workload.containers {
+                    report_nested(workload, container, findings);
                 }
             }
         },
@@ -111,6 +118,38 @@ enum Propagation<'a> {
     Private(&'a Container<'a>),
     /// The driver does not mount the directory, or cannot make mounts there.
     Unknown,
+}
+
+fn with_fix<'a>(workload: &Workload<'a>, driver: &Container<'a>, directory: &Path) -> Case {
+    let directory = Place::Host(directory.to_owned());
+    let mut mounts = mounts(workload, driver);
+    mounts.retain(|mount| {
+        mount.source.contains(&directory) && mount.source != Place::Host("/".into())
+    });
+    let case =
+        mounts.iter().fold(workload.case(driver), |case, mount| case.at(&mount.spec["mountPath"]));
+    case.fix("Set this field in the volumeMount:", "mountPropagation: Bidirectional")
+}
+
+fn report_nested<'a>(workload: &Workload<'a>, container: &Container<'a>, findings: &mut Findings) {
+    let mut mounts = mounts(workload, container);
+    mounts.retain(|mount| mount.is_bidirectional());
+    for inner in &mounts {
+        let mut others = mounts.iter().filter(|outer| outer.path != inner.path);
+        match others.find(|outer| {
+            inner.path.starts_with(&outer.path) && outer.source.contains(&inner.source)
+        }) {
+            Some(outer) => findings.fail(
+                workload.case(container).at(&inner.spec["mountPath"]),
+                format!(
+                    "the Bidirectional mount {} is inside {}",
+                    inner.path.display(),
+                    outer.path.display()
+                ),
+            ),
+            None => findings.pass(),
+        }
+    }
 }
 
 fn for_each_node_pod(

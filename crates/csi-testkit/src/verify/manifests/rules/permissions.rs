@@ -2,70 +2,63 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::json;
 
 use super::{BREAKS, Check};
-use crate::verify::Rule;
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::Findings;
+use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::installation::Installation;
 use crate::verify::manifests::needs::{self, Harm, LEASES, Need, When};
-use crate::verify::manifests::rbac::{Account, Scope, Verdict, role_allows};
+use crate::verify::manifests::rbac::{
+    Account, Scope, Verdict, is_built_in, role_allows, split_resource,
+};
 use crate::verify::manifests::sidecar::Job;
 use crate::verify::manifests::workload::Workload;
-use crate::verify::objects::{label, name, of_kind, text};
-use crate::verify::rules::Test::Manifests;
+use crate::verify::objects::{label, name, text};
+use crate::verify::rules::checks;
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-300",
-            title: "The controllers have a service account that is bound to their ClusterRole",
-            severity: BREAKS,
-            source: "Kubernetes, RBAC authorization and service account tokens",
-            reason: "The controllers cannot use the API server, so PVCs stay Pending.",
-            fix: "Use the same name and namespace in the pod, the ServiceAccount and the subject of \
-                the ClusterRoleBinding. Let the pod mount its token.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-300",
+        title: "The controllers have a service account that is bound to their ClusterRole",
+        severity: BREAKS,
+        source: "Kubernetes, RBAC authorization and service account tokens",
+        reason: "The controllers cannot use the API server, so PVCs stay Pending.",
+        fix: "Use the same name and namespace in the pod, the ServiceAccount and the subject of \
+            the ClusterRoleBinding. Let the pod mount its token.",
+        test: |all, findings| {
             for workload in &all.workloads {
                 if workload.sidecars().any(|(_, sidecar)| sidecar.is_controller()) {
                     match account(all, workload) {
                         Ok(_) => findings.pass(),
-                        Err(NoAccount::Wrong(seen)) => findings.fail(&workload.label, seen),
+                        Err(NoAccount::Wrong(seen)) => findings.fail(workload.account_case(), seen),
                         Err(NoAccount::Unknown(reason)) => findings.not_tested(reason),
                     }
                 }
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-301",
-            title: "Each sidecar has the RBAC permissions that it cannot work without",
-            severity: BREAKS,
-            source: "the source code of each sidecar, at the version of its image",
-            reason: "The sidecar logs \"forbidden\", and its volumes or snapshots are stuck.",
-            fix: "Add the verbs to a role that is bound to the service account. Only a \
-                ClusterRoleBinding grants a permission in all namespaces.",
-            test: Manifests,
-        },
-        run: |all, findings| report(all, findings, Level::Breaks),
+    Rule {
+        id: "CSI-ID-301",
+        title: "Each sidecar has the RBAC permissions that it cannot work without",
+        severity: BREAKS,
+        source: "the source code of each sidecar, at the version of its image",
+        reason: "The sidecar logs \"forbidden\", and its volumes or snapshots are stuck.",
+        fix: "Add the verbs to a role that is bound to the service account. Only a \
+            ClusterRoleBinding grants a permission in all namespaces.",
+        test: |all, findings| report(all, findings, Level::Breaks),
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-302",
-            title: "Each sidecar has the RBAC permissions for all features that are turned on",
-            severity: Advice,
-            source: "the source code of each sidecar, at the version of its image",
-            reason: "The sidecar logs errors, reacts late, or loses events or a safeguard. If the \
-                finding depends on a capability that the driver does declare, that feature fails.",
-            fix: "Add the verbs to a role that is bound to the service account, or turn the feature \
-                off. Add --endpoint or --command to compare with the driver's capabilities.",
-            test: Manifests,
-        },
-        run: |all, findings| report(all, findings, Level::Advice),
+    Rule {
+        id: "CSI-ID-302",
+        title: "Each sidecar has the RBAC permissions for all features that are turned on",
+        severity: Advice,
+        source: "the source code of each sidecar, at the version of its image",
+        reason: "The sidecar logs errors, reacts late, or loses events or a safeguard. If the \
+            finding depends on a capability that the driver does declare, that feature fails.",
+        fix: "Add the verbs to a role that is bound to the service account, or turn the feature \
+            off. Add --endpoint or --command to compare with the driver's capabilities.",
+        test: |all, findings| report(all, findings, Level::Advice),
     },
 ];
 
@@ -92,13 +85,16 @@ struct Gap<'a> {
 }
 
 /// Finds the permissions of a pod, if they can be judged one by one.
-fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Account<'a>, NoAccount> {
+fn account<'a>(
+    all: &'a Installation<'a>,
+    workload: &Workload<'_>,
+) -> Result<Account<'a>, NoAccount> {
     let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
     if controllers.any(|(container, sidecar)| container.has_kubeconfig(sidecar)) {
         return Err(NoAccount::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
     }
     let account_name = workload.service_account();
-    let account = Account::new(all.objects, account_name, workload.namespace);
+    let account = Account::new(&all.objects, account_name, workload.namespace);
     let Some((_, controller)) = workload.sidecars().find(|(_, sidecar)| sidecar.is_controller())
     else {
         return match account.is_bound_in_cluster {
@@ -106,7 +102,7 @@ fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Accoun
             false => Err(unbound(workload)),
         };
     };
-    if workload.lacks_token(all.objects) && !controller.flags.is_hidden() {
+    if workload.lacks_token(&all.objects) && !controller.flags.is_hidden() {
         let seen = "automountServiceAccountToken is false, so the controllers cannot log in";
         return Err(NoAccount::Wrong(seen.to_owned()));
     }
@@ -120,12 +116,12 @@ fn account<'a>(all: &Installation<'a>, workload: &Workload<'_>) -> Result<Accoun
         Some(Job::Snapshotter) => ("watch", "volumesnapshotcontents.snapshot.storage.k8s.io"),
         _ => ("create", "persistentvolumes"),
     };
-    let is_built_in =
-        |role: &Value| name(role) == "cluster-admin" || name(role).starts_with("system:");
-    let role = of_kind(all.objects, "ClusterRole")
-        .find(|role| !is_built_in(role) && role_allows(role, verb, resource));
-    let has_bindings = of_kind(all.objects, "ClusterRoleBinding").next().is_some()
-        || of_kind(all.objects, "RoleBinding").any(|binding| {
+    let role = all
+        .objects
+        .of_kind("ClusterRole")
+        .find(|role| !is_built_in(name(role)) && role_allows(role, verb, resource));
+    let has_bindings = all.objects.has("ClusterRoleBinding")
+        || all.objects.of_kind("RoleBinding").any(|binding| {
             binding["roleRef"]["kind"] == "ClusterRole"
                 && role.is_some_and(|role| binding["roleRef"]["name"] == name(role))
         });
@@ -158,7 +154,7 @@ fn report(all: &Installation<'_>, findings: &mut Findings, level: Level) {
                     workload.service_account(),
                     describe(resource, &sure)
                 );
-                findings.fail(format!("{}/{}", workload.label, without_group(resource)), seen);
+                findings.fail(case_with_fix(all, workload, resource, &sure), seen);
             } else if worst(&open) == Some(level) && worst(&sure) < Some(level) {
                 let doubt = open.iter().find_map(|gap| gap.doubt.clone());
                 findings.not_tested(doubt.unwrap_or_else(|| {
@@ -169,10 +165,40 @@ fn report(all: &Installation<'_>, findings: &mut Findings, level: Level) {
     }
 }
 
-fn without_group(resource: &str) -> String {
-    let plural = resource.split(['.', '/']).next().unwrap_or_default();
-    let subresource = resource.find('/').map_or("", |slash| &resource[slash..]);
-    format!("{plural}{subresource}")
+/// Points at the role that should grant the verbs.
+fn case_with_fix(
+    all: &Installation<'_>,
+    workload: &Workload<'_>,
+    resource: &str,
+    gaps: &[&Gap<'_>],
+) -> Case {
+    let (group, resource) = split_resource(resource);
+    let verbs = list(gaps.iter().map(|gap| gap.verb.to_owned()));
+    let mut rule =
+        format!("- apiGroups: [{group:?}]\n  resources: [{resource}]\n  verbs: [{verbs}]");
+    let names = gaps.iter().map(|gap| match &gap.scope {
+        Scope::Object(_, Some(name)) => Some(json!(name).to_string()),
+        _ => None,
+    });
+    if let Some(names) = names.collect::<Option<Vec<_>>>() {
+        rule += &format!("\n  resourceNames: [{}]", list(names.into_iter()));
+    }
+    let scopes = gaps.iter().map(|gap| match &gap.scope {
+        Scope::Object(place, _) => Scope::Namespace(place.clone()),
+        other => other.clone(),
+    });
+    let scope = scopes.reduce(|one, other| if one == other { one } else { Scope::Cluster });
+    let account = workload.service_account();
+    let role = Account::new(&all.objects, account, workload.namespace)
+        .role_for(gaps[0].container, &scope.unwrap_or(Scope::Cluster));
+    let case = workload.account_case().part(resource);
+    match role {
+        Some(role) => case.in_object(role).fix(format!("Add this rule to {}:", label(role)), rule),
+        None => case.fix(
+            format!("Bind a ClusterRole with this rule to the service account {account}:"),
+            rule,
+        ),
+    }
 }
 
 /// Returns what a pod lacks, by resource.
@@ -224,7 +250,7 @@ fn gap<'a>(
     verb: &'static str,
 ) -> Option<Gap<'a>> {
     let may = |verb| account.may(verb, need.resource, &need.scope);
-    let has_lease = || of_kind(all.objects, "Lease").next().is_some();
+    let has_lease = || all.objects.has("Lease");
     let doubt = match may(verb) {
         Verdict::Allowed => return None,
         Verdict::Denied if (verb, need.resource) == ("create", LEASES) && has_lease() => {

@@ -1,10 +1,11 @@
 //! Whether the sidecars and the kubelet find the driver's socket.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use super::{BREAKS, Check};
-use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::Findings;
+use crate::verify::Problem;
+use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::flags::{HIDDEN, Setting};
 use crate::verify::manifests::installation::Installation;
 use crate::verify::manifests::paths::{
@@ -12,45 +13,39 @@ use crate::verify::manifests::paths::{
 };
 use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
 use crate::verify::manifests::workload::{Container, Workload};
-use crate::verify::rules::Test::Manifests;
-use crate::verify::{Problem, Rule};
+use crate::verify::rules::checks;
 
-pub(super) static CHECKS: &[Check] = &[
-    Check {
-        rule: Rule {
-            id: "CSI-ID-310",
-            title: "Each sidecar connects to the socket on which the driver listens",
-            severity: BREAKS,
-            source: "the sidecars' flag --csi-address",
-            reason: "The sidecar waits for a socket that never appears.",
-            fix: "Mount one volume in the driver and in the sidecar, and let the driver's endpoint \
-                and --csi-address lead to the same file in that volume.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-310",
+        title: "Each sidecar connects to the socket on which the driver listens",
+        severity: BREAKS,
+        source: "the sidecars' flag --csi-address",
+        reason: "The sidecar waits for a socket that never appears.",
+        fix: "Mount one volume in the driver and in the sidecar, and let the driver's endpoint \
+            and --csi-address lead to the same file in that volume.",
+        test: |all, findings| {
             for workload in &all.workloads {
                 report_sockets(all, workload, findings);
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-311",
-            title: "--kubelet-registration-path is the path of the driver's socket on the host",
-            severity: BREAKS,
-            source: "node-driver-registrar; the kubelet's plugin registration",
-            reason: "The kubelet cannot connect to the driver, so no volume is mounted on the node.",
-            fix: "Put the socket in a hostPath volume, and set --kubelet-registration-path to that \
-                hostPath plus the socket's file name.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-311",
+        title: "--kubelet-registration-path is the path of the driver's socket on the host",
+        severity: BREAKS,
+        source: "node-driver-registrar; the kubelet's plugin registration",
+        reason: "The kubelet cannot connect to the driver, so no volume is mounted on the node.",
+        fix: "Put the socket in a hostPath volume, and set --kubelet-registration-path to that \
+            hostPath plus the socket's file name.",
+        test: |all, findings| {
             for (workload, container, sidecar) in registrars(all) {
                 match registered_path(all, workload, container, sidecar) {
                     // CSI-ID-313 reports a difference in the kubelet's directory.
                     Ok((given, real)) => findings.fail_if(
                         below_kubelet(&given) != below_kubelet(&real),
-                        workload.case(container),
+                        with_path(workload.case(container), container, &real),
                         &wrong_path(&given, &real),
                     ),
                     Err(Problem::Failed(seen)) => findings.fail(workload.case(container), seen),
@@ -59,18 +54,15 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-312",
-            title: "The registration socket is in the kubelet's directory plugins_registry",
-            severity: BREAKS,
-            source: "node-driver-registrar; the kubelet's plugin watcher",
-            reason: "The kubelet never notices the driver, so no volume is mounted on the node.",
-            fix: "Mount the hostPath /var/lib/kubelet/plugins_registry at /registration, or at the \
-                value of --plugin-registration-path.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-312",
+        title: "The registration socket is in the kubelet's directory plugins_registry",
+        severity: BREAKS,
+        source: "node-driver-registrar; the kubelet's plugin watcher",
+        reason: "The kubelet never notices the driver, so no volume is mounted on the node.",
+        fix: "Mount the hostPath /var/lib/kubelet/plugins_registry at /registration, or at the \
+            value of --plugin-registration-path.",
+        test: |all, findings| {
             for (workload, container, sidecar) in registrars(all) {
                 let place = registration_directory(workload, container, sidecar);
                 let seen = format!("the directory for the registration socket is {place}");
@@ -84,24 +76,27 @@ pub(super) static CHECKS: &[Check] = &[
             }
         },
     },
-    Check {
-        rule: Rule {
-            id: "CSI-ID-313",
-            title: "All paths of a pod use the same directory of the kubelet",
-            severity: Advice,
-            source: "the kubelet's flag --root-dir",
-            reason: "Unless one directory is a link to the other, the kubelet does not find the \
-                socket, or the driver does not find the paths that the kubelet sends.",
-            fix: "Build every path from one value. Mount the kubelet's directory in the driver at \
-                the same path as on the host.",
-            test: Manifests,
-        },
-        run: |all, findings| {
+    Rule {
+        id: "CSI-ID-313",
+        title: "All paths of a pod use the same directory of the kubelet",
+        severity: BREAKS,
+        source: "the kubelet's flag --root-dir",
+        reason: "Unless one directory is a link to the other, the kubelet does not find the \
+            socket, or the driver's mounts stay in its container and pods write to the node's disk.",
+        fix: "Build every path from one value. Mount the kubelet's directory in the driver at \
+            the same path as on the host.",
+        test: |all, findings| {
             for (workload, container, sidecar) in registrars(all) {
-                match other_kubelet_directory(all, workload, container, sidecar) {
-                    Ok(()) => findings.pass(),
-                    Err(Problem::Failed(seen)) => findings.fail(&workload.label, seen),
-                    Err(Problem::NotTested(reason)) => findings.not_tested(reason),
+                if let Ok((given, real)) = registered_path(all, workload, container, sidecar) {
+                    findings.fail_if(
+                        given != real && below_kubelet(&given) == below_kubelet(&real),
+                        with_path(Case::of(workload.object), container, &real),
+                        &wrong_path(&given, &real),
+                    );
+                }
+                match kubelet_directory(workload) {
+                    Some(kubelet) => report_kubelet_mounts(workload, &kubelet, findings),
+                    None => findings.not_tested(hidden(workload)),
                 }
             }
         },
@@ -133,7 +128,9 @@ fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mu
     for (container, sidecar) in &clients {
         match reaches_driver(all, workload, container, sidecar) {
             Ok(()) => findings.pass(),
-            Err(Problem::Failed(seen)) => failed.push((workload.case(container), seen)),
+            Err(Problem::Failed(seen)) => {
+                failed.push((workload.case(container).at(container.argument("csi-address")), seen))
+            }
             Err(Problem::NotTested(reason)) => findings.not_tested(reason),
         }
     }
@@ -144,7 +141,7 @@ fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mu
     let agree = places.iter().all(|place| *place == places[0]);
     if agree && failed.len() == clients.len() && failed.len() > 1 {
         failed.truncate(1);
-        failed[0].0 = workload.label.clone();
+        failed[0].0 = Case::of(workload.object).at(clients[0].0.argument("csi-address"));
     }
     for (case, seen) in failed {
         findings.fail(case, seen);
@@ -184,12 +181,11 @@ fn reaches_driver<'a>(
         return Err(Problem::Failed(seen));
     }
     let is_on_host = matches!(place, Place::Host(_));
-    let mut pods = all
-        .workloads
-        .iter()
-        .chain(&all.other_workloads)
-        .filter(|other| is_on_host || std::ptr::eq(other.object, workload.object));
-    if pods.any(|pod| pod.drivers().any(|driver| may_listen(pod, driver, &place))) {
+    let of_all =
+        || all.workloads.iter().chain(&all.other_workloads).flat_map(possible_sockets).collect();
+    if possible_sockets(workload).any(|own| own == place)
+        || (is_on_host && all.sockets.get_or_init(of_all).contains(&place))
+    {
         return Ok(());
     }
 
@@ -204,8 +200,9 @@ fn reaches_driver<'a>(
     let has_file_name = |driver: &Container<'_>| {
         driver.tokens().any(|token| path.file_name().is_some_and(|name| name == token))
     };
-    let is_complete =
-        with_access.iter().all(|driver| endpoint(driver).is_some() && !has_file_name(driver));
+    let is_complete = with_access.iter().all(|driver| {
+        endpoint(driver).is_some() && !has_file_name(driver) && !serves_several(workload, driver)
+    });
     match stated.first() {
         Some((driver, own)) if is_complete => Err(Problem::Failed(format!(
             "{seen}, but the socket {} of the container {} is {}",
@@ -223,10 +220,23 @@ fn reaches_driver<'a>(
     }
 }
 
-/// Whether any argument or variable of a container leads to the place.
-fn may_listen<'a>(workload: &Workload<'a>, driver: &Container<'a>, place: &Place) -> bool {
-    let paths = driver.tokens().filter(|token| token.contains('/')).map(clean);
-    paths.chain(endpoint(driver)).any(|path| locate(workload, driver, &path) == *place)
+/// Returns the places that any argument or variable of a driver leads to.
+fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = Place> {
+    workload.drivers().flat_map(move |driver| {
+        let paths = driver.tokens().filter(|token| token.contains('/')).map(clean);
+        endpoint(driver).into_iter().chain(paths).map(move |path| locate(workload, driver, &path))
+    })
+}
+
+/// One endpoint cannot describe sockets in several of the driver's volumes, so it is only a pattern.
+fn serves_several<'a>(workload: &Workload<'a>, driver: &Container<'a>) -> bool {
+    let sockets =
+        workload.sidecars().filter_map(|(client, sidecar)| socket(workload, client, sidecar).ok());
+    let (files, places): (HashSet<_>, HashSet<_>) =
+        sockets.map(|(path, place)| (path.file_name().map(PathBuf::from), place)).unzip();
+    let is_used =
+        endpoint(driver).is_some_and(|own| places.contains(&locate(workload, driver, &own)));
+    places.len() > files.len() && !is_used
 }
 
 /// Returns the socket that a driver is told to listen on, if it uses one of the usual names.
@@ -244,7 +254,9 @@ fn endpoint(driver: &Container<'_>) -> Option<PathBuf> {
             address.to_owned()
         }
     };
-    socket_path(&address).filter(|_| !address.contains(['$', '{']) && !address.contains(HIDDEN))
+    let has_placeholder =
+        ["$", "{", "%s", "replace", HIDDEN].iter().any(|mark| address.contains(mark));
+    socket_path(&address).filter(|_| !has_placeholder)
 }
 
 /// Returns the path that the kubelet is given, and the real path of the socket on the host.
@@ -279,6 +291,14 @@ fn registered_path<'a>(
     }
 }
 
+fn with_path(case: Case, registrar: &Container<'_>, real: &Path) -> Case {
+    let case = case.at(registrar.argument("kubelet-registration-path"));
+    case.fix(
+        "Correct the hostPath, or use this argument:",
+        format!("- --kubelet-registration-path={}", real.display()),
+    )
+}
+
 fn wrong_path(given: &Path, real: &Path) -> String {
     format!(
         "the kubelet is given {}, but the socket is {} on the host",
@@ -294,42 +314,36 @@ fn below_kubelet(path: &Path) -> PathBuf {
     if below.as_os_str().is_empty() { path.to_owned() } else { below }
 }
 
-fn other_kubelet_directory<'a>(
-    all: &Installation<'a>,
-    workload: &Workload<'a>,
-    container: &Container<'a>,
-    sidecar: &Sidecar,
-) -> Result<(), Problem> {
-    let Some(kubelet) = kubelet_directory(workload) else {
-        return Err(Problem::NotTested(hidden(workload)));
-    };
-    if let Ok((given, real)) = registered_path(all, workload, container, sidecar)
-        && given != real
-        && below_kubelet(&given) == below_kubelet(&real)
-    {
-        return Err(Problem::Failed(wrong_path(&given, &real)));
-    }
-    let pods = kubelet.join("pods");
-    for driver in workload.drivers() {
-        let place = locate(workload, driver, &pods);
-        let is_elsewhere = mounts(workload, driver).iter().any(|mount| {
-            mount.is_bidirectional()
-                && mount.source != Place::Host("/".into())
-                && mount.source.contains(&Place::Host(pods.clone()))
-        });
-        let is_wrong = match &place {
-            Place::Host(path) => *path != pods,
-            Place::Container => is_elsewhere,
-            Place::EmptyDir(..) | Place::Unknown => false,
-        };
-        if is_wrong {
-            return Err(Problem::Failed(format!(
-                "the kubelet's directory is {}, but {} in the container {} is {place}",
+/// The kubelet sends paths of the host, so a driver needs its directories at the same paths.
+fn report_kubelet_mounts(workload: &Workload<'_>, kubelet: &Path, findings: &mut Findings) {
+    findings.pass();
+    for directory in ["pods", "plugins/kubernetes.io/csi"].map(|name| kubelet.join(name)) {
+        let on_host = Place::Host(directory.clone());
+        if workload.drivers().any(|driver| locate(workload, driver, &directory) == on_host) {
+            continue;
+        }
+        let usual = Path::new("/var/lib/kubelet")
+            .join(directory.strip_prefix(kubelet).unwrap_or(&directory));
+        for driver in workload.drivers() {
+            let meant = mounts(workload, driver).into_iter().rfind(|mount| {
+                let Place::Host(source) = &mount.source else { return false };
+                let is_for_pods = directory.ends_with("pods")
+                    && source.parent().is_some()
+                    && (directory.starts_with(source)
+                        || source.ends_with("pods")
+                        || source.ends_with("kubelet"));
+                directory.starts_with(&mount.path)
+                    || (mount.is_bidirectional() && (is_for_pods || usual.starts_with(&mount.path)))
+            });
+            let Some(mount) = meant else { continue };
+            let message = format!(
+                "the kubelet's directory is {}, but {} in the container {} is {}",
                 kubelet.display(),
-                pods.display(),
-                driver.name
-            )));
+                directory.display(),
+                driver.name,
+                locate(workload, driver, &directory)
+            );
+            return findings.fail(Case::of(workload.object).at(&mount.spec["mountPath"]), message);
         }
     }
-    Ok(())
 }

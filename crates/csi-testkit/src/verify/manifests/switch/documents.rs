@@ -6,7 +6,7 @@ use std::{fmt, io};
 use serde_json::Value;
 
 use super::append;
-use crate::verify::objects::{self, entries, invalid, items, label, namespace};
+use crate::verify::objects::{self, entries, invalid, is_marker, items, label, namespace};
 
 /// The documents of one or more files. `Display` writes them as one file.
 #[derive(Default)]
@@ -27,11 +27,7 @@ impl Documents {
     ///
     /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
-        let lines: Vec<_> = file.split_inclusive('\n').collect();
-        let mut lines_before = 0;
-        // A directive such as %YAML belongs to the document after it.
-        for lines in lines.chunk_by(|line, next| !is_marker(next) || line.starts_with('%')) {
-            let text = lines.concat();
+        for (lines_before, text) in objects::split(file) {
             let values = if objects::is_crd(&text) {
                 Ok(Vec::new())
             } else {
@@ -39,7 +35,6 @@ impl Documents {
             };
             objects::reject_template(&text, values.as_deref().ok())?;
             self.0.push(Document { text, values: values? });
-            lines_before += lines.len() as u64;
         }
         Ok(())
     }
@@ -117,9 +112,4 @@ impl Document {
         self.text = header + &texts.collect::<io::Result<Vec<_>>>()?.join("---\n");
         Ok(())
     }
-}
-
-fn is_marker(line: &str) -> bool {
-    let rest = line.strip_prefix("---");
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
 }

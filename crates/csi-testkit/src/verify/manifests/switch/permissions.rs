@@ -1,14 +1,15 @@
 //! Writes roles and bindings for the RBAC permissions that our containers lack.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
 use super::Options;
 use super::pod::is_switched;
+use crate::verify::manifests::index::Index;
 use crate::verify::manifests::installation::Driver;
 use crate::verify::manifests::needs::{self, LEASES, Need, When};
-use crate::verify::manifests::rbac::{Account, Scope, Verdict};
+use crate::verify::manifests::rbac::{Account, Scope, Verdict, split_resource};
 use crate::verify::manifests::workload::Workload;
 use crate::verify::objects::{entries, label, name, namespace, of_kind, text};
 
@@ -18,59 +19,23 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 /// The verbs, by resource.
 type Rules = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
-/// The objects that decide what a service account may do. The index keeps large inputs fast.
-pub(super) struct Rbac<'a> {
-    all: &'a [Value],
-    /// A binding is under the names of its subjects. What may concern any account has the empty name.
-    by_name: HashMap<&'a str, Vec<&'a Value>>,
-}
-
-impl<'a> Rbac<'a> {
-    pub(super) fn new(all: &'a [Value]) -> Self {
-        // The role of a Helm hook may be deleted while the driver runs. Without our own roles, a second
-        // run comes to the same result as the first.
-        let counts = |object: &&Value| {
-            object["metadata"]["annotations"]["helm.sh/hook"].is_null()
-                && !name(object).starts_with(PREFIX)
-        };
-        let account = |subject: &'a Value| {
-            if subject["kind"] == "ServiceAccount" { text(&subject["name"]) } else { "" }
-        };
-        let mut by_name = HashMap::<_, Vec<_>>::new();
-        for object in all.iter().filter(counts) {
-            let names = match text(&object["kind"]) {
-                "RoleBinding" | "ClusterRoleBinding" => {
-                    entries(&object["subjects"]).iter().map(account).collect()
-                }
-                "Role" | "ClusterRole" | "ServiceAccount" => vec![name(object)],
-                "Lease" => vec![""],
-                _ => continue,
-            };
-            names.into_iter().for_each(|name| by_name.entry(name).or_default().push(object));
-        }
-        Self { all, by_name }
-    }
-
-    fn of(&self, account: &str) -> Vec<Value> {
-        let named = |name: &str| self.by_name.get(name).into_iter().flatten().copied();
-        let mut names = BTreeSet::from([account, ""]);
-        names.extend(named(account).chain(named("")).map(|it| text(&it["roleRef"]["name"])));
-        if names.iter().copied().flat_map(named).any(|role| role["aggregationRule"].is_object()) {
-            names.extend(of_kind(self.all, "ClusterRole").map(name));
-        }
-        names.into_iter().flat_map(named).cloned().collect()
-    }
+/// Returns the objects that decide what a service account may do. The role of a Helm hook may be deleted
+/// while the driver runs. Without our own roles, a second run comes to the same result as the first.
+pub(super) fn lasting(objects: &[Value]) -> Index<'_> {
+    Index::new(objects, |object| {
+        object["metadata"]["annotations"]["helm.sh/hook"].is_null()
+            && !name(object).starts_with(PREFIX)
+    })
 }
 
 /// Returns the objects to add for a workload that is already switched.
 pub(super) fn missing(
-    rbac: &Rbac<'_>,
+    objects: &Index<'_>,
     driver: Driver<'_>,
     workload: &Workload<'_>,
     options: &Options,
     notes: &mut Vec<String>,
 ) -> Result<Vec<Value>, String> {
-    let objects = &rbac.of(workload.service_account());
     let known_home = workload.namespace.or(options.namespace.as_deref());
     let account = Account::new(objects, workload.service_account(), known_home);
     let (publishes, untaints) = options
@@ -97,7 +62,7 @@ pub(super) fn missing(
 
     // By namespace, where `None` is the cluster
     let mut roles = BTreeMap::<Option<&str>, Rules>::new();
-    let home = || known_home.map_or_else(|| release_namespace(rbac.all, workload), Ok);
+    let home = || known_home.map_or_else(|| release_namespace(objects.all, workload), Ok);
     for (need, is_of_controller) in
         all_needs.iter().filter(|(need, _)| is_wanted(need, &account, objects))
     {
@@ -135,11 +100,11 @@ pub(super) fn missing(
     Ok(added)
 }
 
-fn is_wanted(need: &Need, account: &Account<'_>, objects: &[Value]) -> bool {
+fn is_wanted(need: &Need, account: &Account<'_>, objects: &Index<'_>) -> bool {
     match (need.resource, need.when) {
         // The upstream sidecars read the same Secrets, and only an administrator should grant that.
         ("secrets", _) => false,
-        (LEASES, _) if of_kind(objects, "Lease").next().is_some() => false,
+        (LEASES, _) if objects.has("Lease") => false,
         // The upstream sidecar would need the resource too, so the chart shows whether it is used.
         (_, When::Unknown(_)) => may_any(account, &["watch", "update"], need),
         _ => true,
@@ -180,9 +145,8 @@ fn role_and_binding(
         Some(namespace) => ("Role", json!({"name": name, "namespace": namespace})),
     };
     let rules = rules.iter().map(|(resource, verbs)| {
-        let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-        let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
-        json!({"apiGroups": [group], "resources": [format!("{plural}{subresource}")], "verbs": verbs})
+        let (group, resource) = split_resource(resource);
+        json!({"apiGroups": [group], "resources": [resource], "verbs": verbs})
     });
     let version = format!("{GROUP}/v1");
     [

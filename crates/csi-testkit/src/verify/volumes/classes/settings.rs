@@ -31,6 +31,7 @@ const FIELDS: [&str; 12] = [
 pub(in super::super) struct Settings {
     pub(in super::super) parameters: Map,
     pub(in super::super) snapshot_parameters: Map,
+    pub(in super::super) has_snapshot_class: bool,
     pub(in super::super) fs_type: String,
     pub(in super::super) mount_options: Vec<String>,
     /// The CSIDriver's `podInfoOnMount`.
@@ -81,6 +82,7 @@ impl Classes {
             for_volumes.iter().find(|(key, _)| key.eq_ignore_ascii_case(wanted))
         });
         settings.fs_type = fs_type.map(|(_, name)| name.clone()).unwrap_or_default();
+        settings.has_snapshot_class = snapshot.is_some() || self.snapshot_parameters.is_some();
         settings.mount_options = mount_options(storage)?;
         settings.has_pod_info = self.objects.iter().any(|object| {
             field(object, "/kind") == "CSIDriver"

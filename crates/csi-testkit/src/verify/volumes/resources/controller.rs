@@ -255,9 +255,12 @@ impl Resource<'_> {
             secrets: driver.secrets("CreateSnapshot"),
             ..CreateSnapshotRequest::default()
         };
-        let response: CreateSnapshotResponse =
-            driver.call_within(limit, "Controller/CreateSnapshot", request)?;
-        let snapshot = response.snapshot.unwrap_or_default();
+        let response: Step<CreateSnapshotResponse> =
+            driver.call_within(limit, "Controller/CreateSnapshot", request);
+        if let last @ (None | Some(Err(_))) = &mut *self.testbed.snapshots.lock() {
+            *last = Some(response.clone().map(drop));
+        }
+        let snapshot = response?.snapshot.unwrap_or_default();
         ensure!(!snapshot.snapshot_id.is_empty(), "CreateSnapshot returns OK without an ID");
         let (mut state, is_ready) = (self.object.state.lock(), snapshot.ready_to_use);
         state.ids.insert(snapshot.snapshot_id.clone());

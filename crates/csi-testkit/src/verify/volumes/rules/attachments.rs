@@ -2,37 +2,34 @@
 
 use csi_identity::ControllerCapability::PublishUnpublishVolume;
 
-use super::{Case, Check};
+use super::{Case, Check, Steps};
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::resources::Testbed;
 
-pub(super) static RULES: &[Check] = &[
-    Check::new(
-        "CSI-ID-216",
-        "A detached volume is no longer listed on the node", Severity::Advice,
-        detaches,
-    )
-    .explained(
-        "CSI specification, ControllerUnpublishVolume",
-        "If the volume is still attached, its pod cannot move to another node. CSI also allows a list \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: "CSI-ID-216",
+        title: "A detached volume is no longer listed on the node",
+        severity: Severity::Advice,
+        source: "CSI specification, ControllerUnpublishVolume",
+        reason: "If the volume is still attached, its pod cannot move to another node. CSI also allows a list \
          that is only out of date.",
-        "Return OK only after the backend has detached the volume.",
-    )
-    .relies_on(&["CSI-ID-210"]),
-    Check::new(
-        "CSI-ID-217",
-        "A detach from another node leaves the volume on its node",
-        Severity::Must,
-        ignores_other_node,
-    )
-    .explained(
-        "CSI specification, ControllerUnpublishVolume",
-        "After a failed attach to a second node, a running pod loses its disk.",
-        "Compare node_id with the node that has the volume. Return OK without a detach if they \
+        fix: "Return OK only after the backend has detached the volume.",
+        test: Steps::new(detaches).relies_on(&["CSI-ID-210"]),
+    },
+    Rule {
+        id: "CSI-ID-217",
+        title: "A detach from another node leaves the volume on its node",
+        severity: Severity::Must,
+        source: "CSI specification, ControllerUnpublishVolume",
+        reason: "After a failed attach to a second node, a running pod loses its disk.",
+        fix: "Compare node_id with the node that has the volume. Return OK without a detach if they \
          differ.",
-    )
-    .relies_on(&["CSI-ID-210"]),
+        test: Steps::new(ignores_other_node).relies_on(&["CSI-ID-210"]),
+    },
 ];
 
 fn detaches(testbed: &Testbed, _: Case) -> Step {

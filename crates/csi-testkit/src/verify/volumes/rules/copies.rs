@@ -4,82 +4,68 @@ use csi_identity::ControllerCapability::{CloneVolume, CreateDeleteSnapshot};
 use tonic::Code;
 
 use super::{
-    BREAKS, Case, Check, NO_LIMIT, copy_of, has_limit, holds_more_than, make_from, needs_copies,
-    origin,
+    BREAKS, Case, Check, NO_LIMIT, Steps, copy_of, has_limit, holds_more_than, make_from,
+    needs_copies, origin,
 };
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::data::{EXTRAS, OWNERS, add_attributes};
 use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::resources::{Resource, Testbed};
 
-pub(super) static RULES: &[Check] = &[
-    Check::new(
-        "CSI-ID-220",
-        "A clone or restore is an independent point-in-time copy",
-        BREAKS,
-        has_data,
-    )
-    .explained(
-        "CSI specification, CreateVolume; external-provisioner",
-        "A backup lacks data that was saved, or a write to a clone changes its source.",
-        "Copy all data that was synced before the call, share no writable data, and return \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: "CSI-ID-220",
+        title: "A clone or restore is an independent point-in-time copy",
+        severity: BREAKS,
+        source: "CSI specification, CreateVolume; external-provisioner",
+        reason: "A backup lacks data that was saved, or a write to a clone changes its source.",
+        fix: "Copy all data that was synced before the call, share no writable data, and return \
              content_source.",
-    )
-    .cases(&[Case::Restore, Case::Clone, Case::RestoreBlock, Case::CloneBlock])
-    .creates(3),
-    Check::new(
-        "CSI-ID-221",
-        "A clone or restore keeps owners, modes and symbolic links",
-        BREAKS,
-        keeps_owners,
-    )
-    .explained(
-        "Kubernetes, volume snapshots and cloning",
-        "A database rejects its restored directory, or private files become readable.",
-        "Copy with cp -a, rsync -a or tar --numeric-owner -p, as root.",
-    )
-    .cases(&[Case::Restore, Case::Clone])
-    .creates(3),
-    Check::new(
-        "CSI-ID-222",
-        "A clone or restore keeps times, hard links and extended attributes",
-        Severity::Advice,
-        keeps_extras,
-    )
-    .explained(
-        "Kubernetes, volume snapshots and cloning",
-        "Tools that compare modification times repeat their work, and files lose their \
+        test: Steps::new(has_data)
+            .cases(&[Case::Restore, Case::Clone, Case::RestoreBlock, Case::CloneBlock])
+            .creates(3),
+    },
+    Rule {
+        id: "CSI-ID-221",
+        title: "A clone or restore keeps owners, modes and symbolic links",
+        severity: BREAKS,
+        source: "Kubernetes, volume snapshots and cloning",
+        reason: "A database rejects its restored directory, or private files become readable.",
+        fix: "Copy with cp -a, rsync -a or tar --numeric-owner -p, as root.",
+        test: Steps::new(keeps_owners).cases(&[Case::Restore, Case::Clone]).creates(3),
+    },
+    Rule {
+        id: "CSI-ID-222",
+        title: "A clone or restore keeps times, hard links and extended attributes",
+        severity: Severity::Advice,
+        source: "Kubernetes, volume snapshots and cloning",
+        reason: "Tools that compare modification times repeat their work, and files lose their \
              labels.",
-        "Copy with cp -a, rsync -aHX or tar --xattrs.",
-    )
-    .cases(&[Case::Restore, Case::Clone])
-    .creates(3),
-    Check::new(
-        "CSI-ID-223",
-        "A larger clone or restore has the requested size, or is rejected",
-        Severity::Must,
-        is_larger,
-    )
-    .explained(
-        "CSI specification, CreateVolume",
-        "The PVC shows the new size, but the pod gets only the size of the source.",
-        "Grow the filesystem when the volume is staged, or return OUT_OF_RANGE.",
-    )
-    .cases(&[Case::Restore, Case::Clone, Case::RestoreBlock, Case::CloneBlock])
-    .creates(2),
-    Check::new(
-        "CSI-ID-224",
-        "A snapshot outlives its volume, and a restore outlives its snapshot",
-        Severity::Must,
-        outlives,
-    )
-    .explained(
-        "CSI specification, DeleteVolume and DeleteSnapshot",
-        "A backup is lost together with the volume that it should protect.",
-        "Keep shared data until its last user is deleted, or return FAILED_PRECONDITION.",
-    )
-    .cases(&[Case::Restore])
-    .creates(3),
+        fix: "Copy with cp -a, rsync -aHX or tar --xattrs.",
+        test: Steps::new(keeps_extras).cases(&[Case::Restore, Case::Clone]).creates(3),
+    },
+    Rule {
+        id: "CSI-ID-223",
+        title: "A larger clone or restore has the requested size, or is rejected",
+        severity: Severity::Must,
+        source: "CSI specification, CreateVolume",
+        reason: "The PVC shows the new size, but the pod gets only the size of the source.",
+        fix: "Grow the filesystem when the volume is staged, or return OUT_OF_RANGE.",
+        test: Steps::new(is_larger)
+            .cases(&[Case::Restore, Case::Clone, Case::RestoreBlock, Case::CloneBlock])
+            .creates(2),
+    },
+    Rule {
+        id: "CSI-ID-224",
+        title: "A snapshot outlives its volume, and a restore outlives its snapshot",
+        severity: Severity::Must,
+        source: "CSI specification, DeleteVolume and DeleteSnapshot",
+        reason: "A backup is lost together with the volume that it should protect.",
+        fix: "Keep shared data until its last user is deleted, or return FAILED_PRECONDITION.",
+        test: Steps::new(outlives).cases(&[Case::Restore]).creates(3),
+    },
 ];
 
 fn has_data(testbed: &Testbed, case: Case) -> Step {

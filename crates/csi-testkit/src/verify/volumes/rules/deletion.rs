@@ -3,42 +3,45 @@
 use csi_identity::ControllerCapability::*;
 use tonic::Code;
 
-use super::{BREAKS, Case, Check, LEAKS, needs_copies, origin};
+use super::{BREAKS, Case, Check, LEAKS, Steps, needs_copies, origin};
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::outcome::{Step, Stop, not_tested};
 use crate::verify::volumes::resources::{Resource, Testbed};
 
-pub(super) static RULES: &[Check] = &[
-    Check::new("CSI-ID-209", "A deleted volume no longer exists", Severity::Must, deletes_volume)
-        .explained(
-            "CSI specification, DeleteVolume",
-            "The storage fills up or costs money, and keeps data that its owner has deleted.",
-            "Delete the volume in the backend, and return an error if that fails. If \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: "CSI-ID-209",
+        title: "A deleted volume no longer exists",
+        severity: Severity::Must,
+        source: "CSI specification, DeleteVolume",
+        reason: "The storage fills up or costs money, and keeps data that its owner has deleted.",
+        fix: "Delete the volume in the backend, and return an error if that fails. If \
              the backend needs more time, raise --retry-for.",
-        ),
-    Check::new(
-        "CSI-ID-225",
-        "A deleted snapshot no longer exists",
-        Severity::Must,
-        deletes_snapshot,
-    )
-    .explained(
-        "CSI specification, DeleteSnapshot",
-        "The storage fills up or costs money, and keeps data that its owner has deleted.",
-        "Delete the snapshot in the backend, and return an error if that fails. If \
+        test: Steps::new(deletes_volume),
+    },
+    Rule {
+        id: "CSI-ID-225",
+        title: "A deleted snapshot no longer exists",
+        severity: Severity::Must,
+        source: "CSI specification, DeleteSnapshot",
+        reason: "The storage fills up or costs money, and keeps data that its owner has deleted.",
+        fix: "Delete the snapshot in the backend, and return an error if that fails. If \
              the backend needs more time, raise --retry-for.",
-    )
-    .cases(&[Case::Snapshot])
-    .creates(2),
+        test: Steps::new(deletes_snapshot).cases(&[Case::Snapshot]).creates(2),
+    },
     // Its test needs the history of the whole run, so the runner has it.
-    Check::new(LEAKS, "The driver leaks no volumes or snapshots", BREAKS, |_, _| Ok(()))
-        .explained(
-            "CSI specification, idempotency of CreateVolume and CreateSnapshot",
-            "The storage fills up or costs money, and no PV or VolumeSnapshotContent shows why.",
-            "Store the request's name with a volume before you create anything else. On a retry, \
+    Rule {
+        id: LEAKS,
+        title: "The driver leaks no volumes or snapshots",
+        severity: BREAKS,
+        source: "CSI specification, idempotency of CreateVolume and CreateSnapshot",
+        reason: "The storage fills up or costs money, and no PV or VolumeSnapshotContent shows why.",
+        fix: "Store the request's name with a volume before you create anything else. On a retry, \
              find the unfinished volume by that name, and finish or delete it.",
-        )
-        .relies_on(&["CSI-ID-225"]),
+        test: Steps::new(|_, _| Ok(())).relies_on(&["CSI-ID-225"]),
+    },
 ];
 
 /// Many drivers only parse the ID in this call, so only NOT_FOUND shows that they look it up.

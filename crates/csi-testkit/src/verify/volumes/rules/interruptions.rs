@@ -7,86 +7,81 @@ use csi_identity::ControllerCapability::PublishUnpublishVolume;
 use csi_identity::NodeCapability::StageUnstageVolume;
 use tonic::Code;
 
-use super::{BREAKS, Case, Check, inline_volume, needs_copies, origin};
+use super::{BREAKS, Case, Check, Steps, inline_volume, needs_copies, origin};
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::data::{self, Data};
 use crate::verify::volumes::outcome::{Step, Stop, not_tested};
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
-pub(super) static RULES: &[Check] = &[
-    Check::new(
-        "CSI-ID-240",
-        "A snapshot, restore or clone is complete after a timeout and a retry",
-        BREAKS,
-        |testbed, case| copies(testbed, case, time_out),
-    )
-    .explained(
-        "CSI specification, Timeouts; the sidecars wait 10 s by default",
-        "A pod gets a volume with missing files, or a backup lacks them, and no error says \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: "CSI-ID-240",
+        title: "A snapshot, restore or clone is complete after a timeout and a retry",
+        severity: BREAKS,
+        source: "CSI specification, Timeouts; the sidecars wait 10 s by default",
+        reason: "A pod gets a volume with missing files, or a backup lacks them, and no error says \
              so.",
-        "Return ABORTED while the first call is still running. Mark a copy as finished only \
+        fix: "Return ABORTED while the first call is still running. Mark a copy as finished only \
              after its last byte.",
-    )
-    .cases(&[Case::Snapshot, Case::Restore, Case::Clone])
-    .creates(7),
-    Check::new(
-        "CSI-ID-241",
-        "A snapshot, restore or clone is complete after a crash and a retry",
-        BREAKS,
-        |testbed, case| copies(testbed, case, kill),
-    )
-    .explained(
-        "CSI specification, Timeouts; Kubernetes restarts containers",
-        "A pod gets a volume with missing files, or a backup lacks them, and no error says \
+        test: Steps::new(|testbed, case| copies(testbed, case, false))
+            .cases(&[Case::Snapshot, Case::Restore, Case::Clone])
+            .creates(7),
+    },
+    Rule {
+        id: "CSI-ID-241",
+        title: "A snapshot, restore or clone is complete after a crash and a retry",
+        severity: BREAKS,
+        source: "CSI specification, Timeouts; Kubernetes restarts containers",
+        reason: "A pod gets a volume with missing files, or a backup lacks them, and no error says \
              so.",
-        "Copy under a temporary name and rename at the end, or record the volume only when \
+        fix: "Copy under a temporary name and rename at the end, or record the volume only when \
              it is complete.",
-    )
-    .cases(&[Case::Snapshot, Case::Restore, Case::Clone])
-    .creates(7)
-    .relies_on(&["CSI-ID-243"])
-    .kills(),
-    Check::new(
-        "CSI-ID-242",
-        "After a crash during a mount, a retry and an unmount both work",
-        Severity::Must,
-        |testbed, case| with_twin(testbed, case, mounts),
-    )
-    .explained(
-        "CSI specification, idempotency; NodeUnpublishVolume",
-        "The pod does not start, or a mount remains and the pod cannot terminate.",
-        "Ask the kernel what is mounted. Do not rely on the driver's own records.",
-    )
-    .cases(&[Case::Stage, Case::Publish, Case::Inline])
-    .relies_on(&["CSI-ID-208", "CSI-ID-230", "CSI-ID-243"])
-    .creates(3)
-    .kills(),
-    Check::new(
-        "CSI-ID-243",
-        "Volumes survive a restart of the driver's container",
-        BREAKS,
-        |testbed, case| with_twin(testbed, case, restarts),
-    )
-    .explained(
-        "Kubernetes restarts and updates the driver while pods are running",
-        "Each update of the driver breaks running pods, or loses what they have written.",
-        "Keep state and caches outside the container, and let NodeUnstageVolume wait until \
+        test: Steps::new(|testbed, case| copies(testbed, case, true))
+            .cases(&[Case::Snapshot, Case::Restore, Case::Clone])
+            .creates(7)
+            .relies_on(&["CSI-ID-243"])
+            .kills(),
+    },
+    Rule {
+        id: "CSI-ID-242",
+        title: "After a crash during a mount, a retry and an unmount both work",
+        severity: Severity::Must,
+        source: "CSI specification, idempotency; NodeUnpublishVolume",
+        reason: "The pod does not start, or a mount remains and the pod cannot terminate.",
+        fix: "Ask the kernel what is mounted. Do not rely on the driver's own records.",
+        test: Steps::new(|testbed, case| with_twin(testbed, case, mounts))
+            .cases(&[Case::Stage, Case::Publish, Case::Inline])
+            .relies_on(&["CSI-ID-208", "CSI-ID-230", "CSI-ID-243"])
+            .creates(3)
+            .kills(),
+    },
+    Rule {
+        id: "CSI-ID-243",
+        title: "Volumes survive a restart of the driver's container",
+        severity: BREAKS,
+        source: "Kubernetes restarts and updates the driver while pods are running",
+        reason: "Each update of the driver breaks running pods, or loses what they have written.",
+        fix: "Keep state and caches outside the container, and let NodeUnstageVolume wait until \
              all data is stored. For running pods, run FUSE servers outside the container.",
-    )
-    .cases(&[Case::Files, Case::Block, Case::RunningPod, Case::RunningPodBlock])
-    .kills(),
-    Check::new("CSI-ID-244", "Volumes survive a reboot", BREAKS, |testbed, case| {
-        with_twin(testbed, case, reboots)
-    })
-    .explained(
-        "The kubelet keeps its directories, and repeats its calls",
-        "After a reboot, pods do not start, get an empty directory, or cannot terminate.",
-        "Do not rely on records of mounts and devices. Ask the kernel, and set up again \
+        test: Steps::new(|testbed, case| with_twin(testbed, case, restarts))
+            .cases(&[Case::Files, Case::Block, Case::RunningPod, Case::RunningPodBlock])
+            .kills(),
+    },
+    Rule {
+        id: "CSI-ID-244",
+        title: "Volumes survive a reboot",
+        severity: BREAKS,
+        source: "The kubelet keeps its directories, and repeats its calls",
+        reason: "After a reboot, pods do not start, get an empty directory, or cannot terminate.",
+        fix: "Do not rely on records of mounts and devices. Ask the kernel, and set up again \
              what is missing.",
-    )
-    .cases(&[Case::Files, Case::Block])
-    .relies_on(&["CSI-ID-230", "CSI-ID-243"])
-    .kills(),
+        test: Steps::new(|testbed, case| { with_twin(testbed, case, reboots) })
+            .cases(&[Case::Files, Case::Block])
+            .relies_on(&["CSI-ID-230", "CSI-ID-243"])
+            .kills(),
+    },
 ];
 
 /// When a copy is interrupted, as a share of the time that it takes.
@@ -108,7 +103,8 @@ fn kill(testbed: &Testbed, copy: &Resource, after: Duration) -> Step<Option<&'st
     Ok(kill_during(testbed, || copy.create(), |_| sleep(after))?.then_some("killed"))
 }
 
-fn copies(testbed: &Testbed, case: Case, interrupt: Interruption) -> Step {
+fn copies(testbed: &Testbed, case: Case, kills: bool) -> Step {
+    let interrupt: Interruption = if kills { kill } else { time_out };
     needs_copies(testbed, case)?;
     let (volume, each) =
         (testbed.mounted(false)?, testbed.driver.options.size.min(1 << 30) as usize / 256);
@@ -147,8 +143,13 @@ fn copies(testbed: &Testbed, case: Case, interrupt: Interruption) -> Step {
         (hits, usual) = if hit.is_some() { (hits + 1, usual) } else { (hits, after) };
     }
     // A copy may have frozen it.
-    if is_in_use {
-        volume.write(0).map_err(|stop| stop.when("in the source of an interrupted copy"))?;
+    if is_in_use && let Err(stop) = volume.write(0) {
+        // A mount that has ended with the driver is the subject of CSI-ID-243.
+        let again =
+            || volume.unmount().and_then(|()| volume.mount(1)).and_then(|()| volume.write(1));
+        if !kills || volume.read(0).is_ok() || again().is_err() {
+            return Err(stop.when("in the source of an interrupted copy"));
+        }
     }
     if hits == 0 {
         not_tested("the call ends too soon to be interrupted, or another process makes the copy")

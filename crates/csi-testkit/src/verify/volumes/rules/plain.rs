@@ -7,112 +7,107 @@ use csi_identity::{ControllerCapability, NodeCapability};
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::Code;
 
-use super::{BASE, BREAKS, Case, Check, NO_LIMIT, has_limit, holds_more_than, inline_volume};
+use super::{
+    BASE, BREAKS, Case, Check, NO_LIMIT, Steps, has_limit, holds_more_than, inline_volume,
+};
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::capability::Capability;
 use crate::verify::volumes::data::{CONTENT, takes_writes};
 use crate::verify::volumes::linux::is_noexec;
 use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
-pub(super) static RULES: &[Check] = &[
-    Check::new(
-        BASE,
-        "A volume keeps its data from one pod to the next",
-        Severity::Must,
-        keeps_data,
-    )
-    .explained(
-        "CSI specification, Volume Lifecycle",
-        "Pods do not start or terminate, or lose what they have written.",
-        "Find the failed call in the driver's log. The driver's mounts must reach the node, \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: BASE,
+        title: "A volume keeps its data from one pod to the next",
+        severity: Severity::Must,
+        source: "CSI specification, Volume Lifecycle",
+        reason: "Pods do not start or terminate, or lose what they have written.",
+        fix: "Find the failed call in the driver's log. The driver's mounts must reach the node, \
              and NodeUnstageVolume must wait until all data is stored. If the driver can mount \
              only in the kubelet's directory, pass that directory with --kubelet-dir.",
-    )
-    .cases(&[Case::Files, Case::Block]),
-    Check::new("CSI-ID-201", "A new volume is empty", BREAKS, is_empty)
-        .explained(
-            "CSI specification, CreateVolume",
-            "One user reads and overwrites the files of another user.",
-            "Give each volume a separate directory or disk.",
-        )
-        .creates(2),
-    Check::new(
-        "CSI-ID-202",
-        "NodeUnpublishVolume removes the target path",
-        Severity::Must,
-        removes_target,
-    )
-    .explained(
-        "CSI specification, NodeUnpublishVolume",
-        "A caller that does not remove the path cannot remove the pod's directory.",
-        "Remove the directory or file after the unmount.",
-    )
-    .cases(&[Case::Files, Case::Block]),
-    Check::new(
-        "CSI-ID-203",
-        "A pod cannot write to a read-only volume",
-        Severity::Must,
-        is_read_only,
-    )
-    .explained(
-        "CSI specification, NodePublishVolume",
-        "A pod changes data that it may only read.",
-        "Mount the target path with ro if the request has readonly.",
-    ),
-    Check::new("CSI-ID-204", "Mount options are applied or rejected", BREAKS, obeys_options)
-        .explained(
-            "StorageClass, mountOptions",
-            "An option such as noexec is accepted, but protects nothing.",
-            "Set the flags before the mount reaches the node: bind the volume to another path, \
+        test: Steps::new(keeps_data).cases(&[Case::Files, Case::Block]),
+    },
+    Rule {
+        id: "CSI-ID-201",
+        title: "A new volume is empty",
+        severity: BREAKS,
+        source: "CSI specification, CreateVolume",
+        reason: "One user reads and overwrites the files of another user.",
+        fix: "Give each volume a separate directory or disk.",
+        test: Steps::new(is_empty).creates(2),
+    },
+    Rule {
+        id: "CSI-ID-202",
+        title: "NodeUnpublishVolume removes the target path",
+        severity: Severity::Must,
+        source: "CSI specification, NodeUnpublishVolume",
+        reason: "A caller that does not remove the path cannot remove the pod's directory.",
+        fix: "Remove the directory or file after the unmount.",
+        test: Steps::new(removes_target).cases(&[Case::Files, Case::Block]),
+    },
+    Rule {
+        id: "CSI-ID-203",
+        title: "A pod cannot write to a read-only volume",
+        severity: Severity::Must,
+        source: "CSI specification, NodePublishVolume",
+        reason: "A pod changes data that it may only read.",
+        fix: "Mount the target path with ro if the request has readonly.",
+        test: Steps::new(is_read_only),
+    },
+    Rule {
+        id: "CSI-ID-204",
+        title: "Mount options are applied or rejected",
+        severity: BREAKS,
+        source: "StorageClass, mountOptions",
+        reason: "An option such as noexec is accepted, but protects nothing.",
+        fix: "Set the flags before the mount reaches the node: bind the volume to another path, \
              remount it there with the flags, and bind that path to the target path.",
-        )
-        .creates(2),
-    Check::new("CSI-ID-205", "Two pods on one node can share a volume", BREAKS, is_shared)
-        .explained(
-            "Kubernetes, ReadWriteOnce",
-            "During a rolling update, the new pod does not start, or it loses the volume when \
+        test: Steps::new(obeys_options).creates(2),
+    },
+    Rule {
+        id: "CSI-ID-205",
+        title: "Two pods on one node can share a volume",
+        severity: BREAKS,
+        source: "Kubernetes, ReadWriteOnce",
+        reason: "During a rolling update, the new pod does not start, or it loses the volume when \
              the old pod terminates.",
-            "Give each target path a separate bind mount, and change or remove only that mount.",
-        ),
-    Check::new(
-        "CSI-ID-206",
-        "A second pod cannot use a ReadWriteOncePod volume",
-        Severity::Advice,
-        is_for_one_pod,
-    )
-    .explained(
-        "CSI specification, NodePublishVolume",
-        "Only the scheduler enforces ReadWriteOncePod.",
-        "Return FAILED_PRECONDITION for a second target path with \
+        fix: "Give each target path a separate bind mount, and change or remove only that mount.",
+        test: Steps::new(is_shared),
+    },
+    Rule {
+        id: "CSI-ID-206",
+        title: "A second pod cannot use a ReadWriteOncePod volume",
+        severity: Severity::Advice,
+        source: "CSI specification, NodePublishVolume",
+        reason: "Only the scheduler enforces ReadWriteOncePod.",
+        fix: "Return FAILED_PRECONDITION for a second target path with \
              SINGLE_NODE_SINGLE_WRITER.",
-    ),
-    Check::new(
-        "CSI-ID-207",
-        "An expansion keeps the data and adds free space",
-        Severity::Must,
-        expands,
-    )
-    .explained(
-        "CSI specification, ControllerExpandVolume and NodeExpandVolume",
-        "The PVC shows the new size, but the pod still runs out of space.",
-        "Grow the storage, let the node's device see the new size, and then grow the \
+        test: Steps::new(is_for_one_pod),
+    },
+    Rule {
+        id: "CSI-ID-207",
+        title: "An expansion keeps the data and adds free space",
+        severity: Severity::Must,
+        source: "CSI specification, ControllerExpandVolume and NodeExpandVolume",
+        reason: "The PVC shows the new size, but the pod still runs out of space.",
+        fix: "Grow the storage, let the node's device see the new size, and then grow the \
              filesystem. Each step must be idempotent.",
-    )
-    .cases(&[Case::Files, Case::Block]),
-    Check::new(
-        "CSI-ID-208",
-        "An inline volume is mounted and removed with its pod",
-        BREAKS,
-        is_inline,
-    )
-    .explained(
-        "CSI specification, NodePublishVolume; Kubernetes, CSI ephemeral volumes",
-        "Pods do not start or terminate, or leave mounts on the node.",
-        "Publish without a staging path, return OK if the target path is already published, \
+        test: Steps::new(expands).cases(&[Case::Files, Case::Block]),
+    },
+    Rule {
+        id: "CSI-ID-208",
+        title: "An inline volume is mounted and removed with its pod",
+        severity: BREAKS,
+        source: "CSI specification, NodePublishVolume; Kubernetes, CSI ephemeral volumes",
+        reason: "Pods do not start or terminate, or leave mounts on the node.",
+        fix: "Publish without a staging path, return OK if the target path is already published, \
              and remove the path in NodeUnpublishVolume.",
-    )
-    .cases(&[Case::Inline]),
+        test: Steps::new(is_inline).cases(&[Case::Inline]),
+    },
 ];
 
 const TARGET_IS_LEFT: &str = "NodeUnpublishVolume returns OK, but the target path still exists";

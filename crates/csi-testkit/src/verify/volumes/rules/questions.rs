@@ -8,74 +8,76 @@ use csi_identity::NodeCapability;
 use csi_proto::csi::v1::volume_usage::Unit;
 use csi_proto::csi::v1::*;
 
-use super::{BREAKS, Case, Check, make_from};
+use super::{BREAKS, Case, Check, Steps, make_from};
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::data::add_ballast;
 use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::resources::{Spec, Testbed};
 
-pub(super) static RULES: &[Check] = &[
-    Check::new(
-        "CSI-ID-210",
-        "ListVolumes and ControllerGetVolume show a volume and its node",
-        Severity::Must,
-        lists_volume,
-    )
-    .explained(
-        "CSI specification, ListVolumes and ControllerGetVolume",
-        "external-attacher attaches the volume again every minute, and health monitors \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: "CSI-ID-210",
+        title: "ListVolumes and ControllerGetVolume show a volume and its node",
+        severity: Severity::Must,
+        source: "CSI specification, ListVolumes and ControllerGetVolume",
+        reason: "external-attacher attaches the volume again every minute, and health monitors \
              report it as lost.",
-        "List each volume with the ID that CreateVolume returned, and with the IDs of the \
+        fix: "List each volume with the ID that CreateVolume returned, and with the IDs of the \
              nodes that it is attached to. Return NOT_FOUND for an unknown ID.",
-    ),
-    Check::new(
-        "CSI-ID-211",
-        "ListSnapshots and GetSnapshot show a snapshot as ready",
-        Severity::Must,
-        lists_snapshot,
-    )
-    .explained(
-        "CSI specification, ListSnapshots and GetSnapshot",
-        "An imported snapshot never becomes ready, or becomes ready although it does not \
+        test: Steps::new(lists_volume),
+    },
+    Rule {
+        id: "CSI-ID-211",
+        title: "ListSnapshots and GetSnapshot show a snapshot as ready",
+        severity: Severity::Must,
+        source: "CSI specification, ListSnapshots and GetSnapshot",
+        reason: "An imported snapshot never becomes ready, or becomes ready although it does not \
              exist.",
-        "Look a snapshot up by the ID that CreateSnapshot returned.",
-    )
-    .cases(&[Case::Snapshot])
-    .creates(2),
-    Check::new(
-        "CSI-ID-212",
-        "GetCapacity reports free space if a volume can be created",
-        BREAKS,
-        has_capacity,
-    )
-    .explained(
-        "Kubernetes, storage capacity tracking",
-        "The scheduler finds no node for a pod with a new PVC.",
-        "Return the free bytes for the parameters and the topology of the request.",
-    ),
-    Check::new("CSI-ID-213", "NodeGetVolumeStats measures the volume", Severity::Advice, has_stats)
-        .explained(
-            "CSI specification, NodeGetVolumeStats",
-            "Alerts for a full volume do not fire, or fire for all volumes of a disk.",
-            "Measure the filesystem at volume_path, or the quota of its directory.",
-        ),
-    Check::new("CSI-ID-214", "A working volume is reported as healthy", BREAKS, is_healthy)
-        .explained(
-            "CSI specification, the health calls",
-            "The kubelet keeps its last result after an error, and shows each entry as a \
+        fix: "Look a snapshot up by the ID that CreateSnapshot returned.",
+        test: Steps::new(lists_snapshot).cases(&[Case::Snapshot]).creates(2),
+    },
+    Rule {
+        id: "CSI-ID-212",
+        title: "GetCapacity reports free space if a volume can be created",
+        severity: BREAKS,
+        source: "Kubernetes, storage capacity tracking",
+        reason: "The scheduler finds no node for a pod with a new PVC.",
+        fix: "Return the free bytes for the parameters and the topology of the request.",
+        test: Steps::new(has_capacity),
+    },
+    Rule {
+        id: "CSI-ID-213",
+        title: "NodeGetVolumeStats measures the volume",
+        severity: Severity::Advice,
+        source: "CSI specification, NodeGetVolumeStats",
+        reason: "Alerts for a full volume do not fire, or fire for all volumes of a disk.",
+        fix: "Measure the filesystem at volume_path, or the quota of its directory.",
+        test: Steps::new(has_stats),
+    },
+    Rule {
+        id: "CSI-ID-214",
+        title: "A working volume is reported as healthy",
+        severity: BREAKS,
+        source: "CSI specification, the health calls",
+        reason: "The kubelet keeps its last result after an error, and shows each entry as a \
              problem.",
-            "Return OK without entries for a volume that works, and report each problem as an \
+        fix: "Return OK without entries for a volume that works, and report each problem as an \
              entry.",
-        ),
-    Check::new("CSI-ID-215", "Secrets are not logged or returned", Severity::Advice, hides_secrets)
-        .explained(
-            "CSI specification, Secrets Requirements",
-            "Everyone who can read logs, events, PVs or the node's process list gets the \
+        test: Steps::new(is_healthy),
+    },
+    Rule {
+        id: "CSI-ID-215",
+        title: "Secrets are not logged or returned",
+        severity: Severity::Advice,
+        source: "CSI specification, Secrets Requirements",
+        reason: "Everyone who can read logs, events, PVs or the node's process list gets the \
              secrets.",
-            "Remove secrets before you log a request, and pass them to tools in a file or on \
+        fix: "Remove secrets before you log a request, and pass them to tools in a file or on \
              standard input.",
-        )
-        .creates(2),
+        test: Steps::new(hides_secrets).creates(2),
+    },
 ];
 
 /// Enough data to show in the numbers of any storage system.

@@ -6,93 +6,82 @@ use std::{fs, thread};
 
 use csi_identity::ControllerCapability::CreateDeleteVolume;
 
-use super::{BREAKS, Case, Check, copy_of, make_from, needs_copies, origin};
+use super::{BREAKS, Case, Check, Steps, copy_of, make_from, needs_copies, origin};
 use crate::verify::Severity;
+use crate::verify::rules::checks;
 use crate::verify::volumes::data::add_attributes;
 use crate::verify::volumes::outcome::{Step, Stop, ensure};
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
-pub(super) static RULES: &[Check] = &[
-    Check::new(
-        "CSI-ID-230",
-        "Create, attach, stage and publish are idempotent",
-        Severity::Must,
-        repeats_setup,
-    )
-    .explained(
-        "CSI specification, idempotency",
-        "After a timeout or a restart of the kubelet, the pod does not start, loses its \
+pub(super) static RULES: &[Check] = checks![
+    "--volumes",
+    Rule {
+        id: "CSI-ID-230",
+        title: "Create, attach, stage and publish are idempotent",
+        severity: Severity::Must,
+        source: "CSI specification, idempotency",
+        reason: "After a timeout or a restart of the kubelet, the pod does not start, loses its \
              data, or cannot terminate.",
-        "Check what exists and what is mounted, and return OK if that matches the request.",
-    )
-    .cases(&[Case::Files, Case::Block]),
-    Check::new(
-        "CSI-ID-231",
-        "Unpublish, unstage, detach and delete are idempotent",
-        Severity::Must,
-        repeats_teardown,
-    )
-    .explained(
-        "CSI specification, idempotency",
-        "After a lost response, the pod or the PV stays in Terminating.",
-        "Return OK if the mount, the directory or the volume no longer exists.",
-    ),
-    Check::new("CSI-ID-232", "A restore or clone is idempotent", Severity::Must, repeats_copy)
-        .explained(
-            "CSI specification, CreateVolume",
-            "After a timeout, the PVC stays Pending, or the pod's data is overwritten.",
-            "Store the source with the volume. If the copy is complete, return the volume with \
+        fix: "Check what exists and what is mounted, and return OK if that matches the request.",
+        test: Steps::new(repeats_setup).cases(&[Case::Files, Case::Block]),
+    },
+    Rule {
+        id: "CSI-ID-231",
+        title: "Unpublish, unstage, detach and delete are idempotent",
+        severity: Severity::Must,
+        source: "CSI specification, idempotency",
+        reason: "After a lost response, the pod or the PV stays in Terminating.",
+        fix: "Return OK if the mount, the directory or the volume no longer exists.",
+        test: Steps::new(repeats_teardown),
+    },
+    Rule {
+        id: "CSI-ID-232",
+        title: "A restore or clone is idempotent",
+        severity: Severity::Must,
+        source: "CSI specification, CreateVolume",
+        reason: "After a timeout, the PVC stays Pending, or the pod's data is overwritten.",
+        fix: "Store the source with the volume. If the copy is complete, return the volume with \
              content_source, and do not copy again.",
-        )
-        .cases(&[Case::Restore, Case::Clone])
-        .creates(3),
-    Check::new("CSI-ID-233", "CreateSnapshot is idempotent", Severity::Must, repeats_snapshot)
-        .explained(
-            "CSI specification, CreateSnapshot",
-            "The snapshot has newer data than its creation time says.",
-            "If a complete snapshot has the requested name, return that snapshot.",
-        )
-        .cases(&[Case::Snapshot])
-        .creates(3),
-    Check::new(
-        "CSI-ID-234",
-        "Concurrent CreateVolume calls for one name create one volume",
-        BREAKS,
-        overlaps_creation,
-    )
-    .explained(
-        "CSI specification, Concurrency; external-provisioner after a timeout",
-        "The driver leaks volumes that belong to no PV.",
-        "Lock the name, and return ABORTED to a second call.",
-    )
-    .relies_on(&["CSI-ID-230"])
-    .creates(4),
-    Check::new(
-        "CSI-ID-235",
-        "Concurrent stage or publish calls for one path create one mount",
-        Severity::Advice,
-        overlaps_mounts,
-    )
-    .explained(
-        "CSI specification, Concurrency",
-        "After a timeout of the kubelet, a second mount remains, and the pod cannot \
+        test: Steps::new(repeats_copy).cases(&[Case::Restore, Case::Clone]).creates(3),
+    },
+    Rule {
+        id: "CSI-ID-233",
+        title: "CreateSnapshot is idempotent",
+        severity: Severity::Must,
+        source: "CSI specification, CreateSnapshot",
+        reason: "The snapshot has newer data than its creation time says.",
+        fix: "If a complete snapshot has the requested name, return that snapshot.",
+        test: Steps::new(repeats_snapshot).cases(&[Case::Snapshot]).creates(3),
+    },
+    Rule {
+        id: "CSI-ID-234",
+        title: "Concurrent CreateVolume calls for one name create one volume",
+        severity: BREAKS,
+        source: "CSI specification, Concurrency; external-provisioner after a timeout",
+        reason: "The driver leaks volumes that belong to no PV.",
+        fix: "Lock the name, and return ABORTED to a second call.",
+        test: Steps::new(overlaps_creation).relies_on(&["CSI-ID-230"]).creates(4),
+    },
+    Rule {
+        id: "CSI-ID-235",
+        title: "Concurrent stage or publish calls for one path create one mount",
+        severity: Severity::Advice,
+        source: "CSI specification, Concurrency",
+        reason: "After a timeout of the kubelet, a second mount remains, and the pod cannot \
              terminate.",
-        "Lock the volume, and return ABORTED to a second call.",
-    )
-    .relies_on(&["CSI-ID-230"]),
-    Check::new(
-        "CSI-ID-236",
-        "Several volumes can be attached and mounted at the same time",
-        BREAKS,
-        overlaps_volumes,
-    )
-    .explained(
-        "The sidecars and the kubelet work on many volumes in parallel",
-        "A pod with several volumes does not start, or gets the data of another volume.",
-        "Lock what volumes share, such as the node's device names or a temporary path, or \
+        fix: "Lock the volume, and return ABORTED to a second call.",
+        test: Steps::new(overlaps_mounts).relies_on(&["CSI-ID-230"]),
+    },
+    Rule {
+        id: "CSI-ID-236",
+        title: "Several volumes can be attached and mounted at the same time",
+        severity: BREAKS,
+        source: "The sidecars and the kubelet work on many volumes in parallel",
+        reason: "A pod with several volumes does not start, or gets the data of another volume.",
+        fix: "Lock what volumes share, such as the node's device names or a temporary path, or \
              give each volume its own.",
-    )
-    .creates(3),
+        test: Steps::new(overlaps_volumes).creates(3),
+    },
 ];
 
 /// Races are lost only sometimes.

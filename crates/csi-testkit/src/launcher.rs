@@ -1,0 +1,115 @@
+//! Starts the driver from the shell command in `--command`.
+
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use csi_identity::Endpoint;
+use tempfile::TempDir;
+
+use crate::{DriverLog, Launch, home};
+
+const OWN_MOUNTS: &str = "unshare --mount --propagation=slave";
+/// setpriv terminates the container with the calling thread, also if we are killed.
+const CONTAINER: &str = "setpriv --pdeathsig KILL \
+    unshare --pid --fork --kill-child --mount-proc --propagation unchanged";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Isolation {
+    None,
+    /// The driver has its own `HOME` and, for root, its own mounts.
+    Files,
+    /// The driver also has its own processes, which all terminate with the first process.
+    Container,
+}
+
+pub(crate) struct Launcher {
+    pub(crate) log: DriverLog,
+    /// The sockets that the command has to serve, because nobody served them before.
+    pub(crate) sockets: Vec<Endpoint>,
+    script: String,
+    /// The command that runs the shell.
+    wrapper: &'static str,
+    controller: Option<Endpoint>,
+    homes: Option<TempDir>,
+}
+
+impl Launcher {
+    pub(crate) fn new(
+        command: &str,
+        endpoint: &Endpoint,
+        controller: Option<&Endpoint>,
+        launch: &Launch,
+        isolation: Isolation,
+    ) -> io::Result<Self> {
+        if !is_free(endpoint) {
+            let message =
+                format!("{endpoint} is in use: stop its server or choose another endpoint");
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
+        }
+        let works =
+            |wrapper| shell(wrapper, ":").output().is_ok_and(|ended| ended.status.success());
+        // The shell outlives SIGTERM, to return the exit status of the driver.
+        let trapped = format!("trap : TERM\n{command}");
+        let (wrapper, script) = match isolation {
+            Isolation::Container => (CONTAINER, command.to_owned()),
+            Isolation::Files if works(OWN_MOUNTS) => (OWN_MOUNTS, trapped),
+            _ => ("", trapped),
+        };
+        let sockets = [endpoint].into_iter().chain(controller.filter(|socket| is_free(socket)));
+        Ok(Self {
+            log: launch.log_or_temporary()?,
+            sockets: sockets.cloned().collect(),
+            script,
+            wrapper,
+            controller: controller.cloned(),
+            homes: (isolation != Isolation::None).then(tempfile::tempdir).transpose()?,
+        })
+    }
+
+    /// Prepares one start. Starts with the same `generation` share their `HOME`.
+    pub(crate) fn command(&self, generation: u32) -> io::Result<Command> {
+        let mut command = shell(self.wrapper, &self.script);
+        if let Some(home) = self.home(generation) {
+            if !home.exists() {
+                home::create(&home)?;
+            }
+            command.env("HOME", home);
+        }
+        command.env("CSI_ENDPOINT", self.sockets[0].to_string());
+        command.envs(
+            self.controller.iter().map(|socket| ("CSI_CONTROLLER_ENDPOINT", socket.to_string())),
+        );
+        command.stdin(Stdio::null()).stdout(self.log.writer()?).stderr(self.log.writer()?);
+        // Ctrl-C must not reach the driver, because it has to delete its volumes afterwards.
+        command.process_group(0);
+        Ok(command)
+    }
+
+    pub(crate) fn home(&self, generation: u32) -> Option<PathBuf> {
+        Some(self.homes.as_ref()?.path().join(format!("home-{generation}")))
+    }
+
+    /// Removes the sockets that a killed driver has left.
+    pub(crate) fn remove_sockets(&self, is_left: impl Fn(&Endpoint) -> bool) {
+        for socket in self.sockets.iter().filter(|socket| is_left(socket)) {
+            if fs::symlink_metadata(socket.path()).is_ok_and(|file| file.file_type().is_socket()) {
+                let _ = fs::remove_file(socket.path());
+            }
+        }
+    }
+}
+
+pub(crate) fn is_free(socket: &Endpoint) -> bool {
+    UnixStream::connect(socket.path()).is_err()
+}
+
+fn shell(wrapper: &str, script: &str) -> Command {
+    let words: Vec<_> = wrapper.split_whitespace().chain(["/bin/sh", "-c", script]).collect();
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]);
+    command
+}

@@ -1,0 +1,248 @@
+//! Writes a report for people, scripts, CI and tickets.
+
+use std::fmt;
+
+use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
+use serde_json::{Value, json};
+
+use super::escape::{fenced, github, github_property, markdown, printable, xml};
+use super::{Annotated, Finding, Location, Notes, Problem, Report, Verdict};
+
+impl Report {
+    /// For scripts.
+    pub fn json(&self) -> Value {
+        self.with(&Notes::default()).json()
+    }
+
+    /// For CI: a test case for each rule.
+    pub fn junit(&self) -> String {
+        self.with(&Notes::default()).junit()
+    }
+
+    /// For tickets: a section for each finding.
+    pub fn markdown(&self) -> String {
+        self.with(&Notes::default()).markdown()
+    }
+}
+
+/// The summary, the findings, and what was not tested.
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.with(&Notes::default()).fmt(f)
+    }
+}
+
+impl fmt::Display for Annotated<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.header())?;
+        self.findings().iter().try_for_each(|finding| write!(f, "\n{finding}"))?;
+        f.write_str(&self.footer())
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", printable(&headline(self)))?;
+        for (label, text, block) in facts(self) {
+            writeln!(f, "  {label:<5} {}", printable(&text))?;
+            f.write_str(&indented(&block.unwrap_or_default(), 8))?;
+        }
+        Ok(())
+    }
+}
+
+impl Annotated<'_> {
+    /// For scripts.
+    pub fn json(&self) -> Value {
+        let rules = self.report.rows.iter().map(|row| {
+            let rule = row.rule;
+            let (result, seen) = match &row.result {
+                Ok(()) => ("passed", None),
+                Err(Problem::Failed(seen)) => ("failed", Some(seen)),
+                Err(Problem::NotTested(reason)) => ("not_tested", Some(reason)),
+            };
+            let mut entry = json!({
+                "id": rule.id, "title": rule.title, "severity": rule.severity.to_string(),
+                "result": result, "seen": seen,
+                "reason": rule.reason, "fix": rule.fix, "source": rule.source,
+            });
+            if let Some(detail) = self.notes.details.get(rule.id) {
+                entry["cases"] = detail.cases.clone().into();
+                entry["log"] = detail.log.clone().into();
+            }
+            entry
+        });
+        let findings = self.findings().into_iter().map(|finding| {
+            let Finding { rule, case, message, location, fix, paste, log } = finding;
+            let location = location.map(|Location { file, line, template, snippet }| {
+                json!({"file": file, "line": line, "template": template, "snippet": snippet})
+            });
+            json!({
+                "rule": rule.id, "severity": rule.severity.name(), "case": case, "message": message,
+                "location": location, "reason": rule.reason, "fix": fix, "paste": paste, "log": log,
+            })
+        });
+        let gaps =
+            self.gaps().into_iter().map(|(reason, ids)| json!({"reason": reason, "rules": ids}));
+        json!({
+            "plugin": self.report.plugin, "passed": self.verdict() == Verdict::Passed,
+            "verdict": self.verdict().name().replace(' ', "_"), "incomplete": self.why_incomplete(),
+            "log": self.notes.log.as_ref().map(|path| path.display().to_string()),
+            "seconds": self.report.took.as_secs_f64(), "rules": rules.collect::<Value>(),
+            "findings": findings.collect::<Value>(), "gaps": gaps.collect::<Value>(),
+        })
+    }
+
+    /// For CI: a test case for each rule, and one with an error if the run is incomplete.
+    pub fn junit(&self) -> String {
+        self.junit_with("")
+    }
+
+    /// For tickets: a section for each finding.
+    pub fn markdown(&self) -> String {
+        self.markdown_with("")
+    }
+
+    /// For GitHub Actions: an annotation for each finding, and one with the summary.
+    pub fn github(&self) -> String {
+        self.github_with("")
+    }
+
+    pub(super) fn markdown_with(&self, appendix: &str) -> String {
+        let mut out = format!("**{}**: {}\n", markdown(&self.report.plugin), self.summary());
+        out.extend(self.why_incomplete().map(|reason| format!("\n{}\n", markdown(&reason))));
+        for finding in self.findings() {
+            out += &format!("\n#### {}\n\n", markdown(&headline(&finding)));
+            for (label, text, block) in facts(&finding) {
+                out += &format!("- {label}: {}\n", markdown(&text));
+                out.extend(block.map(|block| indented(&fenced(&block), 2)));
+            }
+        }
+        let rest = self.footer() + appendix;
+        if rest.is_empty() { out } else { format!("{out}\n{}", fenced(&rest)) }
+    }
+
+    pub(super) fn github_with(&self, appendix: &str) -> String {
+        let mut out = String::new();
+        for finding in self.findings() {
+            let level = if self.report.fails(finding.rule) { "error" } else { "warning" };
+            let place = match &finding.location {
+                Some(Location { file: Some(file), line, .. }) => {
+                    format!(",file={},line={line}", github_property(file))
+                }
+                Some(Location { template: Some(file), .. }) => {
+                    format!(",file={}", github_property(file))
+                }
+                _ => String::new(),
+            };
+            out += &format!(
+                "::{level} title={}{place}::{}\n",
+                finding.rule.id,
+                github(&finding.to_string())
+            );
+        }
+        let level = if self.why_incomplete().is_some() { "error" } else { "notice" };
+        let rest = github(&(self.header() + &self.footer() + appendix));
+        format!("{out}::{level} title=csi-identity verify::{rest}\n")
+    }
+
+    pub(super) fn junit_with(&self, appendix: &str) -> String {
+        let test_case = |name: &str, result: &str| {
+            format!(
+                "  <testcase classname=\"csi-identity\" name=\"{}\">{result}</testcase>\n",
+                xml(name)
+            )
+        };
+        let lines = |text: &str| text.lines().map(xml).collect::<Vec<_>>().join("\n");
+        let mut body = String::new();
+        let mut failures = 0;
+        let mut skipped = 0;
+        for row in &self.report.rows {
+            let rule = row.rule;
+            let findings: Vec<_> = self.findings_of(row).iter().map(Finding::to_string).collect();
+            let text = lines(&findings.join("\n"));
+            let result = match &row.result {
+                Ok(()) => String::new(),
+                Err(Problem::Failed(seen)) if self.report.fails(rule) => {
+                    failures += 1;
+                    format!(
+                        "<failure message=\"{}\" type=\"{}\">{text}</failure>",
+                        xml(seen),
+                        rule.severity
+                    )
+                }
+                Err(Problem::Failed(seen) | Problem::NotTested(seen)) => {
+                    skipped += 1;
+                    format!("<skipped message=\"{}\">{text}</skipped>", xml(seen))
+                }
+            };
+            body += &test_case(&format!("{} {}", rule.id, rule.title), &result);
+        }
+        let error =
+            self.why_incomplete().map(|reason| format!("<error message=\"{}\"/>", xml(&reason)));
+        let errors = usize::from(error.is_some());
+        body.extend(error.map(|error| test_case("The run is complete", &error)));
+        let rest = lines(&(self.header() + &self.footer() + appendix));
+        let name = xml(&self.report.plugin);
+        let tests = self.report.rows.len() + errors;
+        let time = self.report.took.as_secs_f64();
+        format!(
+            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
+             <testsuite name=\"{name}\" tests=\"{tests}\" failures=\"{failures}\" \
+             skipped=\"{skipped}\" errors=\"{errors}\" time=\"{time:.3}\">\n\
+             {body}  <system-out>{rest}\n  </system-out>\n</testsuite>\n"
+        )
+    }
+
+    fn header(&self) -> String {
+        let mut out = format!("{}: {}\n", printable(&self.report.plugin), self.summary());
+        out.extend(self.why_incomplete().map(|reason| format!("  {}\n", printable(&reason))));
+        out
+    }
+
+    fn footer(&self) -> String {
+        let mut out = String::new();
+        if !self.findings().is_empty() {
+            out += "\nTo accept a finding, pass its case to --skip.\n";
+        }
+        if let Some(log) = &self.notes.log {
+            out += &format!("\nThe driver's log is in {}\n", printable(&log.to_string_lossy()));
+        }
+        for (number, (reason, ids)) in self.gaps().iter().enumerate() {
+            let heading =
+                if number == 0 { "\nRules that were not tested, or only in part:\n" } else { "" };
+            let list = ids.join(", ").replace(", CSI-ID-", ", ");
+            out += &format!("{heading}  {:>2}  {} ({list})\n", ids.len(), printable(reason));
+        }
+        out
+    }
+}
+
+fn headline(finding: &Finding) -> String {
+    format!("{} {}: {}", finding.rule.severity, finding.rule.id, finding.message)
+}
+
+/// What follows the headline: a label, its text, and lines of code.
+fn facts(finding: &Finding) -> Vec<(&'static str, String, Option<String>)> {
+    let Finding { rule, case, location, fix, paste, log, .. } = finding;
+    let mut facts: Vec<_> =
+        location.iter().map(|at| ("at", at.to_string(), Some(snippet(at)))).collect();
+    facts.push(("rule", rule.title.to_owned(), None));
+    facts.push(("why", rule.reason.to_owned(), None));
+    facts.push(("fix", fix.clone(), paste.clone()));
+    facts.push(("case", case.clone(), None));
+    facts.extend(log.iter().map(|line| ("log", line.clone(), None)));
+    facts
+}
+
+fn snippet(location: &Location) -> String {
+    let text = printable(&location.snippet);
+    let source = Snippet::source(&text).line_start(location.line);
+    let source = source.annotation(AnnotationKind::Primary.span(0..text.len()));
+    let drawn = Renderer::plain().render(&[Group::with_level(Level::ERROR).element(source)]);
+    Vec::from_iter(drawn.lines().filter(|line| line.trim() != "|")).join("\n")
+}
+
+fn indented(block: &str, width: usize) -> String {
+    block.lines().map(|line| format!("{:width$}{}\n", "", printable(line))).collect()
+}

@@ -1,0 +1,250 @@
+//! Whether the names in pods and bindings refer to something.
+
+use std::collections::{HashMap, HashSet};
+use std::ptr;
+
+use serde_json::Value;
+
+use super::{BREAKS, Check, is_misspelling};
+use crate::verify::Severity::Advice;
+use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::flags::Setting;
+use crate::verify::manifests::index::may_be_equal;
+use crate::verify::manifests::installation::Installation;
+use crate::verify::manifests::rbac::{Account, is_built_in};
+use crate::verify::manifests::workload::Workload;
+use crate::verify::objects::{entries, label, name, namespace, text};
+use crate::verify::rules::checks;
+
+pub(super) static RULES: &[Check] = checks![
+    "--manifests",
+    Rule {
+        id: "CSI-ID-303",
+        title: "Pods and bindings use the names of the objects that are meant for them",
+        severity: BREAKS,
+        source: "Kubernetes API, PodSpec and RoleBinding",
+        reason: "A pod does not start without its service account or ConfigMap, and a binding with a \
+            wrong name grants nothing.",
+        fix: "Use the same name and namespace in the object and in each reference to it.",
+        test: |all, findings| report(all, findings, true),
+    },
+    Rule {
+        id: "CSI-ID-304",
+        title: "The manifests define what they refer to, and bind their roles",
+        severity: Advice,
+        source: "Kubernetes API, PodSpec and RoleBinding",
+        reason: "Unless something else provides the missing part, the pod does not start, or lacks \
+            permissions or settings.",
+        fix: "Add what is missing, or correct the name. If you create it elsewhere, accept the finding.",
+        test: |all, findings| report(all, findings, false),
+    },
+];
+
+/// A name in one object that stands for another object.
+struct Reference<'a> {
+    from: &'a Value,
+    kind: &'a str,
+    name: &'a Value,
+    namespace: Option<&'a str>,
+    /// The key in a ConfigMap or Secret, or null.
+    key: &'a Value,
+    is_optional: bool,
+}
+
+/// A missing object may be created elsewhere. The mistake is sure if its counterpart is left unused.
+fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
+    findings.pass();
+    let mut references = Vec::new();
+    for object in all.objects.all {
+        collect(object, "spec", &object["spec"], &mut references);
+        collect(object, "roleRef", &object["roleRef"], &mut references);
+    }
+    let targets = |to: &Reference<'_>| {
+        Vec::from_iter(all.objects.named(to.kind, text(to.name), to.namespace))
+    };
+    let used: HashSet<_> = references.iter().flat_map(targets).map(ptr::from_ref).collect();
+    // A cluster has many objects that nothing uses.
+    let unused = ["ServiceAccount", "ClusterRole", "Role", "ConfigMap"]
+        .into_iter()
+        .flat_map(|kind| all.objects.of_kind(kind));
+    let mut unused: Vec<_> = unused
+        .filter(|object| !used.contains(&ptr::from_ref(*object)) && !is_exported(object))
+        .collect();
+    let pods: HashSet<_> =
+        all.own_workloads().map(|workload| ptr::from_ref(workload.object)).collect();
+    let mut explained = HashSet::new();
+    for reference in references.iter().filter(|reference| !reference.is_optional) {
+        let Reference { from, kind, key, .. } = *reference;
+        if !pods.contains(&ptr::from_ref(from)) && (!kind.ends_with("Role") || is_exported(from)) {
+            continue;
+        }
+        let wanted = text(reference.name);
+        let case = Case::of(from).part(wanted).at(reference.name);
+        if let Some(target) = targets(reference).first() {
+            let maps = ["data", "stringData", "binaryData"].map(|field| &target[field]);
+            let lacks_key = key.is_string() && maps.iter().all(|map| map.get(text(key)).is_none());
+            if !wants_sure && lacks_key && maps.iter().any(|map| map.is_object()) {
+                findings.fail(
+                    case.part(text(key)).at(key),
+                    format!("{} has no key {}", label(target), text(key)),
+                );
+            }
+            continue;
+        }
+        let message =
+            format!("{} refers to the {kind} {wanted}, which is not in the manifests", label(from));
+        let candidates = unused.iter().filter(|object| is_meant(all, reference, object));
+        let counterpart =
+            candidates.min_by_key(|object| strsim::osa_distance(wanted, name(object)));
+        explained.extend(counterpart.map(|object| ptr::from_ref(*object)));
+        match counterpart {
+            Some(object) if wants_sure => {
+                let place =
+                    namespace(object).map(|place| format!(" in {place}")).unwrap_or_default();
+                findings
+                    .fail(case, format!("{message}, while nothing uses {}{place}", label(object)));
+            }
+            // Users often create the ConfigMaps and Secrets themselves.
+            None if !wants_sure
+                && all.objects.has(kind)
+                && !["ConfigMap", "Secret"].contains(&kind) =>
+            {
+                findings.fail(case, message)
+            }
+            _ => {}
+        }
+    }
+    if !wants_sure {
+        unused.retain(|object| !explained.contains(&ptr::from_ref(*object)));
+        report_unbound(all, &unused, findings);
+        report_subjects(all, findings);
+        all.workloads.iter().for_each(|workload| report_variables(workload, findings));
+    }
+}
+
+/// Finds the references at any depth, so that Jobs and custom resources count as users too.
+fn collect<'a>(from: &'a Value, field: &str, value: &'a Value, found: &mut Vec<Reference<'a>>) {
+    let (kind, name, is_built_in) = match field {
+        "serviceAccountName" | "serviceAccount" => ("ServiceAccount", value, value == "default"),
+        "roleRef" => (text(&value["kind"]), &value["name"], is_built_in(text(&value["name"]))),
+        "configMap" | "configMapRef" | "configMapKeyRef" => ("ConfigMap", &value["name"], false),
+        "secretKeyRef" => ("Secret", &value["name"], false),
+        _ => {
+            let is_replaced = |key: &str| {
+                key == "serviceAccount" && !text(&value["serviceAccountName"]).is_empty()
+            };
+            let fields =
+                value.as_object().into_iter().flatten().filter(|(key, _)| !is_replaced(key));
+            fields.for_each(|(key, child)| collect(from, key, child, found));
+            return entries(value).iter().for_each(|child| collect(from, "", child, found));
+        }
+    };
+    if !text(name).is_empty() {
+        let namespace = namespace(from).filter(|_| kind != "ClusterRole");
+        let is_optional = is_built_in || value["optional"] == true;
+        found.push(Reference { from, kind, name, namespace, key: &value["key"], is_optional });
+    }
+}
+
+/// Whether a reference to a missing object was meant for this unused object.
+fn is_meant(all: &Installation<'_>, reference: &Reference<'_>, unused: &Value) -> bool {
+    let wanted = text(reference.name);
+    let is_same_kind = unused["kind"] == reference.kind;
+    if name(unused) == wanted {
+        return is_same_kind
+            || (reference.kind.ends_with("Role") && text(&unused["kind"]).ends_with("Role"));
+    }
+    if !is_same_kind || !may_be_equal(namespace(unused), reference.namespace) {
+        return false;
+    }
+    // Charts put the name of the release before a name.
+    let has_same_end = wanted.rsplit('-').take(2).eq(name(unused).rsplit('-').take(2));
+    let is_similar = has_same_end || is_misspelling(wanted, name(unused));
+    // A chart that is told to use an existing account binds that account.
+    let is_bound =
+        |account| !Account::new(&all.objects, account, reference.namespace).bindings.is_empty();
+    is_similar
+        || (reference.kind == "ServiceAccount" && is_bound(name(unused)) && !is_bound(wanted))
+}
+
+/// Charts also offer ClusterRoles to their users, so these count only if a pod of the driver has none.
+fn report_unbound(all: &Installation<'_>, unused: &[&Value], findings: &mut Findings) {
+    let lacks_role = all.workloads.iter().any(|workload| {
+        let account = workload.service_account();
+        account != "default"
+            && !Account::new(&all.objects, account, workload.namespace).is_bound_in_cluster
+    });
+    let is_offered = |role: &Value| {
+        let mut labels = role["metadata"]["labels"].as_object().into_iter().flatten();
+        labels.any(|(key, _)| key.contains("aggregate"))
+            || ["view", "edit", "admin", "reader"].iter().any(|word| name(role).contains(word))
+    };
+    for role in
+        unused.iter().filter(|role| all.objects.has("ClusterRoleBinding") && !is_offered(role))
+    {
+        if role["kind"] == "Role" || (role["kind"] == "ClusterRole" && lacks_role) {
+            findings.fail(Case::of(role), format!("no binding refers to {}", label(role)));
+        }
+    }
+}
+
+/// Reports a binding that misses the pods only by their name, or only by their namespace.
+fn report_subjects(all: &Installation<'_>, findings: &mut Findings) {
+    let mut homes = HashMap::<_, Vec<_>>::new();
+    for workload in all.own_workloads() {
+        homes.entry(workload.service_account()).or_default().push(workload.namespace);
+    }
+    let namespaces: HashSet<_> = homes.values().flatten().collect();
+    for binding in all.objects.bindings().filter(|binding| !is_exported(binding)) {
+        let [subject] = entries(&binding["subjects"]) else { continue };
+        let account = text(&subject["name"]);
+        let place =
+            subject["namespace"].as_str().filter(|place| !place.is_empty()).or(namespace(binding));
+        let is_near_miss = match homes.get(account) {
+            Some(homes) => !homes.iter().any(|home| may_be_equal(*home, place)),
+            None => namespaces.contains(&place) && account != "default",
+        };
+        let is_missing = all.objects.has("ServiceAccount")
+            && all.objects.named("ServiceAccount", account, place).next().is_none();
+        if subject["kind"] == "ServiceAccount" && is_near_miss && is_missing {
+            let place = place.map(|place| format!(" in {place}")).unwrap_or_default();
+            let message = format!(
+                "{} binds the ServiceAccount {account}{place}, which is not in the manifests",
+                label(binding)
+            );
+            findings.fail(Case::of(binding).part(account).at(subject), message);
+        }
+    }
+}
+
+/// The kubelet passes `$(NAME)` on as it is, if the container does not define the variable.
+fn report_variables(workload: &Workload<'_>, findings: &mut Findings) {
+    for container in &workload.containers {
+        // CSI-ID-310 reports the address of the socket.
+        let flags = entries(&container.spec["args"])
+            .iter()
+            .filter(|word| !ptr::eq(*word, container.argument("csi-address")));
+        for flag in flags.filter(|word| text(word).starts_with('-') && !text(word).contains("$$")) {
+            for (variable, _) in
+                text(flag).split("$(").skip(1).filter_map(|rest| rest.split_once(')'))
+            {
+                let is_defined =
+                    entries(&container.spec["env"]).iter().any(|entry| entry["name"] == variable);
+                if !is_defined
+                    && container.variable(variable) == Setting::Absent
+                    && !variable.contains("_SERVICE_")
+                {
+                    let message = format!(
+                        "the container {} does not define the variable {variable}",
+                        container.name
+                    );
+                    findings.fail(workload.case(container).part(variable).at_key(flag), message);
+                }
+            }
+        }
+    }
+}
+
+fn is_exported(object: &Value) -> bool {
+    object["metadata"]["uid"].is_string()
+}
