@@ -302,6 +302,34 @@ fn arguments_that_a_sidecar_rejects() {
 }
 
 #[test]
+fn flags_of_other_builds() {
+    let removed = Replace("(ADDRESS),", "(ADDRESS), --enable-leader-election,");
+    let case = "320 Deployment/controller/provisioner/enable-leader-election";
+    let of_vendor = Replace("csi-snapshotter:v8.2.0", "acme-csi-snapshotter:v1.2.0");
+    expect(
+        None,
+        &[
+            (&[removed, Replace("v6.4.1", "v6.3.0-eks-1")], case),
+            (&[removed, Replace("v6.4.1", "v6.99.0")], case),
+            (&[removed, Replace("csi-provisioner", "acme-csi-provisioner"), of_vendor], ""),
+            (&[Replace("(ADDRESS),", "(ADDRESS), -v5,")], ""),
+        ],
+    );
+}
+
+#[test]
+fn a_health_port_excludes_an_http_endpoint() {
+    let both = Replace("csi/csi.sock]", "csi/csi.sock, '--http-endpoint=:9808', --health-port=1]");
+    expect(
+        None,
+        &[
+            (&[both], "320 DaemonSet/node/liveness/health-port"),
+            (&[both, Replace("port=1", "port=9808")], ""),
+        ],
+    );
+}
+
+#[test]
 fn old_sidecars() {
     let old_flag = Replace(
         "v6.4.1, args: [--csi-address=$(ADDRESS), --",

@@ -51,6 +51,14 @@ pub(crate) fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec
     (flags, words)
 }
 
+/// Returns the start of an argument, up to the first character that no flag has in its name.
+pub(crate) fn leading_name(argument: &str) -> &str {
+    argument
+        .split(|letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter))
+        .next()
+        .unwrap_or_default()
+}
+
 /// Returns the one spelling that all equal values share, or `None` if Go rejects the value.
 pub(crate) fn normalize(kind: &str, text: &str) -> Option<String> {
     Some(match kind {

@@ -79,7 +79,7 @@ fn overflowing_number(text: &str, error: &Error) -> Option<usize> {
 /// Names a character that is hard to see. The parser may notice it one line late.
 fn cause(text: &str, line: usize) -> &'static str {
     let lines = text.lines().take(line).skip(line.saturating_sub(2));
-    let mut keys = lines.filter_map(|line| line.split([':', '#']).next());
+    let mut keys = lines.filter_map(|line| line.split('#').next()?.split(": ").next());
     let cause = keys.find_map(|key| match key {
         _ if key.contains('\t') => Some(": expected spaces, got a tab"),
         _ if key.contains(['\u{a0}', '\u{3000}']) => {

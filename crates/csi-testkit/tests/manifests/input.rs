@@ -40,7 +40,8 @@ fn unusable_input_is_an_error_that_names_the_cause() {
     for (text, expected) in [
         ("", "got 0 other objects"),
         ("{kind: CSIDriver, metadata: {name: disk.acme.io}}", "expected the pods"),
-        ("kind: DaemonSet\nkind: CSIDriver\n", "a --- is missing"),
+        ("kind: DaemonSet\nkind: CSIDriver\n", "a --- may be missing"),
+        ("a: b\nc:\u{a0}d\ne: f\n", "got a no-break"),
         ("spec:\n\ta: b\n", "got a tab"),
         ("a: b\nc\u{ff1a}d\ne: f\n", "got a full-width colon"),
         (

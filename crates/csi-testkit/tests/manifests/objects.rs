@@ -73,6 +73,44 @@ fn settings_that_refer_to_nothing() {
 }
 
 #[test]
+fn similar_names() {
+    let secret = [
+        Replace("volumes:\n", "volumes:\n        - {name: a, secret: {secretName: disk-cred}}\n"),
+        Add("{kind: Secret, metadata: {name: disk-creds}}"),
+    ];
+    let unrelated = [
+        Replace(
+            "volumes:\n",
+            "volumes:\n        - {name: a, configMap: {name: ceph-csi-config}}\n",
+        ),
+        Add("{kind: ConfigMap, metadata: {name: grafana-csi-config}}"),
+    ];
+    expect(None, &[(&secret, "304 DaemonSet/node/disk-cred"), (&unrelated, "")]);
+}
+
+#[test]
+fn partial_objects() {
+    let patch = Add(
+        "{kind: Deployment, metadata: {name: controller, namespace: acme}, spec: {replicas: 3}}",
+    );
+    expect(
+        None,
+        &[
+            (
+                &[patch, Edit::Remove("[pods]")],
+                "301 Deployment/controller/pods, 361 Deployment/controller",
+            ),
+            (&[Add("{kind: ServiceAccountList, items: [{metadata: {name: controller}}]}")], ""),
+            (
+                &[Add("{kind: Secret, metadata: {name: a}, stringData: null, b: c}")],
+                "360 Secret/a/stringData",
+            ),
+            (&[Add("{kind: Secret, metadata: {name: null}}")], "362 Secret//metadata"),
+        ],
+    );
+}
+
+#[test]
 fn lost_text() {
     expect(
         None,

@@ -89,7 +89,7 @@ fn pasting_the_fixes_grants_the_permissions() {
 fn no_format_shows_a_secret() {
     let text = edited(&[
         Replace("parameters:", "parameters:\n  pin: 31415926 # 31415926"),
-        Replace("election=1", "election=1, --password=31415926, --token 31415926"),
+        Replace("election=1", "election=1, --password=31415926, --token:31415926"),
         Replace("{name: CSI", "{name: PIN, value: 31415926}, {name: CSI"),
         Add("{kind: Secret, metadata: {name: login}, stringData: {a: '31415926'}}"),
         Add("{kind: Secret, metadata: {name: login}, stringData: {b: '31415926'}}"),

@@ -101,7 +101,13 @@ impl Input {
             if is_list {
                 self.note_repeats(document, "List", top, "");
             }
-            for (index, object) in items.into_iter().enumerate() {
+            for (index, mut object) in items.into_iter().enumerate() {
+                // The items of a list such as RoleList have no type of their own.
+                let kind = objects::text(&value["kind"]).trim_end_matches("List");
+                if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_empty()) {
+                    fields.entry("kind").or_insert(kind.into());
+                    fields.entry("apiVersion").or_insert(value["apiVersion"].clone());
+                }
                 let path =
                     if is_list { vec!["items".to_owned(), index.to_string()] } else { Vec::new() };
                 let node = top.find(&path);
@@ -133,6 +139,11 @@ impl Input {
         if name.is_empty() || position == self.objects.len() {
             self.objects.push(object);
             return self.sources.push(source);
+        }
+        if has_images(&self.objects[position]) && !has_images(&object) {
+            let message =
+                format!("{} is only a patch here, which verify does not apply", label(&object));
+            return self.losses.push(loss(label(&object), message, true));
         }
         // Helm applies each hook at its own time.
         if self.objects[position] != object
@@ -173,11 +184,11 @@ impl Input {
         for (old, new) in node.replaced() {
             let key = new.key.as_deref().unwrap_or_default();
             let missing = match (field, key) {
-                ("", "apiVersion" | "kind" | "metadata" | "items") => " (a --- is missing)",
+                ("", "apiVersion" | "kind" | "metadata" | "items") => " (a --- may be missing)",
                 ("rules" | "subjects", _) | (_, "name" | "mountPath" | "key")
                     if node.key.is_none() =>
                 {
-                    " (a dash is missing)"
+                    " (a dash may be missing)"
                 }
                 _ => "",
             };
@@ -213,6 +224,11 @@ impl Document {
             snippet: node.snippet(shows_value),
         }
     }
+}
+
+fn has_images(workload: &Value) -> bool {
+    let containers = entries(&workload["spec"]["template"]["spec"]["containers"]);
+    !containers.is_empty() && containers.iter().all(|container| container["image"].is_string())
 }
 
 fn path_to(value: &Value, place: *const Value) -> Option<Vec<String>> {

@@ -5,6 +5,8 @@ use std::collections::HashMap;
 
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
+use crate::sidecars::go::leading_name;
+
 const MAX_SNIPPET_BYTES: usize = 160;
 
 /// A field of a map, or an entry of a list.
@@ -67,9 +69,9 @@ impl Node<'_> {
             return format!("{start} {quote}{value}{quote}").trim_end().to_owned();
         }
         let is_flag = self.key.is_none() && value.starts_with('-');
-        match value.find(['=', ' ', '\n']) {
-            Some(end) if is_flag => format!("- {}...", &value[..=end]),
-            None if is_flag => format!("- {value}"),
+        match leading_name(value) {
+            name if is_flag && name == value => format!("- {name}"),
+            name if is_flag => format!("- {name}..."),
             _ => format!("{start} ..."),
         }
     }

@@ -162,9 +162,11 @@ impl Testbed {
     pub(super) fn needs_snapshot_class(&self) -> Step {
         let settings = &self.driver.settings;
         let Some(Err(error)) = &*self.snapshots.lock() else { return Ok(()) };
-        let needs_settings = !settings.parameters.is_empty()
-            || settings.secrets("CreateVolume") != settings.secrets("CreateSnapshot")
-            || error.code() == Some(Code::InvalidArgument);
+        let needs_settings = settings.secrets("CreateVolume") != settings.secrets("CreateSnapshot")
+            || matches!(
+                error.code(),
+                Some(Code::InvalidArgument | Code::Unauthenticated | Code::PermissionDenied)
+            );
         if settings.has_snapshot_class || !needs_settings || !error.is_rejection() {
             return Ok(());
         }

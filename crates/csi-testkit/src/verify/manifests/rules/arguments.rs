@@ -6,12 +6,21 @@ use crate::sidecars::{Flag, Translation};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::manifests::flags::{HIDDEN, Setting};
-use crate::verify::manifests::image::parse_version;
+use crate::verify::manifests::image::{Image, parse_version};
 use crate::verify::manifests::installation::Parser;
 use crate::verify::manifests::sidecar::{Job, Origin, REPLACES, Sidecar};
 use crate::verify::manifests::workload::Container;
 use crate::verify::objects::text;
 use crate::verify::rules::checks;
+
+/// Flags that upstream removed before the oldest known versions.
+const REMOVED: [&str; 5] = [
+    "connection-timeout",
+    "csiTimeout",
+    "enable-leader-election",
+    "leader-election-type",
+    "provisioner",
+];
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
@@ -63,7 +72,9 @@ pub(super) static RULES: &[Check] = checks![
                 ] {
                     for (container, sidecar) in workload.doing(job) {
                         findings.fail_if(
-                            sidecar.origin == Origin::Other && !sidecar.flags.is_hidden(),
+                            sidecar.origin == Origin::Other
+                                && !sidecar.flags.is_hidden()
+                                && !is_vendors(container.image),
                             workload.case(container).at(&container.spec["image"]),
                             &format!("the {} {} uses {api}", job.name(), container.image.tag),
                         );
@@ -73,6 +84,12 @@ pub(super) static RULES: &[Check] = checks![
         },
     },
 ];
+
+/// Whether the name has a prefix that is not typical of a mirror. The tag may then be a product's version.
+fn is_vendors(image: Image<'_>) -> bool {
+    !["csi-", "external-", "node-", "liveness"].iter().any(|start| image.name.starts_with(start))
+        && !["sig-storage", "k8s", "mirror", "google"].iter().any(|word| image.name.contains(word))
+}
 
 fn report_ours(
     case: &Case,
@@ -107,6 +124,13 @@ fn report_ours(
         Translation::new(sidecar.jobs[0], &shown, &|_| None, &validate).map(drop)
     };
     let Err(reason) = result else { return findings.pass() };
+    // What follows the name of a malformed flag may be a password.
+    let reason = sidecar.flags.values.iter().fold(reason, |reason, flag| {
+        match go::leading_name(&flag.name) {
+            word if word == flag.name => reason,
+            word => reason.replace(&flag.name, &format!("{word}...")),
+        }
+    });
     let named = reason.split([' ', '\'', ':', '=', '[']).find(|word| word.starts_with('-'));
     let case = case.clone().at_key(container.argument(named.unwrap_or_default()));
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
@@ -120,31 +144,41 @@ fn report_upstream(
     findings: &mut Findings,
 ) {
     findings.pass();
+    let has_version = sidecar.origin != Origin::Unversioned && !is_vendors(container.image);
     let exists = |flag: &Flag| match sidecar.origin {
-        Origin::Upstream(version) => flag.exists_upstream(job, version),
+        Origin::Upstream(version) if has_version => flag.exists_upstream(job, version),
         _ => true,
     };
     let release = format!("the {} {}", job.name(), container.image.tag);
     let release = release.trim_end();
     // A vendor's build, which has a suffix in its tag, may have flags of its own.
-    let may_have_more = sidecar.has_unknown_version() || container.image.tag.contains(['-', '_']);
+    let may_have_more =
+        !has_version || sidecar.has_unknown_version() || container.image.tag.contains(['-', '_']);
     let is_wrong = |kind, value: &str| {
         !value.contains(HIDDEN)
             && !value.contains("${")
             && go::normalize(kind, value.trim_start_matches('-')).is_none()
     };
-    let is_given = |name| sidecar.flags.get(name).given().is_some();
+    let has_endpoint = sidecar.flags.get("http-endpoint").given().is_some();
     for Argument { name, value, .. } in &sidecar.flags.values {
         let value = value.as_deref().unwrap_or("true");
         let argument = container.argument(name);
-        // What follows a space may be a password.
-        let word = name.split(' ').next().unwrap_or_default();
+        // What follows the name may be a password.
+        let word = go::leading_name(name);
+        let is_removed = has_version && REMOVED.contains(&word);
         let has_one_dash = name.len() > 1 && text(argument).starts_with(&format!("-{name}"));
         let is_typo =
             || name.starts_with('-') || Flag::of(job).any(|known| is_misspelling(name, known.name));
         let problem = match Flag::named(name).find(|flag| flag.is_for(job)) {
-            None if word != name => format!("needs = instead of a space after the flag {word}"),
-            None if may_have_more && !is_typo() => {
+            // pflag reads -v5 as -v=5.
+            None if job == Job::Provisioner
+                && has_one_dash
+                && name.trim_end_matches(char::is_numeric) == "v" =>
+            {
+                continue;
+            }
+            None if word != name => format!("needs = after the flag {word}"),
+            None if may_have_more && !is_removed && !is_typo() => {
                 findings.not_tested(format!(
                     "the rules do not know whether {release} has the flag {name}"
                 ));
@@ -157,11 +191,13 @@ fn report_upstream(
             _ if job == Job::Provisioner && has_one_dash => {
                 format!("needs two dashes before {name}")
             }
-            _ if name == "metrics-address"
-                && is_given("metrics-address")
-                && is_given("http-endpoint") =>
+            Some(flag)
+                if has_endpoint
+                    && ["metrics-address", "health-port"].contains(&word)
+                    && !value.contains(HIDDEN)
+                    && value != flag.default.unwrap_or_default() =>
             {
-                "accepts only one of metrics-address and http-endpoint".to_owned()
+                format!("accepts only one of {name} and http-endpoint")
             }
             _ => continue,
         };

@@ -59,6 +59,9 @@ pub(super) static RULES: &[Check] = checks![
         test: |all, findings| {
             report_losses(all, findings, false);
             all.own_workloads().for_each(|workload| report_misplaced(workload, findings));
+            for object in all.objects.of_kind("Secret").chain(all.objects.of_kind("ConfigMap")) {
+                report_stray_keys(object, findings);
+            }
         },
     },
     Rule {
@@ -66,7 +69,7 @@ pub(super) static RULES: &[Check] = checks![
         title: "Each object and field is defined once",
         severity: Advice,
         source: "YAML, mappings",
-        reason: "Only the last definition has an effect and is checked. Some tools reject the manifests.",
+        reason: "Only one definition has an effect and is checked. Some tools reject the manifests.",
         fix: "Merge the definitions. Check alternative files in separate runs.",
         test: |all, findings| report_losses(all, findings, true),
     },
@@ -140,6 +143,19 @@ fn report_misplaced(workload: &Workload<'_>, findings: &mut Findings) {
     }
 }
 
+fn report_stray_keys(object: &Value, findings: &mut Findings) {
+    let known =
+        ["apiVersion", "kind", "metadata", "type", "immutable", "data", "stringData", "binaryData"];
+    let has_others =
+        object.as_object().into_iter().flatten().any(|(key, _)| !known.contains(&key.as_str()));
+    for field in ["data", "stringData"] {
+        if let Some(value @ Value::Null) = object.get(field).filter(|_| has_others) {
+            let message = format!("the keys of {} are not indented below {field}", label(object));
+            findings.fail(Case::of(object).part(field).at(value), message);
+        }
+    }
+}
+
 fn report_type(object: &Value, findings: &mut Findings, wants_removed: bool) {
     let kind = text(&object["kind"]);
     let given = text(&object["apiVersion"]);
@@ -156,6 +172,11 @@ fn report_type(object: &Value, findings: &mut Findings, wants_removed: bool) {
         let case = |field| Case::of(object).part(field).at(&object[field]);
         if given == current {
             findings.pass();
+            let has_name =
+                !name(object).is_empty() || object["metadata"]["generateName"].is_string();
+            if !wants_removed && !has_name && kinds.contains(&kind) {
+                findings.fail(case("metadata"), format!("the {kind} has no name"));
+            }
             let is_unknown = !wants_removed && !kinds.contains(&kind);
             if let Some(meant) =
                 kinds.iter().find(|known| is_unknown && is_misspelling(kind, known))

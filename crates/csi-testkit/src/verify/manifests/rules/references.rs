@@ -64,7 +64,7 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
     };
     let used: HashSet<_> = references.iter().flat_map(targets).map(ptr::from_ref).collect();
     // A cluster has many objects that nothing uses.
-    let unused = ["ServiceAccount", "ClusterRole", "Role", "ConfigMap"]
+    let unused = ["ServiceAccount", "ClusterRole", "Role", "ConfigMap", "Secret"]
         .into_iter()
         .flat_map(|kind| all.objects.of_kind(kind));
     let mut unused: Vec<_> = unused
@@ -98,7 +98,8 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
             candidates.min_by_key(|object| strsim::osa_distance(wanted, name(object)));
         explained.extend(counterpart.map(|object| ptr::from_ref(*object)));
         match counterpart {
-            Some(object) if wants_sure => {
+            // Classes and drivers use Secrets too, so a Secret may only seem unused.
+            Some(object) if wants_sure != (kind == "Secret") => {
                 let place =
                     namespace(object).map(|place| format!(" in {place}")).unwrap_or_default();
                 findings
@@ -109,7 +110,7 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
                 && all.objects.has(kind)
                 && !["ConfigMap", "Secret"].contains(&kind) =>
             {
-                findings.fail(case, message)
+                findings.fail(case, message);
             }
             _ => {}
         }
@@ -128,7 +129,8 @@ fn collect<'a>(from: &'a Value, field: &str, value: &'a Value, found: &mut Vec<R
         "serviceAccountName" | "serviceAccount" => ("ServiceAccount", value, value == "default"),
         "roleRef" => (text(&value["kind"]), &value["name"], is_built_in(text(&value["name"]))),
         "configMap" | "configMapRef" | "configMapKeyRef" => ("ConfigMap", &value["name"], false),
-        "secretKeyRef" => ("Secret", &value["name"], false),
+        "secret" => ("Secret", &value["secretName"], false),
+        "secretKeyRef" | "secretRef" => ("Secret", &value["name"], false),
         _ => {
             let is_replaced = |key: &str| {
                 key == "serviceAccount" && !text(&value["serviceAccountName"]).is_empty()
@@ -158,13 +160,34 @@ fn is_meant(all: &Installation<'_>, reference: &Reference<'_>, unused: &Value) -
         return false;
     }
     // Charts put the name of the release before a name.
-    let has_same_end = wanted.rsplit('-').take(2).eq(name(unused).rsplit('-').take(2));
+    let has_same_end = ending(wanted) == ending(name(unused));
     let is_similar = has_same_end || is_misspelling(wanted, name(unused));
     // A chart that is told to use an existing account binds that account.
     let is_bound =
         |account| !Account::new(&all.objects, account, reference.namespace).bindings.is_empty();
     is_similar
         || (reference.kind == "ServiceAccount" && is_bound(name(unused)) && !is_bound(wanted))
+}
+
+/// Returns the last words of a name: at least two, and at least one that says what the object is for.
+fn ending(name: &str) -> Vec<&str> {
+    let generic = [
+        "account",
+        "cluster",
+        "clusterrole",
+        "config",
+        "configmap",
+        "csi",
+        "driver",
+        "map",
+        "role",
+        "runner",
+        "sa",
+        "secret",
+        "service",
+    ];
+    let count = name.rsplit('-').take_while(|word| generic.contains(word)).count();
+    name.rsplit('-').take(count.max(1) + 1).collect()
 }
 
 /// Charts also offer ClusterRoles to their users, so these count only if a pod of the driver has none.
