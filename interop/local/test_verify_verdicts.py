@@ -68,6 +68,7 @@ def test_a_rejected_snapshot_is_a_finding_only_with_a_class(ours, programs, fold
     flags = [faulty(programs, folder, "needs-snapshot-secret"), "--only=CSI-ID-220:restore", *QUICK]
     code, report, failed = verify(ours, *flags)
     assert (code, failed) == (2, {}) and "needs a VolumeSnapshotClass" in rule(report, 220)["seen"]
+    assert all("Snapshot" not in row["seen"] for row in report["capabilities"] if "CLONE" in row["name"])
     (folder / "class.yaml").write_text("pool: fast\n")
     assert list(verify(ours, *flags, f"--snapshot-class={folder}/class.yaml")[2]) == ["CSI-ID-220"]
 
@@ -122,7 +123,7 @@ def test_other_leaks_are_listed_and_kept_even_if_they_are_accepted(ours, program
 def test_a_command_shows_leaks_even_if_it_lags_and_the_driver_lists_none(ours, programs, folder):
     (folder / "history").write_text("\n" * 3)
     # It prints the list of three calls ago. Rule 201 creates the second and third volume.
-    names = f"echo $(ls {folder}/data; grep -q -- -3 {folder}/log && echo hidden) >>{folder}/history"
+    names = f"echo $(ls {folder}/data; grep -q -- '-3$' {folder}/log && echo hidden) >>{folder}/history"
     lagging = f"--list-command={names}; tail -4 {folder}/history | head -1 | tr ' ' '\\n'"
     flags = ["--only=CSI-ID-201", f"--log={folder}/log", lagging, *QUICK]
     code, report, failed = verify(ours, faulty(programs, folder, "none"), *flags)

@@ -95,6 +95,8 @@ fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
 /// Succeeds if a case of the rule has passed and has seen the effect of the capability.
 fn effect_in_rule(capability: Capability, rule: &str, evidence: &[Evidence]) -> Result<(), String> {
     let mut cases: Vec<_> = evidence.iter().filter(|case| case.rule.id == rule).collect();
+    // One rule tests both clones and snapshots.
+    cases.retain(|case| case.case.is_clone() == (capability == Controller::CloneVolume.into()));
     // A case that was about the capability has the best reason.
     cases.sort_by_key(|case| !case.shown.subjects.contains(&capability));
     let mut first_reason = None;

@@ -46,10 +46,10 @@ pub(super) static RULES: &[Check] = checks![
                             text(&container.spec["image"])
                         )),
                         (Origin::Agent | Origin::StandIn, _) => {
-                            report_ours(&case, container, sidecar, all.parser, findings)
+                            report_ours(&case, container, sidecar, all.parser, findings);
                         }
                         (_, &[job, ..]) => {
-                            report_upstream(&case, container, sidecar, job, findings)
+                            report_upstream(&case, container, sidecar, job, findings);
                         }
                     }
                     report_variables(&case, container, sidecar, findings);
