@@ -88,6 +88,19 @@ def test_a_half_removed_source_does_not_replace_its_copy(node, has_snapshot):
     assert len(node.client.snapshot_ids()) == has_snapshot
 
 
+def test_a_moved_image_does_not_give_its_new_pool_another_disk_id(node):
+    node.pools["fast"] = "mnt/fast"
+    node.add_disk("mnt/fast")
+    start_on_disk(node)
+    volume = node.create("fast")
+    node.shell("mv mnt/fast/volumes/* mnt/ssd/volumes")
+    node.write(volume, "precious")
+    node.shell("rm mnt/ssd/disk-id mnt/ssd/generation")
+    confirm(node, volume)
+    node.wait_until_all_are_ready()
+    assert node.read(volume) == "precious"
+
+
 def test_data_dir_that_is_moved_under_a_pod_needs_a_confirmation(node):
     node.add_disk("mnt/ssd")
     node.start()

@@ -103,11 +103,18 @@ impl Observation {
         }
         // The file `disk-id` may be lost, or not be copied yet.
         let id_in_generation = self.generation.as_ref().map(|found| found.disk.clone());
-        let recorded = self.records_of_dir().find(|(disk, record)| {
-            is_disk(disk) && !self.is_empty() && (record.has_plain_ids || self.has_image_of(record))
-        });
-        let recorded = recorded.map(|(disk, _)| disk.clone());
-        let candidates = [read_disk_id(dir)?, id_in_generation, id_in_images, recorded];
+        let recorded = |matches: &dyn Fn(&DiskRecord) -> bool| {
+            let mut disks = self.records_of_dir().filter(|(disk, _)| is_disk(disk));
+            disks.find(|(_, record)| matches(record)).map(|(disk, _)| disk.clone())
+        };
+        let candidates = [
+            read_disk_id(dir)?,
+            id_in_generation,
+            // An image that was moved here still names its first disk.
+            recorded(&|record| self.has_image_of(record)),
+            id_in_images,
+            recorded(&|record| record.has_plain_ids && !self.is_empty()),
+        ];
         self.disk = candidates.into_iter().flatten().find(|id| is_disk(id));
         self.images.take_if(|_| !has_volumes);
         Ok(())
