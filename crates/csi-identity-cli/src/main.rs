@@ -66,7 +66,7 @@ Exit codes:
   1    the driver is not ready, failed a check, or returned an error;
        doctor or status found a problem
   2    invalid arguments or configuration, or no connection
-  130  stopped by a second signal";
+  130  stopped by a signal before it could finish";
 
 #[derive(Debug, Subcommand)]
 enum Command {

@@ -32,7 +32,8 @@ fn manifests_and_docs_name_images_of_this_version() {
         find_docs_and_manifests(&root().join(folder), &mut files);
     }
     // This page describes past releases.
-    files.retain(|file| !file.ends_with("docs/upgrade.md"));
+    let history = ["docs/upgrade.md", "docs/upgrade-reference.md"];
+    files.retain(|file| !history.iter().any(|page| file.ends_with(page)));
     let mut wrong = Vec::new();
     for file in files {
         // Some charts take an image as `{repository: NAME, tag: VERSION}`.

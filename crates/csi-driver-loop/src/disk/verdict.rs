@@ -260,7 +260,7 @@ mod tests {
         (record.path_on_disk, record.mount_point) = ("/mnt/fast".into(), Some("/".into()));
     };
     const SAME_PATH: Change = |found, record| {
-        record.as_mut().unwrap().path_on_disk = location(found).path_on_disk.clone()
+        record.as_mut().unwrap().path_on_disk = location(found).path_on_disk.clone();
     };
     const REMOVED: Change = |_, record| {
         let record = record.as_mut().unwrap();
@@ -272,10 +272,10 @@ mod tests {
         (record.has_images, record.images) = (false, Some([].into()));
     };
     const ATTACHED: Change = |_, record| {
-        record.as_mut().unwrap().images = Some([(ONE.into(), ImageState::Attached)].into())
+        record.as_mut().unwrap().images = Some([(ONE.into(), ImageState::Attached)].into());
     };
     const CREATING: Change = |_, record| {
-        record.as_mut().unwrap().images = Some([(ONE.into(), ImageState::Incomplete)].into())
+        record.as_mut().unwrap().images = Some([(ONE.into(), ImageState::Incomplete)].into());
     };
     const OLD_VERSION: Change = |_, record| {
         let record = record.as_mut().unwrap();

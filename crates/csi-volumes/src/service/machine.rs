@@ -443,7 +443,7 @@ impl<'a> Machine<'a> {
             }
             (None, _) if is_remote => self.record.remember(&id, Stage::Invisible, now),
             (None, None) if object.state != State::Created => {
-                self.record.remember(&id, Stage::Invisible, now)
+                self.record.remember(&id, Stage::Invisible, now);
             }
             // A stale list may also show a predecessor.
             (None, Some(expected)) if expected != id && self.record.predecessors == 0 => {

@@ -143,7 +143,7 @@ impl Provisioning {
     fn react_to(&mut self, error: &Status) {
         match error.code() {
             Code::Internal if let Some(id) = reported_leak(error) => {
-                self.sidecars.backend.delete_by_hand(id)
+                self.sidecars.backend.delete_by_hand(id);
             }
             Code::Unauthenticated => self.message.secrets.clear(),
             Code::ResourceExhausted => self.choose_zone(),

@@ -167,7 +167,7 @@ pub(super) static RULES: &[Check] = checks![
             for driver in all.drivers().filter(|driver| driver.object.is_some()) {
                 match ignored_fs_group(all, driver) {
                     Some(seen) => {
-                        findings.fail(driver.case().at(driver.spec("fsGroupPolicy")), seen)
+                        findings.fail(driver.case().at(driver.spec("fsGroupPolicy")), seen);
                     }
                     None => findings.pass(),
                 }

@@ -129,7 +129,7 @@ fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mu
         match reaches_driver(all, workload, container, sidecar) {
             Ok(()) => findings.pass(),
             Err(Problem::Failed(seen)) => {
-                failed.push((workload.case(container).at(container.argument("csi-address")), seen))
+                failed.push((workload.case(container).at(container.argument("csi-address")), seen));
             }
             Err(Problem::NotTested(reason)) => findings.not_tested(reason),
         }
