@@ -2,6 +2,7 @@
 
 pub(crate) mod file_system;
 pub(crate) mod format;
+pub(crate) mod journal;
 pub(crate) mod lost_disk;
 pub(crate) mod mounting;
 pub(crate) mod offline_resize;

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use super::file_system::{FileSystem, has_clean_log};
 use super::superblock::Superblock;
-use super::{offline_resize, wrong_options};
+use super::{journal, offline_resize, wrong_options};
 use crate::kernel::device::Device;
 use crate::mount::options::Options;
 use crate::volume::NodeVolume;
@@ -31,6 +31,9 @@ pub(crate) fn mount_disk(
         }
         if fs == FileSystem::Ext4 {
             offline_resize::recover(device, limit)?;
+        }
+        if found.needs_recovery == Some(true) {
+            journal::replay(device, limit)?;
         }
         fs.repair(device, limit)?;
     }
