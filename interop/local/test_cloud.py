@@ -68,6 +68,8 @@ def retry(call):
     codes = [call()]
     while codes[-1] != "OK":
         assert len(codes) < 10, codes
+        # The last call may still hold its lock after its deadline.
+        time.sleep(0.05 * len(codes))
         codes.append(call())
     return codes
 

@@ -164,6 +164,13 @@ impl Backend {
             .any(|item| item.status == status)
     }
 
+    pub(super) fn has_shared_volume_with(&self, status: &str) -> bool {
+        self.0.state.lock().items.values().any(|versions| {
+            let items = || versions.iter().flat_map(|(_, item)| item);
+            items().any(|item| item.status == status) && items().any(|item| item.servers.len() > 1)
+        })
+    }
+
     /// The item as a lookup shows it.
     pub(super) fn shown(&self, id: &str) -> Option<Item> {
         self.0.state.lock().item(id, self.plan().lookup_lag)

@@ -41,6 +41,7 @@ impl Provisioning {
             self.message.secrets = map("token", "wrong");
         }
         let (mut imported, mut retries) = (None, 0);
+        let mut duplicates = Vec::new();
         for failures in 0.. {
             let rpc = rpc!(
                 create_volume,
@@ -64,6 +65,16 @@ impl Provisioning {
                     }
                 }
                 Err(error) => {
+                    match reported_leak(&error).map(str::to_owned) {
+                        Some(id) if error.message().contains("two volumes") => duplicates.push(id),
+                        // Nobody has deleted a reported duplicate, which now blocks the name.
+                        Some(id)
+                            if error.code() == Code::AlreadyExists && duplicates.contains(&id) =>
+                        {
+                            break;
+                        }
+                        _ => {}
+                    }
                     self.check_error(&error);
                     if is_final(&error) && failures >= patience {
                         break;

@@ -122,11 +122,11 @@ impl Sidecars {
         if let Some((id, _node)) = subject.split_once(' ')
             && self.plan == self.plan.responsive()
         {
+            // A shared volume can get stuck during a change on this node, which has to wait for it.
+            let may_wait = self.backend.has_had_status(id, STUCK)
+                || self.backend.has_shared_volume_with(STUCK);
             let is_quick = start.elapsed() < Duration::from_secs(2);
-            self.backend.check(
-                is_quick || self.backend.has_had_status(id, STUCK),
-                "a stuck volume delays no other volume",
-            );
+            self.backend.check(is_quick || may_wait, "a stuck volume delays no other volume");
         }
         let is_allowed =
             |error: &Status| !is_final(error) || rpc.final_codes.contains(&error.code());
