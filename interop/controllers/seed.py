@@ -76,6 +76,8 @@ class Seed:
         if not world.plan.burst_fails_in:
             return True
         self.workload.create_burst(BURST)
+        # Provisioning begins only when the PVCs have their nodes.
+        self.kubernetes.step()
         burst = [pvc for pvc in world.view.all(PVC) if name(pvc).startswith(BURST)]
 
         def silent() -> list[Problem]:
