@@ -151,6 +151,18 @@ def test_old_files_under_a_disk_in_fstab_are_refused_after_a_reset_of_the_kubele
     assert node.read(volume) == "tuesday"
 
 
+def test_a_moved_volume_on_a_late_disk_survives_a_reset_of_the_kubelet(node):
+    node.pools["fast"] = "fast"
+    node.shell("mkdir -p fast/volumes")
+    node.add_to_fstab("mnt/ssd", start_on_disk(node).fs)
+    volume = node.create("fast")
+    node.shell("mv fast/volumes/* mnt/ssd/volumes")
+    node.reboot()
+    node.shell("rm -r kubelet/*")
+    node.start()
+    node.assert_is_unavailable(volume)
+
+
 def test_an_unused_line_in_fstab_does_not_block_a_disk_below_it(node):
     node.add_to_fstab("mnt", "auto")
     start_on_disk(node)

@@ -333,8 +333,8 @@ impl Pools {
                 State::Starting => true,
                 State::Stale | State::Failed => !search.removed.is_empty(),
                 // Only `/etc/fstab` knows of its disk.
-                State::Missing => {
-                    id.disk.is_none() && absent.iter().all(|(_, record)| record.dir != pool.dir)
+                State::Missing if !matches!(search.home, Home::Forgotten) => {
+                    absent.iter().all(|(_, record)| record.dir != pool.dir)
                 }
                 _ => false,
             };
