@@ -36,7 +36,7 @@ pub(super) fn merge(sidecars: &[&Translation]) -> Result<Translation, String> {
             "endpoint" | "http-endpoint" | "metrics-address" => given.into_iter().next(),
             "v" => given.into_iter().max_by_key(|level| level.parse::<u32>().ok()),
             "feature-gates" => merge_gates(sidecars)?,
-            // The controllers share one client.
+            // The controllers share one rate limit.
             "kube-api-qps" if sum.is_some() => sum.map(|sum| sum.to_string()),
             "kube-api-burst" => sum.map(|sum| (sum as u32).to_string()),
             _ if values.iter().all(|(_, value)| *value == values[0].1) => given.into_iter().next(),
