@@ -100,11 +100,15 @@ def use_other_root(stack: ExitStack) -> None:
 
 def answer_wrong_node_id(stack: ExitStack) -> None:
     node = ["n" * 257, "example.org/zone", "a"]
+    others = set(REGISTRY.iterdir())
     plugin = cluster.run(BUILT / "sidecars", "plugin", SOCKET, REGISTRY, NAME, *node, stdout=subprocess.PIPE)
     stack.callback(plugin.wait)
     stack.callback(plugin.kill)
     answer = plugin.stdout.readline() if plugin.stdout else ""
     assert answer.startswith("refused")
+    # This plugin chooses a new name for its registration socket each time.
+    [registration] = set(REGISTRY.iterdir()) - others
+    stack.callback(registration.unlink)
 
 
 def kill_driver(stack: ExitStack) -> None:
