@@ -13,7 +13,7 @@ use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Case {
     name: String,
-    /// The address of an object, and those of ever more exact places in it. They are only compared.
+    /// The addresses of an object and of its nested fields, outermost first. They are only compared.
     places: Vec<*const Value>,
     location: Option<Location>,
     hides_value: bool,

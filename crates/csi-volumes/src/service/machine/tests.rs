@@ -26,7 +26,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a lagging lookup proves nothing", "ACCEPTED, missing > poll a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
     ("a 404 proves nothing", "call > search, id a > find a, missing > prepare, done > create 0, created a pending > find a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
     ("an unknown failed volume may be damaged", "call > search, id a > find a, failed > leak a Internal, call > find a, failed > leak a Internal, call > find a, missing > search, no-id > prepare, done > create 1"),
-    ("a returned volume is no leak", "EXISTING, done > return, call > find a, complete > finish a, InvalidArgument > fail Unavailable"),
+    ("a returned volume is not a leak", "EXISTING, done > return, call > find a, complete > finish a, InvalidArgument > fail Unavailable"),
     ("evidence ends with its call", "ACCEPTED, pending > poll a, Aborted > fail Aborted, call > find a, complete > finish a, InvalidArgument > leak a InvalidArgument"),
     ("a transient error deletes nothing", "ACCEPTED, pending > poll a, complete > finish a, Unavailable > fail Unavailable"),
     ("a new volume does not fit", "ACCEPTED, pending > poll a, complete > finish a, AlreadyExists > delete a, done > fail Internal"),
@@ -75,7 +75,7 @@ const OTHER_VOLUMES: &[(&str, &str)] = &[
     ("the earlier volume stalls", "STALLED, unfinished > delete-duplicate b, done > find a, unfinished > poll a, wait 301, unfinished > delete a, done > fail Aborted"),
     ("a duplicate may have data", "STALLED, complete > leak b Unavailable, call > find a"),
     ("a duplicate is not deleted later", "STALLED, unfinished > delete-duplicate b, Unavailable > leak b Unavailable, call > find a"),
-    ("a returned volume is no duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
+    ("a returned volume is not a duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
 ];
 
 #[rustfmt::skip]

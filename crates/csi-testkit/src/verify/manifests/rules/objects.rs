@@ -1,4 +1,4 @@
-//! Whether the objects and their fields reach the cluster. This is no validation of their schemas.
+//! Whether the objects and their fields reach the cluster. This does not validate their schemas.
 
 use std::collections::HashSet;
 
