@@ -166,7 +166,7 @@ impl Capacity for Driver {
             free = free.max(available);
             largest = largest.max(available.min(store.space.largest_file()));
         }
-        let is_thin = class.is_some_and(|it| it.thin);
+        let is_thin = class.is_some_and(|class| class.thin);
         Ok(Space::new(free).largest_volume(if is_thin && free > 0 {
             MAX_FILE_SIZE
         } else {

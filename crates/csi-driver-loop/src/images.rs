@@ -564,7 +564,7 @@ pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
 fn hidden(file: &str) -> Option<(&str, &str)> {
     let file = file.strip_prefix('.')?;
     let extension =
-        ["img.new", "json.new", "img.deleted"].into_iter().find(|it| file.ends_with(it))?;
+        ["img.new", "json.new", "img.deleted"].into_iter().find(|suffix| file.ends_with(suffix))?;
     Some((file.strip_suffix(extension)?.strip_suffix('.')?, extension))
 }
 

@@ -87,7 +87,7 @@ struct Row {
     known: Option<bool>,
     /// The PersistentVolume or VolumeSnapshotContent.
     object: Option<String>,
-    /// The claim or VolumeSnapshot of that object. Without an object, the claim that it was created for.
+    /// The PVC or VolumeSnapshot of that object. Without an object, the PVC that the image was created for.
     claim: Option<String>,
     /// The ID in that object, if it is another one, as after a move from another node.
     known_as: Option<String>,
@@ -132,7 +132,8 @@ impl List {
             self.data_dir.map(|dir| PoolSetting { name: DEFAULT.to_owned(), dir: absolute(dir) });
         let mut pools = Vec::from_iter(default.into_iter().chain(self.pool));
         let is_complete = self.all || pools.is_empty();
-        recorded.retain(|it| is_complete && pools.iter().all(|pool| pool.dir != it.dir));
+        recorded
+            .retain(|recorded| is_complete && pools.iter().all(|pool| pool.dir != recorded.dir));
         pools.extend(recorded);
         let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
         // A driver without images may have no records.
@@ -292,7 +293,7 @@ async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [Row]) -> anyhow::Res
     inventory(client, add).await?;
     for row in rows {
         let all = &objects[&key(row.kind == "snapshot", &row.id)];
-        let same = all.iter().find(|it| it.handle == row.id);
+        let same = all.iter().find(|object| object.handle == row.id);
         row.known = Some(same.is_some());
         if let Some(object) = same.or(all.first()) {
             (row.object, row.claim) = (Some(object.name.clone()), object.user.clone());
@@ -327,7 +328,7 @@ fn table(rows: &[Row]) -> String {
     };
     let lines = Vec::from_iter([head.map(str::to_owned)].into_iter().chain(rows.iter().map(cells)));
     let widths: [_; 8] =
-        std::array::from_fn(|at| lines.iter().map(|it| it[at].len()).max().unwrap_or(0));
+        std::array::from_fn(|at| lines.iter().map(|line| line[at].len()).max().unwrap_or(0));
     let pad = |line: &[String; 8]| {
         let cells = line.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
         format!("{}\n", String::from_iter(cells).trim_end())

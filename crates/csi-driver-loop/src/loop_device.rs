@@ -284,10 +284,10 @@ mod tests {
     use super::*;
 
     fn image() -> (tempfile::TempDir, Pinned) {
-        let folder = tempfile::tempdir().unwrap();
-        let image = Pinned::new(File::open(&folder).unwrap(), folder.path()).join("test.img");
+        let dir = tempfile::tempdir().unwrap();
+        let image = Pinned::new(File::open(&dir).unwrap(), dir.path()).join("test.img");
         File::create(&image).unwrap().set_len(1 << 20).unwrap();
-        (folder, image)
+        (dir, image)
     }
 
     fn attach(image: &Pinned) -> Device {

@@ -6,64 +6,64 @@
 
 use std::fmt::Write;
 
-use crate::pool::{Seen, State};
+use crate::pool::{PoolStatus, State};
 use crate::store::usage::Volume;
 
 type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
 
-const OF_POOLS: [Gauge<Seen>; 9] = [
-    ("up", "Whether pods can write to the pool's volumes", |it| {
-        Some(it.health.state.is_up().into())
+const OF_POOLS: [Gauge<PoolStatus>; 9] = [
+    ("up", "Whether pods can write to the pool's volumes", |pool| {
+        Some(pool.health.state.is_up().into())
     }),
-    ("size_bytes", "Size of the pool's disk", |it| Some(it.free_space?.size)),
-    ("free_bytes", "Free space on the pool's disk", |it| Some(it.free_space?.free)),
-    ("available_bytes", "Free space for new volumes", |it| Some(it.free_space?.capacity())),
-    ("keep_free_bytes", "Space that stays free for the kubelet", |it| Some(it.free_space?.kept)),
-    ("allocated_bytes", "Disk space that the pool's volumes and snapshots use", |it| {
-        Some(it.usage.as_ref()?.allocated)
+    ("size_bytes", "Size of the pool's disk", |pool| Some(pool.free_space?.size)),
+    ("free_bytes", "Free space on the pool's disk", |pool| Some(pool.free_space?.free)),
+    ("available_bytes", "Free space for new volumes", |pool| Some(pool.free_space?.capacity())),
+    ("keep_free_bytes", "Space that stays free for the kubelet", |pool| {
+        Some(pool.free_space?.kept)
     }),
-    ("promised_bytes", "Disk space that the pool would use if all its volumes were full", |it| {
-        Some(it.usage.as_ref()?.promised)
+    ("allocated_bytes", "Disk space that the pool's volumes and snapshots use", |pool| {
+        Some(pool.usage.as_ref()?.allocated)
     }),
-    (
-        "volumes",
-        "Number of volumes in the pool",
-        |it| Some(it.usage.as_ref()?.volumes.len() as u64),
-    ),
-    ("snapshots", "Number of snapshots in the pool", |it| {
-        Some(it.usage.as_ref()?.snapshots as u64)
+    ("promised_bytes", "Disk space that the pool would use if all its volumes were full", |pool| {
+        Some(pool.usage.as_ref()?.promised)
+    }),
+    ("volumes", "Number of volumes in the pool", |pool| {
+        Some(pool.usage.as_ref()?.volumes.len() as u64)
+    }),
+    ("snapshots", "Number of snapshots in the pool", |pool| {
+        Some(pool.usage.as_ref()?.snapshots as u64)
     }),
 ];
 
 const OF_VOLUMES: [Gauge<Volume>; 2] = [
-    ("size_bytes", "Size of the volume", |it| Some(it.size)),
-    ("allocated_bytes", "Disk space that the volume uses", |it| Some(it.allocated)),
+    ("size_bytes", "Size of the volume", |volume| Some(volume.size)),
+    ("allocated_bytes", "Disk space that the volume uses", |volume| Some(volume.allocated)),
 ];
 
 /// Writing to a string cannot fail.
-pub(crate) fn write(text: &mut String, mut pools: Vec<(String, Seen)>) {
-    pools.retain(|(_, seen)| seen.health.state != State::Absent);
+pub(crate) fn write(text: &mut String, mut pools: Vec<(String, PoolStatus)>) {
+    pools.retain(|(_, status)| status.health.state != State::Absent);
     describe(text, "pool_state", "1 for the current state of the pool");
-    for (pool, seen) in &pools {
+    for (pool, status) in &pools {
         for (state, name) in State::NAMES {
-            let value = u8::from(state == seen.health.state);
+            let value = u8::from(state == status.health.state);
             _ = writeln!(text, "csi_loop_pool_state{{pool=\"{pool}\",state=\"{name}\"}} {value}");
         }
     }
     for (name, help, read) in OF_POOLS {
         describe(text, &format!("pool_{name}"), help);
-        for (pool, value) in pools.iter().filter_map(|(pool, seen)| Some((pool, read(seen)?))) {
+        for (pool, value) in pools.iter().filter_map(|(pool, status)| Some((pool, read(status)?))) {
             _ = writeln!(text, "csi_loop_pool_{name}{{pool=\"{pool}\"}} {value}");
         }
     }
     for (name, help, read) in OF_VOLUMES {
         describe(text, &format!("volume_{name}"), help);
-        for (pool, seen) in &pools {
-            for volume in seen.usage.iter().flat_map(|usage| &usage.volumes) {
+        for (pool, status) in &pools {
+            for volume in status.usage.iter().flat_map(|usage| &usage.volumes) {
                 _ = write!(text, "csi_loop_volume_{name}{{pool=\"{pool}\"");
                 add_label(text, "persistentvolume", &volume.name);
                 if let Some((namespace, claim)) =
-                    volume.claim.as_ref().and_then(|it| it.split_once('/'))
+                    volume.claim.as_ref().and_then(|name| name.split_once('/'))
                 {
                     add_label(text, "claim_namespace", namespace);
                     add_label(text, "persistentvolumeclaim", claim);

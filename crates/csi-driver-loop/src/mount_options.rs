@@ -1,4 +1,4 @@
-//! Tries the mount options of a claim, before a PersistentVolume has copied a wrong one.
+//! Tries the mount options of a PVC, before a PersistentVolume has copied an invalid option.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::images::Images;
 use crate::loop_device::{Device, Settings};
 use crate::space::Reservation;
 
-/// The options that have worked, so that only the first claim of a StorageClass waits for a mount.
+/// The options that have worked, so that only the first PVC of a StorageClass waits for a mount.
 #[derive(Clone, Default)]
 pub(crate) struct TriedOptions(Arc<Mutex<HashSet<Attempt>>>);
 

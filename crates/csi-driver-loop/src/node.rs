@@ -15,12 +15,14 @@ use crate::store::{Found, Store};
 #[tonic::async_trait]
 impl Storage for Driver {
     async fn find(&self, id: &str) -> Result<Option<Source>, Status> {
-        let unreachable = |it: Attachment| Source::from(Disk::at(it.device.path()));
+        let unreachable = |attachment: Attachment| Source::from(Disk::at(attachment.device.path()));
         let (store, name) = match self.pools.locate_for_unstage(id) {
             Ok(Some(located)) => located,
             // Pods have to terminate without the disk too.
             Ok(None) => {
-                return last_device(id).map(|it| Some(unreachable(it))).ok_or(not_found(id));
+                return last_device(id)
+                    .map(|attachment| Some(unreachable(attachment)))
+                    .ok_or(not_found(id));
             }
             Err(_) => return Ok(last_device(id).map(unreachable)),
         };

@@ -1,6 +1,6 @@
-//! A named directory for images, and how it is doing.
+//! A named directory for images, and its health.
 //!
-//! Each pool has a thread that looks at its disk. Everything else reads what that thread has found, so
+//! Each pool has a thread that polls its disk. Everything else reads the result of the last poll, so
 //! Probe, health and metrics agree, and none of them waits for a disk that hangs.
 
 pub(crate) mod peers;
@@ -28,7 +28,7 @@ use crate::store::{Setup, Store};
 pub(crate) struct Pool {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
-    seen: Mutex<Seen>,
+    status: Mutex<PoolStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -59,14 +59,14 @@ pub(crate) struct Health {
     pub(crate) refused_disk: Option<String>,
 }
 
-/// What the thread has found.
+/// The result of the last poll.
 #[derive(Clone)]
-pub(crate) struct Seen {
+pub(crate) struct PoolStatus {
     pub(crate) health: Health,
     pub(crate) store: Option<Arc<Store>>,
     pub(crate) free_space: Option<FreeSpace>,
     pub(crate) usage: Option<Arc<Usage>>,
-    /// When the disk has to have answered, while it is being asked.
+    /// During a poll, the time by which the disk must respond.
     deadline: Option<Instant>,
 }
 
@@ -84,7 +84,7 @@ impl State {
         (Self::Starting, "starting"),
     ];
 
-    /// Whether pods can write to its volumes. On a full disk, thick ones still have their space.
+    /// Whether pods can write to its volumes. On a full disk, thick volumes still have their space.
     pub(crate) fn is_up(self) -> bool {
         matches!(self, Self::Ready | Self::Full)
     }
@@ -121,7 +121,7 @@ impl From<Status> for Health {
     }
 }
 
-impl Seen {
+impl PoolStatus {
     pub(crate) fn closed(health: Health) -> Self {
         Self { health, store: None, free_space: None, usage: None, deadline: None }
     }
@@ -138,36 +138,36 @@ impl Pool {
         peers: &Arc<Peers>,
     ) -> io::Result<Arc<Self>> {
         let PoolSetting { name, dir } = setting;
-        let pool = Arc::new(Self { seen: Mutex::new(Seen::starting(&dir)), name, dir });
+        let pool = Arc::new(Self { status: Mutex::new(PoolStatus::starting(&dir)), name, dir });
         let (setup, peers) = (Arc::clone(setup), Arc::clone(peers));
         let watcher = Watcher { pool: Arc::clone(&pool), setup, peers };
         thread::Builder::new().name("pool".into()).spawn(move || watcher.run())?;
         Ok(pool)
     }
 
-    /// Answers from memory.
-    pub(crate) fn seen(&self) -> Seen {
-        let seen = self.seen.lock();
-        if seen.deadline.is_some_and(|deadline| deadline < Instant::now()) {
+    /// Does no I/O.
+    pub(crate) fn status(&self) -> PoolStatus {
+        let status = self.status.lock();
+        if status.deadline.is_some_and(|deadline| deadline < Instant::now()) {
             let reason = format!("{} does not respond", self.dir.display());
-            return Seen::closed(State::Hanging.because(reason));
+            return PoolStatus::closed(State::Hanging.because(reason));
         }
-        seen.clone()
+        status.clone()
     }
 
     pub(crate) fn health(&self) -> Health {
-        self.seen().health
+        self.status().health
     }
 
-    /// Its directory, or why that cannot be read.
+    /// The open directory, or why the pool is closed.
     pub(crate) fn store(&self) -> Result<Arc<Store>, String> {
-        let Seen { store, health, .. } = self.seen();
+        let PoolStatus { store, health, .. } = self.status();
         store.ok_or_else(|| self.describe(&health))
     }
 
-    /// The same for new images.
+    /// The open directory, or why the pool accepts no new images.
     pub(crate) fn writable(&self) -> Result<Arc<Store>, String> {
-        let Seen { store, health, .. } = self.seen();
+        let PoolStatus { store, health, .. } = self.status();
         store.filter(|_| health.state.is_up()).ok_or_else(|| self.describe(&health))
     }
 

@@ -11,18 +11,18 @@ use anyhow::ensure;
 use csi_identity::{Fault, run_with_timeout};
 use tonic::{Code, Status};
 
-use self::lookup::{Home, Outcome, Search};
-use crate::disk::records::{DiskRecord, KnownDisk, Troubled};
+use self::lookup::{ExpectedPool, Outcome, Search};
+use crate::disk::records::{DiskRecord, FaultyPools, KnownDisk};
 use crate::id::{DEFAULT, Id};
 use crate::images::{Image, ImageKind, check_name};
 use crate::pool::peers::Peers;
-use crate::pool::{Health, Pool, Seen, State};
+use crate::pool::{Health, Pool, PoolStatus, State};
 use crate::setting::PoolSetting;
 use crate::store::{Found, Setup, Store};
 use crate::system::absolute;
 
-/// How long a call waits for a pool that it is not about, which may have just begun to hang.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a call waits for an unrelated pool, which may have just begun to hang.
+const OTHER_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The default pool comes first. Clones share them.
 #[derive(Clone)]
@@ -32,17 +32,17 @@ pub(crate) struct Pools {
     peers: Arc<Peers>,
 }
 
-/// Where an image is, whole or damaged, and its name.
+/// Where an image is, complete or damaged, and its name.
 type Located<'a> = Option<(Arc<Store>, &'a str)>;
 
-/// What a pool says about a name.
+/// The result of looking up a name in one pool.
 enum Response {
-    Whole(Box<Image>),
-    /// With the error for calls that need the whole image.
+    Complete(Box<Image>),
+    /// With the error for calls that need a complete image.
     Damaged(Status),
-    Nothing,
+    NotFound,
     /// The pool has failed, hangs, or has just lost its disk.
-    Silent(Status),
+    Unavailable(Status),
 }
 
 impl Pools {
@@ -55,7 +55,7 @@ impl Pools {
         let real = |PoolSetting { dir, .. }: &PoolSetting| {
             let (host, link) = (Arc::clone(&setup.host), dir.clone());
             let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
-            run_with_timeout("resolve-pool", PATIENCE, resolve)
+            run_with_timeout("resolve-pool", OTHER_POOL_TIMEOUT, resolve)
                 .ok()
                 .flatten()
                 .unwrap_or(dir.clone())
@@ -71,9 +71,9 @@ impl Pools {
                 );
             }
         }
-        setup.records.tidy(&setup.node, &Vec::from_iter(all.iter().map(|it| &*it.dir)));
+        setup.records.tidy(&setup.node, &Vec::from_iter(all.iter().map(|pool| &*pool.dir)));
         let (setup, peers) =
-            (Arc::new(setup), Arc::new(Peers::new(all.iter().map(|it| &*it.name))));
+            (Arc::new(setup), Arc::new(Peers::new(all.iter().map(|pool| &*pool.name))));
         let pools = all.into_iter().map(|setting| Pool::start(setting, &setup, &peers));
         Ok(Self { pools: pools.collect::<Result<_, _>>()?, setup, peers })
     }
@@ -102,12 +102,12 @@ impl Pools {
         };
         self.wait_for_ledgers();
         if !pool.writable().is_ok_and(|store| store.is_there().unwrap_or(false)) {
-            self.look_again();
+            self.poll_now();
         }
         pool.writable()
     }
 
-    /// Waits until all pools on a disk that has just come are in its ledger.
+    /// Waits until all pools on a newly mounted disk are in its ledger.
     pub(crate) fn wait_for_ledgers(&self) {
         self.peers.wait();
     }
@@ -115,11 +115,11 @@ impl Pools {
     /// Whether a pool that is down may have an image under any name: it is about to be opened, or an
     /// earlier version has recorded no names.
     pub(crate) fn may_have_image(&self, name: &str) -> bool {
-        let is_coming = |pool: &Pool| matches!(pool.health().state, State::Starting | State::Busy);
+        let is_opening = |pool: &Pool| matches!(pool.health().state, State::Starting | State::Busy);
         let is_nameless = |(_, record): &KnownDisk| {
             record.pool == name && record.has_images && record.images.is_none()
         };
-        self.all().any(|pool| pool.name == name && is_coming(pool))
+        self.all().any(|pool| pool.name == name && is_opening(pool))
             || self.absent_disks(&Vec::from_iter(self.stores())).iter().any(is_nameless)
     }
 
@@ -128,17 +128,17 @@ impl Pools {
         check_name(name)?;
         self.with_retry(|| {
             let mut stores = Vec::from_iter(self.stores());
-            let mut silent = Vec::new();
+            let mut unavailable = Vec::new();
             for store in &stores {
-                match ask(store, kind, name, self.is_single()) {
-                    Response::Whole(image) => return Ok(Some(image.id)),
+                match look_up(store, kind, name, self.is_single()) {
+                    Response::Complete(image) => return Ok(Some(image.id)),
                     Response::Damaged(error) => return Err(error),
-                    Response::Nothing => {}
-                    Response::Silent(_) => silent.push(store.pool.clone()),
+                    Response::NotFound => {}
+                    Response::Unavailable(_) => unavailable.push(store.pool.clone()),
                 }
             }
             let is_missing = |store: &Store| {
-                !silent.contains(&store.pool) && store.index.has(kind, name) && {
+                !unavailable.contains(&store.pool) && store.index.has(kind, name) && {
                     store.index.refresh(kind, name);
                     store.index.missing(kind, name).is_some()
                 }
@@ -146,11 +146,11 @@ impl Pools {
             if let Some(store) = stores.iter().find(|store| is_missing(store)) {
                 return Err(store.images(kind).missing(name));
             }
-            // A disk that has just failed must not stop the other pools. Its record speaks for it.
-            stores.retain(|store| !silent.contains(&store.pool));
+            // A disk that has just failed must not stop the other pools. Its record lists its images.
+            stores.retain(|store| !unavailable.contains(&store.pool));
             let key = kind.key(name);
-            let has_it = |(_, record): &KnownDisk| record.state(&key).is_some();
-            match self.absent_disks(&stores).into_iter().find(has_it) {
+            let has_image = |(_, record): &KnownDisk| record.state(&key).is_some();
+            match self.absent_disks(&stores).into_iter().find(has_image) {
                 Some(absent) => Err(Status::unavailable(self.why_absent(&absent))),
                 None => Ok(None),
             }
@@ -193,13 +193,15 @@ impl Pools {
             .map_or(Ok(None), |id| self.search(ImageKind::Volume, id))
     }
 
-    /// All images that are whole. Fails rather than leave out those of a disk that is not there.
+    /// All complete images. Fails rather than omit the images of a missing disk.
     pub(crate) fn list(&self, kind: ImageKind) -> Result<Vec<Image>, Status> {
         self.with_retry(|| {
             let present = self.all().filter(|pool| pool.health().state != State::Absent);
             let stores: Result<Vec<_>, _> = present.map(Pool::store).collect();
             let stores = stores.map_err(Status::unavailable)?;
-            if let Some(absent) = self.absent_disks(&stores).iter().find(|it| it.1.has_images) {
+            if let Some(absent) =
+                self.absent_disks(&stores).iter().find(|(_, record)| record.has_images)
+            {
                 return Err(Status::unavailable(self.why_absent(absent)));
             }
             let list =
@@ -210,11 +212,10 @@ impl Pools {
     }
 
     /// What is wrong with the pool of a volume.
-    pub(crate) fn fault_of(&self, id: &str) -> Option<Fault> {
+    pub(crate) fn fault_of<'a>(&self, id: &'a str) -> Option<Fault> {
         let current = |(store, name): &(Arc<Store>, &str)| store.check_current(name);
-        let found = self.locate_for_unstage(id);
-        let (store, name) = match found.and_then(|it| it.iter().try_for_each(current).map(|()| it))
-        {
+        let check = |found: Located<'a>| found.iter().try_for_each(current).map(|()| found);
+        let (store, name) = match self.locate_for_unstage(id).and_then(check) {
             Ok(found) => found?,
             Err(error) => return Some(Fault::Unreachable(error.message().to_owned())),
         };
@@ -238,18 +239,18 @@ impl Pools {
         };
         let mut lost = self.absent_disks(&Vec::from_iter(self.stores()));
         lost.retain(|(_, record)| record.has_images && !is_explained(record));
-        lost.iter().map(|it| (it.0.clone(), self.why_absent(it))).collect()
+        lost.iter().map(|disk| (disk.0.clone(), self.why_absent(disk))).collect()
     }
 
     /// Lets commands find the pools that have no record.
-    pub(crate) fn record_troubled(&self) {
-        let is_troubled = |pool: &&Pool| match pool.seen() {
-            Seen { store: Some(store), .. } => store.identity.is_tentative(),
-            Seen { health, .. } => health.state != State::Absent,
+    pub(crate) fn record_faulty(&self) {
+        let is_faulty = |pool: &&Pool| match pool.status() {
+            PoolStatus { store: Some(store), .. } => store.identity.is_tentative(),
+            PoolStatus { health, .. } => health.state != State::Absent,
         };
         let named = |pool: &Pool| PoolSetting { name: pool.name.clone(), dir: pool.dir.clone() };
-        let pools = self.all().filter(is_troubled).map(named).collect();
-        self.setup.records.set_troubled(&Troubled { node: self.setup.node.clone(), pools });
+        let pools = self.all().filter(is_faulty).map(named).collect();
+        self.setup.records.set_faulty(&FaultyPools { node: self.setup.node.clone(), pools });
     }
 
     /// Ends the freezes of copies that still run.
@@ -262,18 +263,18 @@ impl Pools {
         });
     }
 
-    /// A disk may have come or gone since the pools last looked.
+    /// A disk may have been mounted or unmounted since the last poll.
     fn with_retry<T>(&self, attempt: impl Fn() -> Result<T, Status>) -> Result<T, Status> {
         match attempt() {
             Err(error) if error.code() == Code::Unavailable => {
-                self.look_again();
+                self.poll_now();
                 attempt()
             }
             result => result,
         }
     }
 
-    fn look_again(&self) {
+    fn poll_now(&self) {
         self.setup.records.reload();
         self.peers.wake();
         self.peers.wait();
@@ -281,35 +282,39 @@ impl Pools {
 
     fn search<'a>(&self, kind: ImageKind, id: Id<'a>) -> Result<Located<'a>, Status> {
         let mut stores = Vec::from_iter(self.stores());
-        let is_home = |store: &Store| match id.disk {
+        let is_expected = |store: &Store| match id.disk {
             Some(disk) => store.identity.disk_id() == Some(disk),
             None => store.pool == DEFAULT,
         };
-        stores.sort_by_key(|store| !is_home(store));
-        let home = stores.first().filter(|store| is_home(store));
-        let (mut search, mut holder) =
-            (Search { home: self.home(id, home), ..Search::default() }, None);
+        stores.sort_by_key(|store| !is_expected(store));
+        let expected_pool = stores.first().filter(|store| is_expected(store));
+        let (mut search, mut holder) = (
+            Search { expected_pool: self.expected_pool(id, expected_pool), ..Search::default() },
+            None,
+        );
         // The default pool may have got a name, or somebody has moved the files.
         for store in &stores {
             let is_indexed = store.index.has(kind, id.name);
-            let is_likely = is_home(store) || is_indexed;
+            let is_likely = is_expected(store) || is_indexed;
             if holder.is_some() && !is_likely {
                 continue;
             }
-            let response = ask(store, kind, id.name, is_home(store));
-            if is_indexed && matches!(response, Response::Nothing | Response::Damaged(_)) {
+            let response = look_up(store, kind, id.name, is_expected(store));
+            if is_indexed && matches!(response, Response::NotFound | Response::Damaged(_)) {
                 store.index.refresh(kind, id.name);
             }
             let missing = store.index.missing(kind, id.name);
             let state = match response {
-                Response::Whole(it) if it.metadata.disk.as_deref() == id.disk => {
-                    Some((it.size, it.modified))
+                Response::Complete(image) if image.metadata.disk.as_deref() == id.disk => {
+                    Some((image.size, image.modified))
                 }
-                Response::Whole(it) if it.metadata.disk.is_none() && is_home(store) => {
-                    Some((it.size, it.modified))
+                Response::Complete(image)
+                    if image.metadata.disk.is_none() && is_expected(store) =>
+                {
+                    Some((image.size, image.modified))
                 }
-                Response::Damaged(_) if is_home(store) || missing.is_some() => None,
-                Response::Nothing => {
+                Response::Damaged(_) if is_expected(store) || missing.is_some() => None,
+                Response::NotFound => {
                     search.removed.extend(missing.map(|state| (&*store.pool, state)));
                     continue;
                 }
@@ -317,7 +322,7 @@ impl Pools {
                     search.uncertain.push(error.message().to_owned());
                     continue;
                 }
-                Response::Silent(error) if is_likely => return Err(error),
+                Response::Unavailable(error) if is_likely => return Err(error),
                 _ => continue,
             };
             if !is_indexed || missing.is_some() {
@@ -333,14 +338,15 @@ impl Pools {
                 State::Starting => true,
                 State::Stale | State::Failed => !search.removed.is_empty(),
                 // Only `/etc/fstab` knows of its disk.
-                State::Missing if !matches!(search.home, Home::Forgotten) => {
+                State::Missing if !matches!(search.expected_pool, ExpectedPool::Forgotten) => {
                     absent.iter().all(|(_, record)| record.dir != pool.dir)
                 }
                 _ => false,
             };
             search.uncertain.extend(may_have_image.then(|| pool.describe(&health)));
         }
-        search.absent = absent.iter().map(|it| (&*it.0, &*it.1, self.why_absent(it))).collect();
+        search.absent =
+            absent.iter().map(|disk| (&*disk.0, &*disk.1, self.why_absent(disk))).collect();
         let mut sources = stores
             .iter()
             .filter(|store| search.removed.iter().any(|(pool, _)| *pool == store.pool));
@@ -358,8 +364,8 @@ impl Pools {
         }
     }
 
-    fn home(&self, id: Id, store: Option<&Arc<Store>>) -> Home {
-        Home::Unavailable(match (store, id.disk) {
+    fn expected_pool(&self, id: Id, store: Option<&Arc<Store>>) -> ExpectedPool {
+        ExpectedPool::Unavailable(match (store, id.disk) {
             (Some(store), None) if store.identity.is_tentative() => {
                 self.setup.records.enable_files();
                 format!(
@@ -368,9 +374,11 @@ impl Pools {
                     store.dir
                 )
             }
-            (Some(_), _) => return Home::Open,
+            (Some(_), _) => return ExpectedPool::Open,
             (None, None) => self.default_pool().describe(&self.default_pool().health()),
-            (None, Some(disk)) if self.setup.records.is_forgotten(disk) => return Home::Forgotten,
+            (None, Some(disk)) if self.setup.records.is_forgotten(disk) => {
+                return ExpectedPool::Forgotten;
+            }
             (None, Some(disk)) => format!(
                 "no pool of this node has the disk {disk}; mount it as a pool, or run \
                  `csi-driver-loop forget-disk {disk}` if its volumes are lost"
@@ -407,18 +415,19 @@ pub(crate) fn why_lost((disk, record): &KnownDisk) -> String {
     )
 }
 
-/// A call waits without a limit only for the pool that it is about.
-fn ask(store: &Arc<Store>, kind: ImageKind, name: &str, is_patient: bool) -> Response {
+/// A call waits without a timeout only for the pool that should have the image.
+fn look_up(store: &Arc<Store>, kind: ImageKind, name: &str, is_expected_pool: bool) -> Response {
     let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
     let read = move || match (store.images(kind).get(&name), store.check_there()) {
-        (_, Err(error)) => Response::Silent(Status::unavailable(error.message())),
-        (Ok(image), _) => image.map(Box::new).map_or(Response::Nothing, Response::Whole),
+        (_, Err(error)) => Response::Unavailable(Status::unavailable(error.message())),
+        (Ok(image), _) => image.map(Box::new).map_or(Response::NotFound, Response::Complete),
         (Err(error), _) if error.code() == Code::FailedPrecondition => Response::Damaged(error),
-        (Err(error), _) => Response::Silent(error),
+        (Err(error), _) => Response::Unavailable(error),
     };
-    if is_patient {
+    if is_expected_pool {
         return read();
     }
-    let silent = |_| Response::Silent(Status::unavailable(format!("pool {pool} does not respond")));
-    run_with_timeout("ask-disk", PATIENCE, read).unwrap_or_else(silent)
+    let unavailable =
+        |_| Response::Unavailable(Status::unavailable(format!("pool {pool} does not respond")));
+    run_with_timeout("ask-disk", OTHER_POOL_TIMEOUT, read).unwrap_or_else(unavailable)
 }

@@ -11,7 +11,7 @@ use csi_identity::{Plugin, Readiness, ReadinessHandle};
 use parking_lot::Mutex;
 
 use crate::metrics;
-use crate::pool::{Health, Seen, State};
+use crate::pool::{Health, PoolStatus, State};
 use crate::pools::Pools;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -42,16 +42,19 @@ pub(crate) fn start(pools: Pools, plugin: &Plugin) -> impl Future<Output = Infal
 
 impl Report {
     /// Each pool as it is now, and each lost disk as one that is missing.
-    fn all(&self) -> Vec<(String, Seen)> {
-        let seen = |(name, health): (&String, &Health)| {
+    fn all(&self) -> Vec<(String, PoolStatus)> {
+        let status = |(name, health): (&String, &Health)| {
             let pool = self.pools.all().find(|pool| pool.name == *name);
-            (name.clone(), pool.map_or_else(|| Seen::closed(health.clone()), |pool| pool.seen()))
+            (
+                name.clone(),
+                pool.map_or_else(|| PoolStatus::closed(health.clone()), |pool| pool.status()),
+            )
         };
-        self.last.lock().iter().map(seen).collect()
+        self.last.lock().iter().map(status).collect()
     }
 
     fn update(&self) {
-        self.pools.record_troubled();
+        self.pools.record_faulty();
         let lost = self.pools.lost_disks().into_iter();
         let lost = lost.map(|(disk, reason)| (disk, State::Missing.because(reason)));
         let pools = self.pools.all().map(|pool| (pool.name.clone(), pool.health()));

@@ -29,7 +29,7 @@ use crate::system::mounts;
 pub(crate) const MAX_FILE_SIZE: u64 = (16 << 40) - 4096;
 
 /// How long an operation waits for running operations, which may need less than they have reserved.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ledgers of all file systems that have a pool.
 #[derive(Default)]
@@ -167,7 +167,8 @@ impl Space {
             self.settle();
         }
         let bytes = bytes.max(1);
-        let (deadline, mut books) = (Instant::now() + PATIENCE, self.ledger.books.lock());
+        let (deadline, mut books) =
+            (Instant::now() + RESERVATION_TIMEOUT, self.ledger.books.lock());
         loop {
             let free_space = self.free_space_with(&books)?;
             let total =

@@ -17,10 +17,10 @@ use crate::pools::Pools;
 use crate::system::replace_file;
 
 /// After this time, the driver starts without the pools that are not open yet.
-const PATIENCE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the pools are open, as far as they can be. While another driver has the default pool,
-/// such as the old one during an update, health checks are answered. Returns false if the process is
+/// as during an update, this function serves health checks. Returns false if the process is
 /// to stop.
 ///
 /// If a disk hangs, the kernel keeps the old driver's process and its locks until the disk responds.
@@ -62,7 +62,7 @@ pub(crate) fn move_state(pools: &Pools, socket_dir: &Path) {
     let Ok(store) = pools.default_pool().writable() else { return };
     let from = store.dir.join(PROVISIONER_STATE_DIR);
     let to = socket_dir.join(PROVISIONER_STATE_DIR);
-    let moved = run_with_timeout("move-state", PATIENCE, move || move_files(&from, &to));
+    let moved = run_with_timeout("move-state", OPEN_TIMEOUT, move || move_files(&from, &to));
     if let Err(error) | Ok(Err(error)) = moved {
         tracing::warn!(%error, "cannot move the files of unfinished volumes");
     }
@@ -85,7 +85,7 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
 async fn wait_for_first_look(pools: &Pools) {
     let start = Instant::now();
     while pools.all().any(|pool| pool.health().state == State::Starting)
-        && start.elapsed() < PATIENCE
+        && start.elapsed() < OPEN_TIMEOUT
     {
         sleep(Duration::from_millis(2)).await;
     }
@@ -103,7 +103,7 @@ async fn answer_health_checks(
     plugin.readiness().set("volumes", Readiness::waiting("another driver uses the data directory"));
     let mut waiting = pin!(waiting);
     match plugin.run_until(options.clone(), &mut waiting).await {
-        // The other driver has the socket too, and answers there.
+        // The other driver has the socket too, and responds there.
         Err(Error::Bind(_)) => {
             Agent::bind(options.endpoint, options.agent).await?.run_until(waiting).await
         }

@@ -88,7 +88,7 @@ impl Pools {
         }
     }
 
-    async fn room(&mut self, pool: &str) -> i64 {
+    async fn capacity(&mut self, pool: &str) -> i64 {
         let parameters = [("pool".into(), pool.into())].into();
         let request = GetCapacityRequest { parameters, ..Default::default() };
         self.node.controller.get_capacity(request).await.unwrap().into_inner().available_capacity
@@ -96,9 +96,9 @@ impl Pools {
 
     /// The default pool works whatever has happened to the other.
     async fn assert_only_fast_has_stopped(&mut self) {
-        assert_eq!(self.room("fast").await, 0);
+        assert_eq!(self.capacity("fast").await, 0);
         assert_eq!(code(self.create("refused", "fast").await), Code::ResourceExhausted);
-        assert!(self.room("default").await > 0);
+        assert!(self.capacity("default").await > 0);
         let volume = self.create("other", "default").await.unwrap();
         for _ in 0..2 {
             self.node.delete(&volume).await.unwrap();
@@ -151,7 +151,7 @@ async fn volumes_and_copies_are_in_the_pool_of_their_class() {
             error.code() == Code::ResourceExhausted && error.message().contains(reason),
             "{error}"
         );
-        assert_eq!(pools.room(pool).await, 0);
+        assert_eq!(pools.capacity(pool).await, 0);
     }
     assert_eq!(pools.sh("ls -A b"), "");
     assert!(!pools.metrics().contains("slow"));
@@ -294,10 +294,10 @@ async fn a_pool_that_is_down_keeps_its_share_of_the_disk() {
     let volume = pools.node.create(in_pool("fast", request("one", 64 * MIB, raw()))).await.unwrap();
     pools.sh("dd if=/dev/urandom of=a/x/volumes/one.img bs=1M count=64 conv=notrunc,fsync");
     pools.node.snapshot(&volume, "monday").await.unwrap();
-    let before = pools.room("slow").await;
+    let before = pools.capacity("slow").await;
     pools.sh("rm a/x/generation");
     pools.until_fast_is("stale").await;
-    assert!((pools.room("slow").await - before).abs() < 8 * MIB);
+    assert!((pools.capacity("slow").await - before).abs() < 8 * MIB);
 }
 
 #[tokio::test]
@@ -350,7 +350,7 @@ async fn a_disk_with_the_same_id_closes_no_pool() {
     for _ in 0..2 {
         let error = pools.create("two", "slow").await.unwrap_err();
         assert!(error.message().contains("confirm-disk slow"), "{error}");
-        assert!(pools.room("fast").await > 0);
+        assert!(pools.capacity("fast").await > 0);
         pools.restart(&TWO).await;
     }
     pools.command("confirm-disk slow");

@@ -20,7 +20,7 @@ use crate::api::text::one_line;
 
 /// The limit of the API server, in bytes.
 const MAX_NAME: usize = 253;
-/// Further events are dropped, as by the sidecars. Half of the room is kept for warnings.
+/// Further events are dropped, as by the sidecars. Half of the queue is reserved for warnings.
 const MAX_WAITING: usize = 2000;
 
 #[derive(Clone, Copy, Debug, Hash)]

@@ -226,7 +226,7 @@ impl Capacity {
             tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
             events.warning(class.object_ref(&()), "GetCapacityFailed", error);
         };
-        answer.inspect_err(report).ok().map(|room| room.free)
+        answer.inspect_err(report).ok().map(|capacity| capacity.free)
     }
 }
 

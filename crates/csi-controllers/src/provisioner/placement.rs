@@ -199,10 +199,10 @@ impl Placement {
         allows(&class, &self.node.topology)?;
         presence.check_ready()?;
         if driver.can(ControllerCapability::GetCapacity) {
-            let room = self.context.plugin.capacity(&class, driver.topology()).await?;
-            if room.largest_volume() < claim.size {
+            let capacity = self.context.plugin.capacity(&class, driver.topology()).await?;
+            if capacity.largest_volume() < claim.size {
                 let full = || format!("less than {} free", from_bytes(claim.size).0);
-                return Err(room.refusal.unwrap_or_else(full).into());
+                return Err(capacity.refusal.unwrap_or_else(full).into());
             }
         }
         Ok(true)

@@ -1,4 +1,4 @@
-//! Explains a claim whose class has no room on any node, where each node has a provisioner.
+//! Explains a PVC whose StorageClass has no capacity on any node, where each node has a provisioner.
 //!
 //! The scheduler only says that the nodes lack free storage. It chooses none, so Kubernetes never asks
 //! a provisioner for the volume.
@@ -118,7 +118,9 @@ impl Shortage {
         let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
         let Some(class) = class.filter(|class| !is_immediate(class)) else { return Ok(None) };
         let answer = plugin.capacity(&class, driver.topology()).await;
-        let Some(refusal) = answer.ok().and_then(|room| room.refusal) else { return Ok(None) };
+        let Some(refusal) = answer.ok().and_then(|capacity| capacity.refusal) else {
+            return Ok(None);
+        };
 
         let mut ranks = self.ranks.lock().await;
         ranks.retain(|_, (time, _)| time.elapsed() < DELAY);

@@ -34,7 +34,7 @@ pub(crate) fn capability(
     let fs_type = fs_type.filter(|it| !it.is_empty()).or(Some(default_fs_type.to_owned()));
     let mount_flags = volume.mount_options.clone();
     let access_type = Some(access_type(volume.volume_mode.as_deref(), fs_type, mount_flags));
-    // There is room for one mode only, so it is the one that allows most.
+    // The request has only one mode, so it gets the most permissive mode.
     let has = |mode: &str| volume.access_modes.iter().flatten().any(|it| it == mode);
     let most = ["ReadWriteMany", "ReadOnlyMany", "ReadWriteOncePod"];
     let mode = most.into_iter().find(|mode| has(mode));

@@ -18,7 +18,7 @@ use crate::images::ImageState;
 use crate::prompt::{Consent, printable};
 
 /// How long `confirm-disk` waits for the driver.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
@@ -65,8 +65,8 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
     let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone())).join(", ");
     pools.retain(|pool| pool.name == name);
     // A record may remember another directory under the same name.
-    let troubled = survey.records.troubled().map(|it| it.pools).unwrap_or_default();
-    let pool = troubled.iter().find(|pool| pool.name == name).or(pools.first());
+    let faulty = survey.records.faulty().map(|faulty| faulty.pools).unwrap_or_default();
+    let pool = faulty.iter().find(|pool| pool.name == name).or(pools.first());
     let pool = pool.with_context(|| {
         format!("pool {name:?} is unknown or needs no confirmation; known pools: {names}")
     })?;
@@ -80,7 +80,7 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
     let is_refused =
         decide(&Observation { is_confirmed: false, ..observed.clone() }) != Verdict::Accepted;
     let effects = effects(&observed, is_refused);
-    if !is_refused && !troubled.contains(pool) && effects.is_empty() {
+    if !is_refused && !faulty.contains(pool) && effects.is_empty() {
         println!("Pool {name} already uses {}.", pool.dir.display());
         return Ok(());
     }
@@ -97,7 +97,7 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
         .context("cannot save the confirmation")?;
     let start = Instant::now();
     while survey.records.confirmation(name).is_some() {
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > CONFIRMATION_TIMEOUT {
             println!("The confirmation is saved. The driver has not applied it yet; see its log.");
             return Ok(());
         }
@@ -126,8 +126,9 @@ fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> 
     for pool in survey.pools().1 {
         let wanted = disk.to_owned();
         let is_in_use = move |observed: Observation, dir: Option<Pinned>| {
-            let is_locked =
-                || dir.is_some_and(|dir| File::open(dir).is_ok_and(|it| it.try_lock().is_err()));
+            let is_locked = || {
+                dir.is_some_and(|dir| File::open(dir).is_ok_and(|file| file.try_lock().is_err()))
+            };
             Ok(observed.disk == Some(wanted)
                 && decide(&observed) == Verdict::Accepted
                 && is_locked())

@@ -68,7 +68,8 @@ impl Generation {
         let before = file.metadata()?;
         if before.len() == 0 {
             // Only Btrfs has this flag, which also turns compression off.
-            _ = ioctl_getflags(&file).and_then(|it| ioctl_setflags(&file, it | IFlags::NOCOW));
+            _ = ioctl_getflags(&file)
+                .and_then(|flags| ioctl_setflags(&file, flags | IFlags::NOCOW));
         }
         let mut text = serde_json::to_vec(self)?;
         text.resize(LENGTH - 1, b' ');

@@ -1,4 +1,4 @@
-//! Notices a dead disk, for which the kernel's cache still answers, and lets an idle disk spin down.
+//! Notices a dead disk, which the kernel's cache can hide, and lets an idle disk spin down.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(8);
 pub(crate) struct Probe {
     /// The directory of the block device in sysfs, if the file system has a device.
     sysfs: Option<PathBuf>,
-    signs: [Option<String>; 3],
+    device_state: [Option<String>; 3],
     last_read: Instant,
 }
 
@@ -29,21 +29,22 @@ impl Probe {
         // Btrfs has a device number of its own.
         let number = match major(mount.device) {
             0 if mount.source.starts_with("/dev") => {
-                fs::metadata(&mount.source).ok().map(|it| it.rdev())
+                fs::metadata(&mount.source).ok().map(|file| file.rdev())
             }
             0 => None,
             _ => Some(mount.device),
         };
-        let sysfs = number.map(|it| format!("/sys/dev/block/{}:{}", major(it), minor(it)).into());
-        Self { signs: signs(sysfs.as_deref()), sysfs, last_read: Instant::now() }
+        let sysfs = number
+            .map(|number| format!("/sys/dev/block/{}:{}", major(number), minor(number)).into());
+        Self { device_state: device_state(sysfs.as_deref()), sysfs, last_read: Instant::now() }
     }
 
     /// Reads from the disk only while a volume is attached, or if its device has changed in sysfs.
     pub(crate) fn check(&mut self, pool: &Pinned, is_in_use: bool) -> Result<(), Status> {
-        let signs = signs(self.sysfs.as_deref());
-        if signs != self.signs || (is_in_use && self.last_read.elapsed() > INTERVAL) {
+        let device_state = device_state(self.sysfs.as_deref());
+        if device_state != self.device_state || (is_in_use && self.last_read.elapsed() > INTERVAL) {
             read_from_disk(pool)?;
-            (self.signs, self.last_read) = (signs, Instant::now());
+            (self.device_state, self.last_read) = (device_state, Instant::now());
         }
         Ok(())
     }
@@ -61,8 +62,8 @@ pub(crate) fn read_from_disk(pool: &Pinned) -> Result<(), Status> {
     Ok(())
 }
 
-/// They change when a disk drops off its bus or goes offline. A partition has its state one level up.
-fn signs(sysfs: Option<&Path>) -> [Option<String>; 3] {
+/// These values change when a disk drops off its bus or goes offline. A partition has its state one level up.
+fn device_state(sysfs: Option<&Path>) -> [Option<String>; 3] {
     ["size", "device/state", "../device/state"]
         .map(|file| fs::read_to_string(sysfs?.join(file)).ok())
 }

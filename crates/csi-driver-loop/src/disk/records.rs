@@ -8,7 +8,7 @@
 //! | the ID of a disk, or `_` and the pool while the disk has no ID | a [`DiskRecord`] |
 //! | `.forgotten-` and the ID of a disk | the volumes of this disk count as deleted |
 //! | `.confirmed-` and a pool | a [`Confirmation`] |
-//! | `.troubled` | the [`Troubled`] pools |
+//! | `.troubled` | the [`FaultyPools`] |
 //!
 //! The CSI specification forbids files next to the socket, but earlier versions read them there after
 //! a rollback. So nothing is written before [`Records::enable_files`].
@@ -35,7 +35,7 @@ use crate::system::{absolute, replace_file};
 /// What versions without pools read, also after a rollback: the directory of the default pool and its
 /// path on the disk, while it has images.
 const LEGACY_FILE: &str = "place-of-volumes";
-const TROUBLED: &str = ".troubled";
+const FAULTY_POOLS_FILE: &str = ".troubled";
 
 pub(crate) struct Records {
     dir: PathBuf,
@@ -87,7 +87,7 @@ pub(crate) struct Confirmation {
 
 /// The pools that have a fault or may need a confirmation, for commands. Such a pool may have no record.
 #[derive(PartialEq, Serialize, Deserialize)]
-pub(crate) struct Troubled {
+pub(crate) struct FaultyPools {
     pub(crate) node: String,
     pub(crate) pools: Vec<PoolSetting>,
 }
@@ -216,7 +216,7 @@ impl Records {
         });
     }
 
-    /// From memory.
+    /// Does no I/O.
     pub(crate) fn all(&self) -> Vec<KnownDisk> {
         let cache = self.cache.lock();
         cache.iter().map(|(disk, cached)| (disk.clone(), Arc::clone(&cached.record))).collect()
@@ -234,7 +234,7 @@ impl Records {
         let (mut cache, name) = (self.cache.lock(), file_name(disk, &record.pool));
         if record.pool == DEFAULT && record.has_images {
             let text = [&record.dir, &record.path_on_disk]
-                .map(|it| it.as_os_str().as_bytes())
+                .map(|path| path.as_os_str().as_bytes())
                 .join(&b'\n');
             if !fs::read(self.legacy_file()).is_ok_and(|old| old == text) {
                 report(&self.legacy_file(), save(&self.legacy_file(), &text));
@@ -294,19 +294,17 @@ impl Records {
         report(&self.dir, remove(&self.confirmation_file(pool)));
     }
 
-    pub(crate) fn troubled(&self) -> Option<Troubled> {
-        serde_json::from_slice(&fs::read(self.dir.join(TROUBLED)).ok()?).ok()
+    pub(crate) fn faulty(&self) -> Option<FaultyPools> {
+        serde_json::from_slice(&fs::read(self.dir.join(FAULTY_POOLS_FILE)).ok()?).ok()
     }
 
-    pub(crate) fn set_troubled(&self, troubled: &Troubled) {
-        let file = self.dir.join(TROUBLED);
-        if troubled.pools.is_empty() {
+    pub(crate) fn set_faulty(&self, faulty: &FaultyPools) {
+        let file = self.dir.join(FAULTY_POOLS_FILE);
+        if faulty.pools.is_empty() {
             _ = remove(&file);
-        } else if self.has_files.load(Ordering::SeqCst)
-            && self.troubled().as_ref() != Some(troubled)
-        {
+        } else if self.has_files.load(Ordering::SeqCst) && self.faulty().as_ref() != Some(faulty) {
             // The caller repeats this every second.
-            _ = save(&file, &serde_json::to_vec(troubled).unwrap_or_default());
+            _ = save(&file, &serde_json::to_vec(faulty).unwrap_or_default());
         }
     }
 

@@ -41,15 +41,14 @@ impl DriverArgs {
 impl Survey {
     /// The name of the node, and the pools that have a record or a fault. Other pools have no images.
     pub(crate) fn pools(&self) -> (Option<String>, Vec<PoolSetting>) {
-        let (troubled, records) = (self.records.troubled(), self.records.all());
-        let node =
-            troubled.as_ref().map(|it| &it.node).or(records.first().map(|it| &it.1.node)).cloned();
-        let mut pools = troubled.map(|it| it.pools).unwrap_or_default();
-        pools.extend(
-            records
-                .iter()
-                .map(|(_, it)| PoolSetting { name: it.pool.clone(), dir: it.dir.clone() }),
-        );
+        let records = self.records.all();
+        let (node, mut pools) = match self.records.faulty() {
+            Some(faulty) => (Some(faulty.node), faulty.pools),
+            None => (records.first().map(|(_, record)| record.node.clone()), Vec::new()),
+        };
+        for (_, record) in records {
+            pools.push(PoolSetting { name: record.pool.clone(), dir: record.dir.clone() });
+        }
         pools.sort_by(|a, b| a.dir.cmp(&b.dir));
         pools.dedup_by(|a, b| a.dir == b.dir);
         (node, pools)

@@ -7,7 +7,8 @@ pub(super) fn mount_points(text: &str) -> impl Iterator<Item = PathBuf> {
     text.lines().filter_map(|line| {
         let mut fields = line.split([' ', '\t']).filter(|field| !field.is_empty());
         let (source, point) = (fields.next()?, fields.next()?);
-        let is_manual = fields.nth(1).is_some_and(|it| it.split(',').any(|it| it == "noauto"));
+        let is_manual =
+            fields.nth(1).is_some_and(|list| list.split(',').any(|option| option == "noauto"));
         let point = PathBuf::from(point.replace(r"\040", " ").replace(r"\011", "\t"));
         let is_expected = !source.starts_with('#') && !is_manual;
         (is_expected && point.is_absolute() && point.parent().is_some()).then_some(point)

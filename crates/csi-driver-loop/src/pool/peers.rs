@@ -1,4 +1,4 @@
-//! What the threads of all pools share: when they look at their disks, and which disk each has found.
+//! What the threads of all pools share: when they poll their disks, and which disk each has found.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 /// How long a call or a pool waits for other pools, one of which may hang.
-const PATIENCE: Duration = Duration::from_secs(3);
+const MAX_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Peers {
     state: Mutex<State>,
@@ -15,17 +15,17 @@ pub(crate) struct Peers {
 }
 
 struct State {
-    /// Rises with each request to look now.
+    /// Rises with each request to poll now.
     round: u64,
     pools: BTreeMap<String, Peer>,
 }
 
 #[derive(Default)]
 struct Peer {
-    /// The round in which its last complete look has begun.
+    /// The round in which its last complete poll has begun.
     round: u64,
-    /// Since when a request is waiting for it.
-    owes_since: Option<Instant>,
+    /// Since when a requested poll is pending.
+    requested_at: Option<Instant>,
     has_reported: bool,
     /// The ID of the disk in its directory.
     disk: Option<String>,
@@ -39,24 +39,25 @@ impl Peers {
         Self { state, changed: Condvar::new(), start: Instant::now() }
     }
 
-    /// Makes all pools look at their disks now.
+    /// Makes all pools poll their disks now.
     pub(crate) fn wake(&self) {
         let mut state = self.state.lock();
         state.round += 1;
         for peer in state.pools.values_mut() {
-            peer.owes_since.get_or_insert_with(Instant::now);
+            peer.requested_at.get_or_insert_with(Instant::now);
         }
         self.changed.notify_all();
     }
 
-    /// Waits until all pools have looked since the last [`wake`](Self::wake). A pool that hangs delays
+    /// Waits until all pools have polled since the last [`wake`](Self::wake). A pool that hangs delays
     /// only the calls of the first seconds.
     pub(crate) fn wait(&self) {
         let mut state = self.state.lock();
-        let (round, limit) = (state.round, Instant::now() + PATIENCE);
+        let (round, limit) = (state.round, Instant::now() + MAX_WAIT);
         loop {
             let late = state.pools.values().filter(|peer| peer.round < round);
-            let deadline = late.filter_map(|peer| peer.owes_since).max().map(|it| it + PATIENCE);
+            let deadline =
+                late.filter_map(|peer| peer.requested_at).max().map(|time| time + MAX_WAIT);
             match deadline {
                 Some(end) if !self.changed.wait_until(&mut state, end.min(limit)).timed_out() => {}
                 _ => return,
@@ -68,12 +69,12 @@ impl Peers {
         self.state.lock().round
     }
 
-    /// Ends a look that has begun in `round`, and sleeps until the next look is due.
-    pub(super) fn rest(&self, pool: &str, round: u64, interval: Duration) {
+    /// Ends a poll that has begun in `round`, and sleeps until the next poll is due.
+    pub(super) fn sleep(&self, pool: &str, round: u64, interval: Duration) {
         let (mut state, deadline) = (self.state.lock(), Instant::now() + interval);
-        let owes_since = (state.round > round).then(Instant::now);
+        let requested_at = (state.round > round).then(Instant::now);
         if let Some(peer) = state.pools.get_mut(pool) {
-            (peer.round, peer.owes_since) = (round, owes_since);
+            (peer.round, peer.requested_at) = (round, requested_at);
         }
         self.changed.notify_all();
         while state.round == round && !self.changed.wait_until(&mut state, deadline).timed_out() {}
@@ -88,11 +89,16 @@ impl Peers {
 
     /// Reserves a reported disk ID for a pool, or returns another pool that has the same ID. An open
     /// pool keeps its ID. Otherwise the pool wins in which the node has recorded the disk.
-    pub(super) fn claim(&self, pool: &str, disk: &str, is_recorded: bool) -> Result<(), String> {
+    pub(super) fn reserve_disk_id(
+        &self,
+        pool: &str,
+        disk: &str,
+        is_recorded: bool,
+    ) -> Result<(), String> {
         let mut state = self.state.lock();
         while !is_recorded
             && state.pools.values().any(|peer| !peer.has_reported)
-            && !self.changed.wait_until(&mut state, self.start + PATIENCE).timed_out()
+            && !self.changed.wait_until(&mut state, self.start + MAX_WAIT).timed_out()
         {}
         let is_rival =
             |peer: &Peer| peer.disk.as_deref() == Some(disk) && (peer.is_open || !is_recorded);

@@ -8,7 +8,7 @@ use csi_node::At;
 use tonic::Status;
 
 use super::peers::Peers;
-use super::{Health, Pool, Seen, State};
+use super::{Health, Pool, PoolStatus, State};
 use crate::disk::generation::{GENERATION, write_disk_id};
 use crate::disk::observation::Observation;
 use crate::disk::probe::read_from_disk;
@@ -19,12 +19,12 @@ use crate::setting::PoolSetting;
 use crate::store::{Setup, Store};
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The next driver takes over as soon as the last one ends.
+/// The next driver takes over as soon as the previous driver exits.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// A disk hangs if it takes longer for what the kernel has cached.
-const SHORT_LIMIT: Duration = Duration::from_secs(10);
-/// The same for reading from it, and for work that grows with the volumes.
-const LONG_LIMIT: Duration = Duration::from_secs(60);
+/// A disk counts as hanging if reading cached data takes longer.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for uncached reads, and for work that grows with the number of volumes.
+const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Watcher {
     pub(super) pool: Arc<Pool>,
@@ -36,27 +36,31 @@ impl Watcher {
     pub(super) fn run(self) -> ! {
         loop {
             let round = self.peers.round();
-            let seen = self.look().unwrap_or_else(Seen::closed);
-            if matches!(seen.health.state, State::Missing | State::Stale | State::Failed) {
+            let status = self.poll().unwrap_or_else(PoolStatus::closed);
+            if matches!(status.health.state, State::Missing | State::Stale | State::Failed) {
                 self.setup.records.enable_files();
             }
-            let is_busy = seen.health.state == State::Busy;
-            self.publish(seen);
-            self.peers.rest(&self.pool.name, round, if is_busy { BUSY_INTERVAL } else { INTERVAL });
+            let is_busy = status.health.state == State::Busy;
+            self.publish(status);
+            self.peers.sleep(
+                &self.pool.name,
+                round,
+                if is_busy { BUSY_INTERVAL } else { INTERVAL },
+            );
         }
     }
 
-    fn look(&self) -> Result<Seen, Health> {
-        let Seen { store, usage, .. } = self.pool.seen.lock().clone();
-        self.allow(SHORT_LIMIT);
+    fn poll(&self) -> Result<PoolStatus, Health> {
+        let PoolStatus { store, usage, .. } = self.pool.status.lock().clone();
+        self.set_timeout(CACHE_TIMEOUT);
         let (store, usage) = match store {
             Some(store) if self.can_keep(&store)? => (store, usage),
             old => {
                 if let Some(old) = old {
-                    // Its lock is in the way.
+                    // The old store still locks the directory.
                     drop(old);
-                    self.publish(Seen::starting(&self.pool.dir));
-                    self.allow(SHORT_LIMIT);
+                    self.publish(PoolStatus::starting(&self.pool.dir));
+                    self.set_timeout(CACHE_TIMEOUT);
                 }
                 (Arc::new(self.open()?), None)
             }
@@ -70,9 +74,9 @@ impl Watcher {
             State::Ready.because("")
         };
 
-        self.allow(LONG_LIMIT);
+        self.set_timeout(DISK_TIMEOUT);
         match store.maintain(health.state.is_up()) {
-            Err(_) if !store.is_there()? => return Ok(Seen::starting(&self.pool.dir)),
+            Err(_) if !store.is_there()? => return Ok(PoolStatus::starting(&self.pool.dir)),
             result => result?,
         }
         if usage.is_none() {
@@ -82,7 +86,13 @@ impl Watcher {
         let usage = usage.filter(|usage| usage.version == store.index.version());
         let usage = usage.unwrap_or_else(|| Arc::new(store.usage()));
         let free_space = Some(store.space.free_space()?);
-        Ok(Seen { health, store: Some(store), free_space, usage: Some(usage), deadline: None })
+        Ok(PoolStatus {
+            health,
+            store: Some(store),
+            free_space,
+            usage: Some(usage),
+            deadline: None,
+        })
     }
 
     fn can_keep(&self, store: &Store) -> Result<bool, Status> {
@@ -97,10 +107,11 @@ impl Watcher {
         let disk = accepted.as_ref().ok().and_then(|(observed, _)| observed.disk.as_deref());
         self.peers.report(name, disk, false);
         let (mut observed, locked) = accepted?;
-        let needs_new_id = decide(&observed) == Verdict::Cloned || !self.claim(&observed)?;
+        let needs_new_id =
+            decide(&observed) == Verdict::Cloned || !self.reserve_disk_id(&observed)?;
         let resolved = self.setup.host.resolve(dir)?;
         if observed.location.as_ref() != Some(&resolved.location) {
-            return Err(Seen::starting(dir).health);
+            return Err(PoolStatus::starting(dir).health);
         }
         let (pinned, lock) = locked.map_or_else(|| self.lock(resolved.create_dir(dir)?), Ok)?;
         read_from_disk(&pinned)?;
@@ -132,7 +143,7 @@ impl Watcher {
         let Pool { name, dir, .. } = &*self.pool;
         let Setup { host, records, .. } = &*self.setup;
         let locked = host.find_dir(dir)?.map(|dir| self.lock(dir)).transpose()?;
-        self.allow(LONG_LIMIT);
+        self.set_timeout(DISK_TIMEOUT);
         let had_confirmation = records.confirmation(name).is_some();
         let setting = PoolSetting { name: name.clone(), dir: dir.clone() };
         let observed =
@@ -148,11 +159,11 @@ impl Watcher {
     }
 
     /// Returns false if another pool has the same disk ID, and the operator wants both disks.
-    fn claim(&self, observed: &Observation) -> Result<bool, Health> {
+    fn reserve_disk_id(&self, observed: &Observation) -> Result<bool, Health> {
         let Pool { name, dir, .. } = &*self.pool;
         let Some(disk) = &observed.disk else { return Ok(true) };
         let is_recorded = observed.own_record().is_some_and(|record| record.dir == *dir);
-        match self.peers.claim(name, disk, is_recorded) {
+        match self.peers.reserve_disk_id(name, disk, is_recorded) {
             Err(other) if !observed.is_confirmed => Err(State::Failed.because(format!(
                 "pool {other} has the same disk-id; unmount the copy, or run \
                  `csi-driver-loop confirm-disk {name}` if these are different disks"
@@ -172,18 +183,18 @@ impl Watcher {
         }
     }
 
-    fn publish(&self, seen: Seen) {
-        let old = self.pool.seen.lock().store.clone();
-        if let Some(old) = old.as_ref().filter(|_| seen.store.is_none()) {
+    fn publish(&self, status: PoolStatus) {
+        let old = self.pool.status.lock().store.clone();
+        if let Some(old) = old.as_ref().filter(|_| status.store.is_none()) {
             old.close();
         }
         // Dropping the last store closes files on its disk, so `old` outlives the lock.
-        *self.pool.seen.lock() = seen;
+        *self.pool.status.lock() = status;
     }
 
-    /// Sets the time for the next steps. A disk that was too late does not count as well before the end.
-    fn allow(&self, limit: Duration) {
-        let (mut seen, now) = (self.pool.seen.lock(), Instant::now());
-        seen.deadline = seen.deadline.filter(|it| *it < now).or(Some(now + limit));
+    /// Sets the timeout of the next steps. After a timeout, the disk counts as hanging until the poll ends.
+    fn set_timeout(&self, limit: Duration) {
+        let (mut status, now) = (self.pool.status.lock(), Instant::now());
+        status.deadline = status.deadline.filter(|deadline| *deadline < now).or(Some(now + limit));
     }
 }

@@ -1,7 +1,7 @@
 //! Decides where an image is, or that it is surely gone. It does no I/O.
 //!
-//! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So every disk that could
-//! have the image has to have said that it does not.
+//! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So the driver must have
+//! checked every disk that could have the image.
 
 use crate::disk::records::DiskRecord;
 use crate::id::Id;
@@ -14,16 +14,16 @@ pub(super) struct Search<'a> {
     pub(super) holders: Vec<(&'a str, Option<(u64, i64)>)>,
     /// The open pools from which somebody has removed the image, and its last state there.
     pub(super) removed: Vec<(&'a str, ImageState)>,
-    /// The pool that the ID leads to.
-    pub(super) home: Home,
-    /// Why pools that may have the image have not said so.
+    /// The pool that has the disk which the ID names.
+    pub(super) expected_pool: ExpectedPool,
+    /// The errors of pools that may have the image, but could not be checked.
     pub(super) uncertain: Vec<String>,
     /// The disks that the node remembers and that no pool has open: the ID, the record, and the reason.
     pub(super) absent: Vec<(&'a str, &'a DiskRecord, String)>,
 }
 
 #[derive(Default)]
-pub(super) enum Home {
+pub(super) enum ExpectedPool {
     #[default]
     Open,
     /// The operator has given up the disk in the ID.
@@ -76,8 +76,13 @@ pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
             return Outcome::Unknown(reason);
         }
     }
-    let home = if let Home::Unavailable(reason) = &search.home { Some(reason) } else { None };
-    match relevant.next().map(|(.., reason)| reason).or(home).or(search.uncertain.first()) {
+    let expected_pool = if let ExpectedPool::Unavailable(reason) = &search.expected_pool {
+        Some(reason)
+    } else {
+        None
+    };
+    match relevant.next().map(|(.., reason)| reason).or(expected_pool).or(search.uncertain.first())
+    {
         Some(reason) => Outcome::Unknown(reason.clone()),
         None => Outcome::Gone,
     }
@@ -106,7 +111,7 @@ mod tests {
         };
         let held = |time, search| Search { holders: vec![("slow", Some((4096, time)))], ..search };
         let removed = |state| Search { removed: vec![("fast", state)], ..Search::default() };
-        let home = |home| Search { home, ..Search::default() };
+        let expected_pool = |expected_pool| Search { expected_pool, ..Search::default() };
         let twice = Search { holders: vec![("a", None), ("b", None)], ..Search::default() };
         let silent = Search { uncertain: vec!["silent".into()], ..Search::default() };
         // For an ID without a disk, and for an ID with the disk fast-1
@@ -114,8 +119,12 @@ mod tests {
             ("in one pool", held(100, Search::default()), ["found", "found"]),
             ("in two pools", twice, ["unknown", "unknown"]),
             ("nowhere", Search::default(), ["gone", "gone"]),
-            ("on a forgotten disk", home(Home::Forgotten), ["gone", "gone"]),
-            ("its pool is down", home(Home::Unavailable("down".into())), ["unknown", "unknown"]),
+            ("on a forgotten disk", expected_pool(ExpectedPool::Forgotten), ["gone", "gone"]),
+            (
+                "its pool is down",
+                expected_pool(ExpectedPool::Unavailable("down".into())),
+                ["unknown", "unknown"],
+            ),
             ("a pool is silent", silent, ["unknown", "unknown"]),
             ("on an absent disk", absent(&has_it), ["unknown", "unknown"]),
             ("half created there", absent(&creating), ["unknown", "unknown"]),

@@ -105,7 +105,7 @@ fn nodes_without_pod(facts: &Facts, pods: &[DriverPod]) -> BTreeSet<String> {
 }
 
 fn list_images(kubectl: &Kubectl, facts: &Facts, pod: &DriverPod) -> anyhow::Result<Listing> {
-    // Otherwise kubectl waits for a kubelet that does not answer.
+    // Otherwise kubectl waits for a kubelet that does not respond.
     let node = facts.get(&Kind::Node.key("", &pod.node));
     let is_silent =
         |condition: &Value| condition["type"] == "Ready" && condition["status"] == "Unknown";

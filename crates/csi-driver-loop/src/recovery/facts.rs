@@ -19,9 +19,9 @@ pub(super) struct Facts {
     pub(super) driver: String,
     pub(super) objects: BTreeMap<Key, Object>,
     pub(super) has_snapshot_api: bool,
-    /// The drivers of all installations that have answered. A disk can move between installations.
+    /// The drivers of all installations that have responded. A disk can move between installations.
     pub(super) drivers: Vec<Driver>,
-    /// Nodes that may have images and did not answer, with the reason.
+    /// Nodes that may have images and did not respond, with the reason.
     pub(super) unreachable: BTreeMap<String, String>,
 }
 
@@ -166,7 +166,7 @@ impl Facts {
         objects.map(|object| (object.image_name(), object)).collect()
     }
 
-    /// Fails if one of the chosen nodes did not answer.
+    /// Fails if one of the chosen nodes did not respond.
     pub(super) fn check_reachable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         let nodes = self.unreachable.iter().filter(|(node, _)| is_chosen(node));
         let lines = String::from_iter(nodes.map(|(node, why)| format!("\n  {node}: {why}")));

@@ -146,9 +146,9 @@ fn candidates<'a>(
                 );
             } else if user.kind == Kind::Snapshot && uid.is_empty() && facts.get(&user).is_none() {
                 chosen = Some(user);
-            } else if assigned
-                .is_some_and(|it| split_user(&it.user) != Some((&user.namespace, &user.name)))
-            {
+            } else if assigned.is_some_and(|assignment| {
+                split_user(&assignment.user) != Some((&user.namespace, &user.name))
+            }) {
                 plan.skip(id, format!("--assign has no effect while {} exists", owner.key()));
             } else if uid.is_empty()
                 && user.kind == Kind::Pvc
@@ -234,8 +234,9 @@ fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change,
         modes = pvc.json["spec"]["accessModes"].clone();
     }
     // The options of another file system would make the mount fail.
-    let options =
-        class.filter(|class| has_file_system(class, image)).map(|it| &it.json["mountOptions"]);
+    let options = class
+        .filter(|class| has_file_system(class, image))
+        .map(|class| &class.json["mountOptions"]);
     // Without this annotation, Kubernetes would not let the driver delete the volume.
     let annotations = json!({"pv.kubernetes.io/provisioned-by": facts.driver});
     let pv = json!({
@@ -323,8 +324,9 @@ fn recover_snapshot(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Chang
     let new_name = format!("snapcontent-{}", name.strip_prefix("snapshot-").unwrap_or(name));
     let content_name = existing.map_or(&*new_name, Object::name);
     let snapshot = facts.get(key);
-    if snapshot.is_some_and(|it| it.text("/spec/source/volumeSnapshotContentName") != content_name)
-    {
+    if snapshot.is_some_and(|snapshot| {
+        snapshot.text("/spec/source/volumeSnapshotContentName") != content_name
+    }) {
         return Err(format!("{key} exists with another source"));
     }
     let policy = existing.map_or("Retain", |content| content.text("/spec/deletionPolicy"));
@@ -429,75 +431,87 @@ mod tests {
         let cases: [(Edit, &[&str]); 22] = [
             (|_| {}, &[CREATE]),
             (
-                |it| image(it).claim = Some("shop/db".into()),
+                |facts| image(facts).claim = Some("shop/db".into()),
                 &["create Namespace shop", "PVC shop/db"],
             ),
-            (|it| image(it).claim = None, &[NOTHING, "does not record its PersistentVolumeClaim"]),
-            (|it| image(it).damaged = true, &[NOTHING, "is missing or damaged"]),
-            (|it| _ = it.add_image("node-2/pvc-1", "default/data"), &[NOTHING, "outdated copy"]),
             (
-                |it| it.add_image("node-2/pvc-0", "default/data").created = Some(1),
+                |facts| image(facts).claim = None,
+                &[NOTHING, "does not record its PersistentVolumeClaim"],
+            ),
+            (|facts| image(facts).damaged = true, &[NOTHING, "is missing or damaged"]),
+            (
+                |facts| _ = facts.add_image("node-2/pvc-1", "default/data"),
+                &[NOTHING, "outdated copy"],
+            ),
+            (
+                |facts| facts.add_image("node-2/pvc-0", "default/data").created = Some(1),
                 &[CREATE, "skip node-2/pvc-0: PVC default/data belongs to node-1/pvc-1"],
             ),
             (
-                |it| _ = it.add_image("node-2/pvc-0", "default/data"),
+                |facts| _ = facts.add_image("node-2/pvc-0", "default/data"),
                 &[NOTHING, "several", "several"],
             ),
             (
-                |it| {
-                    it.add_image("node-2/pvc-1", "default/data");
-                    it.add_image("node-2/pvc-0", "default/data").created = Some(1);
+                |facts| {
+                    facts.add_image("node-2/pvc-1", "default/data");
+                    facts.add_image("node-2/pvc-0", "default/data").created = Some(1);
                 },
                 &[NOTHING, "outdated copy", "belongs to node-1/pvc-1"],
             ),
             (
-                |it| {
-                    add_pending(it, "loop")["spec"]["volumeName"] = "pvc-1".into();
-                    image(it).claim = Some("prod/db".into());
+                |facts| {
+                    add_pending(facts, "loop")["spec"]["volumeName"] = "pvc-1".into();
+                    image(facts).claim = Some("prod/db".into());
                 },
                 &[NOTHING, "PVC default/data requests this image, but is not its recorded PVC"],
             ),
             (
-                |it| it.drivers[1].listing.unreadable_pools.push("fast".into()),
+                |facts| facts.drivers[1].listing.unreadable_pools.push("fast".into()),
                 &["cannot be read", "node-2: pool fast", "unmount it first"],
             ),
-            (|it| it.drivers[0].pod.driver = "second.example".into(), &[NOTHING]),
-            (|it| it.add_bound("node-1/pvc-1", "data"), &[NOTHING]),
-            (|it| it.add_bound("old/pvc-1", "data"), &[NOTHING, "move-volumes --from old"]),
-            (|it| it.add_bound("node-2/pvc-2", "data"), &[NOTHING, "already has the PV pvc-2"]),
+            (|facts| facts.drivers[0].pod.driver = "second.example".into(), &[NOTHING]),
+            (|facts| facts.add_bound("node-1/pvc-1", "data"), &[NOTHING]),
+            (|facts| facts.add_bound("old/pvc-1", "data"), &[NOTHING, "move-volumes --from old"]),
             (
-                |it| {
-                    it.add_bound("node-1/pvc-1", "data");
-                    it.objects.remove(&Kind::Pvc.key("default", "data"));
+                |facts| facts.add_bound("node-2/pvc-2", "data"),
+                &[NOTHING, "already has the PV pvc-2"],
+            ),
+            (
+                |facts| {
+                    facts.add_bound("node-1/pvc-1", "data");
+                    facts.objects.remove(&Kind::Pvc.key("default", "data"));
                 },
                 &[NOTHING, "note: PV pvc-1 exists and is not bound"],
             ),
-            (|it| _ = add_pending(it, "loop"), &["bind the existing PVC default/data"]),
+            (|facts| _ = add_pending(facts, "loop"), &["bind the existing PVC default/data"]),
             (
-                |it| {
-                    it.add_bound("node-2/pvc-2", "data");
-                    it.edit(Kind::Pvc, "data")["spec"]["volumeName"].take();
+                |facts| {
+                    facts.add_bound("node-2/pvc-2", "data");
+                    facts.edit(Kind::Pvc, "data")["spec"]["volumeName"].take();
                 },
                 &[NOTHING, "already has the PV pvc-2"],
             ),
             (
-                |it| add_pending(it, "loop")["metadata"]["uid"] = "1".into(),
+                |facts| add_pending(facts, "loop")["metadata"]["uid"] = "1".into(),
                 &[NOTHING, "being provisioned"],
             ),
             (
-                |it| add_pending(it, "loop")["spec"]["volumeMode"] = "Block".into(),
+                |facts| add_pending(facts, "loop")["spec"]["volumeMode"] = "Block".into(),
                 &[NOTHING, "expected volumeMode Filesystem, got Block"],
             ),
-            (|it| it.miss_disk("node-2", "fast-1", None), &[CREATE, "skip pool fast of node-2"]),
             (
-                |it| {
-                    it.has_snapshot_api = false;
-                    it.add_image("node-1/snapshot-1", "default/monday");
+                |facts| facts.miss_disk("node-2", "fast-1", None),
+                &[CREATE, "skip pool fast of node-2"],
+            ),
+            (
+                |facts| {
+                    facts.has_snapshot_api = false;
+                    facts.add_image("node-1/snapshot-1", "default/monday");
                 },
                 &[CREATE, "lacks the CRDs"],
             ),
             (
-                |it| _ = it.unreachable.insert("node-3".into(), "timeout".into()),
+                |facts| _ = facts.unreachable.insert("node-3".into(), "timeout".into()),
                 &["cannot list", "node-3: timeout", "wait for"],
             ),
         ];
@@ -512,32 +526,35 @@ mod tests {
     fn a_pv_gets_the_best_storage_class_and_is_always_retained() {
         let cases: [(Edit, &str); 9] = [
             (|_| {}, r#""loop", reclaim policy Retain"#),
-            (|it| add_class(it, "safe", "Retain", json!({})), r#""loop", reclaim policy Retain"#),
             (
-                |it| add_class(it, "a", "Retain", json!({"thin": "true"})),
+                |facts| add_class(facts, "safe", "Retain", json!({})),
                 r#""loop", reclaim policy Retain"#,
             ),
             (
-                |it| it.add_image("node-2/pvc-0", "default/data").created = Some(1),
+                |facts| add_class(facts, "a", "Retain", json!({"thin": "true"})),
                 r#""loop", reclaim policy Retain"#,
             ),
-            (|it| image(it).pool = "renamed".into(), r#""loop", reclaim policy Retain"#),
             (
-                |it| {
-                    add_class(it, "ssd", "Delete", json!({"pool": "fast"}));
-                    image(it).pool = "fast".into();
+                |facts| facts.add_image("node-2/pvc-0", "default/data").created = Some(1),
+                r#""loop", reclaim policy Retain"#,
+            ),
+            (|facts| image(facts).pool = "renamed".into(), r#""loop", reclaim policy Retain"#),
+            (
+                |facts| {
+                    add_class(facts, "ssd", "Delete", json!({"pool": "fast"}));
+                    image(facts).pool = "fast".into();
                 },
                 r#""ssd", reclaim policy Retain"#,
             ),
-            (|it| _ = add_pending(it, "absent"), r#""absent", reclaim policy Retain"#),
+            (|facts| _ = add_pending(facts, "absent"), r#""absent", reclaim policy Retain"#),
             (
-                |it| it.objects.retain(|key, _| key.kind != Kind::StorageClass),
+                |facts| facts.objects.retain(|key, _| key.kind != Kind::StorageClass),
                 "has no StorageClass",
             ),
             (
-                |it| {
-                    add_pending(it, "loop");
-                    it.edit(Kind::StorageClass, "loop")["provisioner"] = "disk.acme.io".into();
+                |facts| {
+                    add_pending(facts, "loop");
+                    facts.edit(Kind::StorageClass, "loop")["provisioner"] = "disk.acme.io".into();
                 },
                 "of another driver",
             ),
@@ -602,7 +619,7 @@ mod tests {
         assert_eq!(pv("pvc-2")["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(pv("pvc-2")["volumeMode"], "Block");
         let objects = end.all(Kind::Pv).chain(end.all(Kind::SnapshotContent));
-        let users = Vec::from_iter(objects.map(|it| it.user().0.to_string()));
+        let users = Vec::from_iter(objects.map(|object| object.user().0.to_string()));
         assert_eq!(users, ["PVC default/data", "PVC shop/raw", "VolumeSnapshot shop/monday"]);
     }
 }

@@ -139,7 +139,7 @@ impl Store {
         self.freezes
             .images(self.images(ImageKind::Volume))
             .into_iter()
-            .try_for_each(|it| self.thaw(it))
+            .try_for_each(|volume| self.thaw(volume))
     }
 
     /// A freeze that is still under way must not delay the other volumes.

@@ -177,7 +177,7 @@ impl Store {
         }
     }
 
-    /// A failure is retried with the next look at the pool.
+    /// A failure is retried with the next poll.
     pub(super) fn write_disk_id(&self) {
         let id = self.identity.known_id.clone().unwrap_or_else(|| new_disk(&self.pool));
         match write_disk_id(&self.dir, &id) {
