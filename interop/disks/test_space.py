@@ -64,30 +64,6 @@ def test_a_second_snapshot_counts_the_writes_since_the_first(node, fs):
     overwrite(device, volume.size)
 
 
-def test_a_mount_on_a_full_disk_keeps_the_journal_of_a_power_cut(node):
-    node.pools["default"] = "mnt/disk"
-    disk = node.add_disk("mnt/disk", "xfs")
-    node.start()
-    volume = node.create()
-    file = node.client.mount(volume)
-    overwrite(file, MIB)
-    synced = file.read_bytes()
-    node.reboot(cut_power=True)
-    disk.mount(ROOT / "mnt/disk")
-    node.start()
-    node.take_snapshot(volume)
-    # The superblock and the start of the journal can be overwritten, but the inodes are shared.
-    image = disk.path / f"volumes/{volume.name}.img"
-    journal = int(linux.run("debugfs", "-R", "bmap <8> 0", image))
-    for block in (0, journal):
-        linux.run("xfs_io", "-c", "cowextsize 4096", "-c", f"funshare {block * 4096} 4096", "-c", "fsync", image)
-    disk.occupy("foreign", 0)
-    assert "OK" not in [code(node.client.mount, volume) for _ in range(3)]
-    (disk.path / "foreign").unlink()
-    assert soon(lambda: code(node.client.mount, volume) == "OK")
-    assert file.read_bytes() == synced
-
-
 @REFLINKS
 def test_each_of_many_restores_at_once_can_be_overwritten(node, fs):
     node.pools["default"] = "mnt/disk"

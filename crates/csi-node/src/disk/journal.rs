@@ -7,27 +7,37 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::mount::{FsOpenFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsopen};
+use rustix::mount::{FsOpenFlags, fsconfig_create, fsconfig_set_string, fsopen};
 use tonic::Status;
 
 use super::superblock::Superblock;
 use crate::kernel::device::Device;
 use crate::kernel::holders::wait_until_free;
 use crate::kernel::inspect::within;
+use crate::kernel::optional_checks;
 
+/// Whether the filesystem is mounted, or has changes that are only in its journal.
+pub(crate) fn is_pending(device: &Device) -> Result<bool, Status> {
+    Ok(Superblock::read(device)?.needs_recovery == Some(true))
+}
+
+/// Call this before each tool that writes to the unmounted filesystem.
 pub(crate) fn replay(device: &Device, limit: Duration) -> Result<(), Status> {
-    // Another container may still have the filesystem mounted.
-    if device.is_busy()? {
+    if !is_pending(device)? {
         return Ok(());
     }
-    match within(device.path()?, limit, open_read_only)? {
+    match within(device.path()?, limit, open_and_close)? {
         None => {
             Err(Status::unavailable(format!("the journal of {device} is still being replayed")))
         }
         Some(Ok(())) => wait_until_free(device, limit),
-        // Only `e2fsck` can help before Linux 5.2, or with a damaged filesystem.
-        Some(Err(Errno::NOSYS | Errno::PERM | Errno::UCLEAN | Errno::BADMSG)) => Ok(()),
-        Some(Err(_)) if Superblock::read(device)?.needs_recovery != Some(true) => Ok(()),
+        Some(Err(Errno::NOSYS | Errno::PERM)) => {
+            optional_checks::JOURNAL.skip();
+            Ok(())
+        }
+        // These codes prove damage, which only `e2fsck` can repair. Others may mean full storage.
+        Some(Err(Errno::UCLEAN | Errno::BADMSG)) => Ok(()),
+        Some(Err(_)) if !is_pending(device)? => Ok(()),
         Some(Err(error)) => Err(Status::unavailable(format!(
             "cannot replay the journal of {device}: {error}; free space if its storage is full, and \
              otherwise back the volume up and run e2fsck"
@@ -36,10 +46,11 @@ pub(crate) fn replay(device: &Device, limit: Duration) -> Result<(), Status> {
 }
 
 /// Opens and closes the filesystem without a mount point, so that a killed driver leaves nothing.
-fn open_read_only(device: &Path) -> Result<(), Errno> {
+///
+/// With `ro`, the kernel would ignore multi-mount protection, and fail to replay fast commits.
+fn open_and_close(device: &Path) -> Result<(), Errno> {
     let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", device)?;
     fsconfig_set_string(&context, "errors", "remount-ro")?;
-    fsconfig_set_flag(&context, "ro")?;
     fsconfig_create(&context)
 }

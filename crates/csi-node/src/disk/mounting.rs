@@ -32,10 +32,13 @@ pub(crate) fn mount_disk(
         if fs == FileSystem::Ext4 {
             offline_resize::recover(device, limit)?;
         }
-        if found.needs_recovery == Some(true) {
+        // Another container may still have the filesystem mounted.
+        if found.needs_recovery == Some(true) && device.is_busy()? {
+            tracing::warn!(%device, "filesystem not checked, because the device is in use");
+        } else {
             journal::replay(device, limit)?;
+            fs.repair(device, limit)?;
         }
-        fs.repair(device, limit)?;
     }
     // Each node would replay the journal, also for a read-only mount.
     let is_shared = !is_local && volume.mode == Mode::MultiNodeReaderOnly;

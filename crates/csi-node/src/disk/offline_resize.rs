@@ -15,6 +15,7 @@ use std::time::Duration;
 use tonic::Status;
 
 use super::file_system::{FileSystem, damaged};
+use super::journal;
 use super::superblock::{Superblock, is_zero};
 use crate::kernel::device::{BLOCK, Device};
 use crate::tool::{Limit, failure, output, run_with_table};
@@ -52,6 +53,12 @@ pub(crate) fn check_possible(device: &Device) -> Result<(), Status> {
 
 /// Call [`check_possible`] before, and [`recover`] before the next mount.
 pub(crate) fn grow(device: &Device, limit: Duration) -> Result<(), Status> {
+    // `e2fsck -n` and `resize2fs -f` both ignore the journal.
+    if journal::is_pending(device)? {
+        return Err(Status::unavailable(
+            "the unmount could not empty the journal; is the storage full?",
+        ));
+    }
     let (path, limit) = (device.path()?, Limit::Idle(limit));
     // A check that writes could mark the filesystem as damaged, and then it would not be mounted.
     run_with_table(Command::new("e2fsck").args(["-f", "-n"]).arg(path), "", limit).map_err(
@@ -87,6 +94,7 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         if !has_valid_checksum(current) && has_valid_checksum(&copy) {
             device.write(SUPERBLOCK.start as u64, &copy)?;
         }
+        journal::replay(device, limit)?;
         // With -y, e2fsck overwrites a block that it cannot read.
         let mut trial = Command::new("e2fsck");
         trial.args(["-f", "-n"]).env("LC_ALL", "C").arg(device.path()?);

@@ -15,6 +15,8 @@ pub(crate) static OPTION_VALUES: OptionalCheck = OptionalCheck::new(
     "the values of mount options before mounting",
     "fsconfig of Linux 5.17, CAP_SYS_ADMIN and the module of the filesystem",
 );
+pub(crate) static JOURNAL: OptionalCheck =
+    OptionalCheck::new("whether the storage has space to replay a journal", "fsopen of Linux 5.2");
 pub(crate) static OPEN_FILES: OptionalCheck =
     OptionalCheck::new("which process keeps a mount busy", "the mount IDs of Linux 5.8");
 

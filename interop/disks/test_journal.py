@@ -1,0 +1,79 @@
+"""Changes that are only in the journal of an ext4 survive the next mount."""
+
+import os
+
+import pytest
+
+from disks import linux
+from disks.client import code
+from disks.host import ROOT
+from disks.linux import MIB
+from disks.node import overwrite
+from disks.waiting import soon
+
+
+@pytest.fixture
+def disk(node, request):
+    node.pools["default"] = "mnt/disk"
+    disk = node.add_disk("mnt/disk", getattr(request, "param", "ext4"))
+    node.start()
+    return disk
+
+
+def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
+    size = MIB // 2
+    volume = node.write(node.create(thin=True), "\0" * size)
+    # As after a power cut, only the journal has the new blocks. Their places in the image are holes.
+    image, synced = disk.path / f"volumes/{volume.name}.img", tmp_path / "synced"
+    synced.write_text("x" * size)
+    blocks = ",".join(linux.run("debugfs", "-R", "blocks data", image).split())
+    (tmp_path / "script").write_text(f"journal_open\njournal_write -b {blocks} {synced}\njournal_close\n")
+    linux.run("debugfs", "-w", "-f", tmp_path / "script", image)
+    linux.run("fallocate", "--dig-holes", image)
+    linux.sync(disk.path)
+    disk.occupy("foreign", 0)
+    refusals = [node.refusal(volume) for _ in range(3)]
+    (disk.path / "foreign").unlink()
+    assert soon(lambda: code(node.client.mount, volume) == "OK")
+    assert node.read(volume).count("x") == size
+    assert all("cannot replay the journal" in refusal for refusal in refusals), refusals
+
+
+@pytest.mark.parametrize("disk", ["xfs"], indirect=True)
+def test_an_offline_expansion_on_a_full_disk_keeps_the_journal(node, disk):
+    volume = node.create(size=64 * MIB, thin=True)
+    root = node.client.mount(volume).parent
+    directories = [root / str(number) for number in range(300)]
+    for directory in directories:
+        directory.mkdir()
+        (directory / "old").touch()
+    node.client.unmount(volume)
+    node.take_snapshot(volume)
+    node.client.mount(volume)
+    if code(node.client.expand, volume, 100 * MIB) == "OK":
+        pytest.skip("with CAP_SYS_RESOURCE, the expansion is online")
+    for directory in directories:
+        (directory / "old").rename(directory / "new")
+    linux.run("sync", root)
+    node.client.call("NodeUnpublishVolume", volume_id=volume.id, target_path=str(node.client.target_path(volume)))
+    disk.occupy("foreign", 0)
+    for _ in range(2):
+        code(node.client.mount, volume)
+    (disk.path / "foreign").unlink()
+    assert soon(lambda: code(node.client.mount, volume) == "OK")
+    assert {name for directory in directories for name in os.listdir(directory)} == {"new"}
+
+
+def test_fast_commits_are_replayed_after_a_power_cut(node, disk):
+    volume = node.create(size=64 * MIB)
+    linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ofast_commit", disk.path / f"volumes/{volume.name}.img")
+    root = node.client.mount(volume).parent
+    for number in range(4):
+        (root / str(number - 1)).unlink(missing_ok=True)
+        overwrite(root / str(number), MIB)
+    synced = (root / "3").read_bytes()
+    node.reboot(cut_power=True)
+    disk.mount(ROOT / "mnt/disk")
+    node.start()
+    node.client.mount(volume)
+    assert (root / "3").read_bytes() == synced
