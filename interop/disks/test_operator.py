@@ -151,14 +151,26 @@ def test_old_files_under_a_disk_in_fstab_are_refused_after_a_reset_of_the_kubele
     assert node.read(volume) == "tuesday"
 
 
-def test_a_moved_volume_on_a_late_disk_survives_a_reset_of_the_kubelet(node):
+def test_a_late_disk_is_awaited_after_a_reset_of_the_kubelet_without_fstab(node):
+    start_on_disk(node)
+    volume = node.create()
+    node.reboot()
+    node.shell("rm -r kubelet/*")
+    node.start()
+    node.assert_is_unavailable(volume)
+
+
+@pytest.mark.parametrize("reset", ["rm -r kubelet/*", "true"], ids=["reset", "reboot"])
+def test_a_volume_that_was_moved_to_a_late_disk_is_not_deleted(node, reset):
     node.pools["fast"] = "fast"
     node.shell("mkdir -p fast/volumes")
     node.add_to_fstab("mnt/ssd", start_on_disk(node).fs)
+    node.create()
     volume = node.create("fast")
+    node.stop()
     node.shell("mv fast/volumes/* mnt/ssd/volumes")
     node.reboot()
-    node.shell("rm -r kubelet/*")
+    node.shell(reset)
     node.start()
     node.assert_is_unavailable(volume)
 

@@ -336,7 +336,9 @@ impl Pools {
             let health = pool.health();
             let may_have_image = match health.state {
                 State::Starting => true,
-                State::Stale | State::Failed => !search.removed.is_empty(),
+                State::Ready | State::Full | State::ReadOnly | State::Absent => false,
+                // Somebody may have moved the image to this pool.
+                _ if !search.removed.is_empty() => true,
                 // Only `/etc/fstab` knows of its disk.
                 State::Missing if !matches!(search.expected_pool, ExpectedPool::Forgotten) => {
                     absent.iter().all(|(_, record)| record.dir != pool.dir)
