@@ -27,7 +27,23 @@ pub(super) struct References(Arc<Mutex<State>>);
 struct State {
     /// By the hash of a PV's name: the hash of its volume ID, and whether it [`needs_volume`].
     volumes: HashMap<u64, (u64, bool)>,
+    /// By the hash of a volume ID: the number of its PVs.
+    counts: HashMap<u64, u32>,
     is_listing: bool,
+}
+
+impl State {
+    fn set(&mut self, name: u64, volume: Option<(u64, bool)>) {
+        if let Some((id, _)) = self.volumes.remove(&name)
+            && let Some(count @ 2..) = self.counts.remove(&id)
+        {
+            self.counts.insert(id, count - 1);
+        }
+        if let Some(volume @ (id, _)) = volume {
+            self.volumes.insert(name, volume);
+            *self.counts.entry(id).or_default() += 1;
+        }
+    }
 }
 
 impl References {
@@ -37,14 +53,14 @@ impl References {
         watches.volumes.push(Box::new(move |event| {
             let mut state = state.lock();
             match event {
-                Event::Init => *state = State { volumes: HashMap::new(), is_listing: true },
+                Event::Init => *state = State { is_listing: true, ..State::default() },
                 Event::InitDone => state.is_listing = false,
                 Event::Apply(volume) | Event::InitApply(volume) | Event::Delete(volume) => {
-                    let name = hash(&volume.name_any());
-                    match id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_))) {
-                        Some(id) => state.volumes.insert(name, (hash(&id), needs_volume(volume))),
-                        None => state.volumes.remove(&name),
-                    };
+                    let id = id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_)));
+                    state.set(
+                        hash(&volume.name_any()),
+                        id.map(|id| (hash(&id), needs_volume(volume))),
+                    );
                 }
             }
         }));
@@ -59,9 +75,10 @@ impl References {
     ///
     /// A watch that has not shown a PV's release still counts that PV, so a late watch is safe.
     pub(super) fn may_be_shared(&self, volume_id: &str, released_pv: &str) -> Option<bool> {
-        let (state, wanted, own) = (self.0.lock(), hash(volume_id), hash(released_pv));
-        let mut same = state.volumes.iter().filter(|(_, (id, _))| *id == wanted);
-        (!state.is_listing).then(|| same.any(|(name, (_, is_needed))| *is_needed || *name != own))
+        let (state, id) = (self.0.lock(), hash(volume_id));
+        let is_released = state.volumes.get(&hash(released_pv)) == Some(&(id, false));
+        let count = state.counts.get(&id).copied().unwrap_or_default();
+        (!state.is_listing).then_some(count > u32::from(is_released))
     }
 }
 
@@ -98,4 +115,28 @@ fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, st
 
 fn hash(text: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_shared_unless_only_the_released_pv_refers_to_it() {
+        let references = References::default();
+        for (pv, volume, expected) in [
+            ("own", Some(("disk", true)), true),
+            ("own", Some(("disk", false)), false),
+            ("other", Some(("disk", true)), true),
+            ("other", Some(("disk", false)), true),
+            ("other", Some(("second disk", true)), false),
+            ("other", Some(("disk", true)), true),
+            ("own", None, true),
+            ("other", None, false),
+        ] {
+            references.0.lock().set(hash(pv), volume.map(|(id, is_needed)| (hash(id), is_needed)));
+            assert_eq!(references.may_be_shared("disk", "own"), Some(expected), "{pv}: {volume:?}");
+        }
+        assert!(references.0.lock().counts.is_empty());
+    }
 }
