@@ -41,7 +41,7 @@ const IS_STUCK: &str = "the controller is stuck";
 pub(crate) struct Replica {
     pub(crate) config: Arc<Config>,
     pub(crate) server: Arc<Server>,
-    /// For events, and for the lists of the watches.
+    /// For warning events, and for the lists of the watches.
     pub(crate) shared_client: Client,
     /// Indexed by [`Controller`], so that no controller waits for another controller's requests.
     pub(crate) controller_clients: [Client; 4],
@@ -152,8 +152,7 @@ impl Replica {
     async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.watches(driver);
-        let events = self.events(driver);
-        let context = self.context(Controller::Provisioner, driver, events, Busy::default());
+        let context = self.context(Controller::Provisioner, driver, Busy::default());
         self.provisioner.finish_orphans(&context, &mut watches);
         watches.run().await
     }
@@ -170,11 +169,10 @@ impl Replica {
             {
                 tracing::warn!("{limit}");
             }
-            let events = self.events(&driver);
             let mut watches = self.watches(&driver);
             let session = watches.session.clone();
             for &controller in controllers {
-                let context = &self.context(controller, &driver, events.clone(), busy.clone());
+                let context = &self.context(controller, &driver, busy.clone());
                 match controller {
                     Controller::Attacher => attacher::start(context, &mut watches),
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
@@ -200,21 +198,14 @@ impl Replica {
         Watches::new(self.shared_client.clone(), session, Arc::clone(driver))
     }
 
-    fn events(&self, driver: &Driver) -> Events {
+    fn context(&self, controller: Controller, driver: &Arc<Driver>, busy: Busy) -> Context {
+        let client = self.controller_clients[controller as usize].clone();
         let node = driver.node().map(|node| node.name.clone());
         let instance = node.unwrap_or_else(|| self.config.replica());
-        Events::start(self.shared_client.clone(), driver.name.clone(), instance)
-    }
-
-    fn context(
-        &self,
-        controller: Controller,
-        driver: &Arc<Driver>,
-        events: Events,
-        busy: Busy,
-    ) -> Context {
+        let events =
+            Events::start(client.clone(), self.shared_client.clone(), &driver.name, &instance);
         Context {
-            client: self.controller_clients[controller as usize].clone(),
+            client,
             plugin: self.plugin.with_time_limit(self.config.timeout(controller)),
             workers: self.config.workers(controller),
             driver: Arc::clone(driver),

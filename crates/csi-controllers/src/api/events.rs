@@ -1,6 +1,6 @@
 //! Events on objects, which `kubectl describe` shows.
 //!
-//! They need only rights that the sidecars of Kubernetes have too: create, list and patch.
+//! They need only the RBAC permissions that the upstream sidecars have too: create, list and patch.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Once;
@@ -20,8 +20,8 @@ use crate::api::text::one_line;
 
 /// The limit of the API server, in bytes.
 const MAX_NAME: usize = 253;
-/// Further events are dropped, as by the sidecars. Half of the queue is reserved for warnings.
-const MAX_WAITING: usize = 2000;
+/// For each kind. Further events are dropped, as by the upstream sidecars.
+const MAX_WAITING: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Hash)]
 enum Kind {
@@ -31,7 +31,10 @@ enum Kind {
 
 /// Writes events in the name of a driver.
 #[derive(Clone)]
-pub(crate) struct Events(mpsc::Sender<Note>);
+pub(crate) struct Events {
+    normal: mpsc::Sender<Note>,
+    warnings: mpsc::Sender<Note>,
+}
 
 struct Note {
     about: ObjectReference,
@@ -45,22 +48,31 @@ struct Note {
 impl Events {
     /// Writes events in the background until all clones are dropped. The `instance` is the name of the
     /// node, or of this replica.
-    pub(crate) fn start(client: Client, driver: String, instance: String) -> Self {
-        let (sender, mut notes) = mpsc::channel(MAX_WAITING);
-        tokio::spawn(async move {
-            let writer = Writer { client, driver, instance, refused: Once::new() };
-            // One at a time, as the sidecars do, so that events do not slow down the work.
-            while let Some(note) = notes.recv().await {
-                writer.write(note).await;
-            }
+    ///
+    /// Normal events take turns with the other requests of `client`, so they do not slow down a burst.
+    /// Warnings wait neither for those requests nor for normal events.
+    pub(crate) fn start(
+        client: Client,
+        warning_client: Client,
+        driver: &str,
+        instance: &str,
+    ) -> Self {
+        let [normal, warnings] = [client, warning_client].map(|client| {
+            let (sender, mut notes) = mpsc::channel(MAX_WAITING);
+            let (driver, instance) = (driver.to_owned(), instance.to_owned());
+            tokio::spawn(async move {
+                let writer = Writer { client, driver, instance, refused: Once::new() };
+                while let Some(note) = notes.recv().await {
+                    Box::pin(writer.write(note)).await;
+                }
+            });
+            sender
         });
-        Self(sender)
+        Self { normal, warnings }
     }
 
     pub(crate) fn normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
-        if self.0.capacity() > MAX_WAITING / 2 {
-            self.send(about, Kind::Normal, None, reason, text);
-        }
+        self.send(about, Kind::Normal, None, reason, text);
     }
 
     pub(crate) fn warning(&self, about: ObjectReference, reason: &'static str, error: &Error) {
@@ -83,9 +95,15 @@ impl Events {
         reason: &'static str,
         text: &str,
     ) {
-        let (text, time) = (one_line(text), Time(Timestamp::now()));
+        let queue = match kind {
+            Kind::Normal => &self.normal,
+            Kind::Warning => &self.warnings,
+        };
         // A warning is in the log too, and comes again with the next attempt.
-        _ = self.0.try_send(Note { about, kind, cause, reason, text, time });
+        if let Ok(slot) = queue.try_reserve() {
+            let (text, time) = (one_line(text), Time(Timestamp::now()));
+            slot.send(Note { about, kind, cause, reason, text, time });
+        }
     }
 }
 
@@ -166,4 +184,39 @@ async fn publish(client: Client, event: &Event) -> kube::Result<()> {
     let patch = json!({"count": count, "lastTimestamp": Time(Timestamp::now())});
     let patch = Patch::Merge(patch);
     events.patch(name, &patch).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use kube::client::Body;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_warning_does_not_wait_for_normal_events() {
+        let (sender, mut warnings) = mpsc::unbounded_channel();
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let sender = sender.clone();
+            async move {
+                sleep(Duration::from_secs(1)).await;
+                let body = request.into_body().collect_bytes().await.unwrap();
+                let event: Event = serde_json::from_slice(&body).unwrap();
+                if event.type_.unwrap() == "Warning" {
+                    sender.send(event.message.unwrap()).unwrap();
+                }
+                http::Response::builder().body(Body::from(body))
+            }
+        });
+        let client = Client::new(server, "default");
+        let events = Events::start(client.clone(), client, "disk.acme.io", "node-1");
+        for _ in 0..2 * MAX_WAITING {
+            events.normal(ObjectReference::default(), "Provisioning", "Creating a volume");
+        }
+        events.warning(ObjectReference::default(), "ProvisioningFailed", &"no space".into());
+        let warning = timeout(Duration::from_secs(3), warnings.recv()).await;
+        assert_eq!(warning.unwrap().unwrap(), "no space");
+    }
 }
