@@ -17,7 +17,7 @@ COUNT = 10_000
 TURNS = [False, True, True, False]
 STEPS = ["create", "attach", "detach", "delete"]
 # The largest share of upstream's seconds, requests, CPU time and memory
-LIMITS = [1.05, 1.1, 0.6, 0.2]
+LIMITS = [1, 1.1, 0.55, 0.15]
 PAGE = """\
 ## {count:,} volumes from creation to deletion
 

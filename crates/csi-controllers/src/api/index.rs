@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 pub(crate) struct Index<V>(Arc<Mutex<State<V>>>);
 
 struct State<V> {
-    values: HashMap<String, V>,
+    values: HashMap<Box<str>, V>,
     is_complete: bool,
 }
 
@@ -34,10 +34,12 @@ impl<V: Clone> Index<V> {
             Event::Init => *state = State { values: HashMap::new(), is_complete: false },
             Event::InitDone => state.is_complete = true,
             Event::Apply(object) | Event::InitApply(object) => match value(object) {
-                Some(value) => return state.values.insert(object.name_any(), value).is_none(),
-                None => drop(state.values.remove(&object.name_any())),
+                Some(value) => {
+                    return state.values.insert(object.name_any().into(), value).is_none();
+                }
+                None => drop(state.values.remove(&*object.name_any())),
             },
-            Event::Delete(object) => drop(state.values.remove(&object.name_any())),
+            Event::Delete(object) => drop(state.values.remove(&*object.name_any())),
         }
         false
     }
@@ -61,7 +63,12 @@ impl<V: Clone> Index<V> {
 
     /// The name of an object with such a value.
     pub(crate) fn find(&self, matches: impl Fn(&V) -> bool) -> Option<String> {
-        self.0.lock().values.iter().find(|(_, value)| matches(value)).map(|(name, _)| name.clone())
+        self.0
+            .lock()
+            .values
+            .iter()
+            .find(|(_, value)| matches(value))
+            .map(|(name, _)| name.to_string())
     }
 
     /// For an object whose deletion the watch has not shown.

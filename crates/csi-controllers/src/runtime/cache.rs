@@ -5,15 +5,21 @@ use std::marker::PhantomData;
 
 use kube::Resource;
 use kube::runtime::watcher::Event;
+use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::key::{Id, Key};
 
+/// In bytes. Each compression reads the whole dictionary.
+const MAX_DICTIONARY: usize = 2048;
+
 #[derive(Default)]
 pub(crate) struct Cache<K> {
     /// By namespace and name, with the latest version that the watch or a write has shown.
     entries: HashMap<Box<str>, (Option<u64>, State)>,
+    /// The JSON of the first entry. The objects of a burst differ in little more than their names.
+    dictionary: Vec<u8>,
     /// Whether each object that needs work has an entry.
     is_complete: bool,
     /// Deleted objects whose cleanup is done. False until the current list shows the object.
@@ -22,7 +28,7 @@ pub(crate) struct Cache<K> {
 }
 
 enum State {
-    /// As JSON, the object takes much less memory.
+    /// The object as compressed JSON, because thousands of objects can wait.
     Waiting(Box<[u8]>),
     /// An attempt has begun, so only the API server has the current object.
     Taken,
@@ -68,8 +74,9 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
             None | Some((_, State::Done)) => return Cached::NeedsNothing,
             Some((_, state)) => std::mem::replace(state, State::Taken),
         };
-        let State::Waiting(json) = state else { return Cached::Unknown };
-        match serde_json::from_slice(&json) {
+        let State::Waiting(compressed) = state else { return Cached::Unknown };
+        let json = decompress_size_prepended_with_dict(&compressed, &self.dictionary);
+        match serde_json::from_slice(&json.unwrap_or_default()) {
             Ok(object) if !self.is_finalized(&object) => Cached::NeedsWork(Box::new(object)),
             _ => Cached::Unknown,
         }
@@ -107,12 +114,19 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         }
         if needs_work {
             let json = serde_json::to_vec(object).ok().filter(|_| seen.is_some());
-            let state = json.map_or(State::Taken, |json| State::Waiting(json[..].into()));
+            let state = json.map_or(State::Taken, |json| State::Waiting(self.compress(&json)));
             self.entries.insert(key.into(), (seen, state));
         } else {
             self.entries.remove(&*key);
         }
         true
+    }
+
+    fn compress(&mut self, json: &[u8]) -> Box<[u8]> {
+        if self.entries.is_empty() {
+            self.dictionary = json[..json.len().min(MAX_DICTIONARY)].to_vec();
+        }
+        compress_prepend_size_with_dict(json, &self.dictionary)[..].into()
     }
 }
 
@@ -132,6 +146,26 @@ mod tests {
         attachment.metadata.name = Some("a".into());
         attachment.metadata.resource_version = Some(version.to_string());
         attachment
+    }
+
+    #[test]
+    fn objects_are_returned_unchanged_after_the_first_is_deleted() {
+        let objects = [5000, 0, 30, 100_000].map(|size| {
+            let mut object = at(1);
+            object.metadata.name = Some(format!("size-{size}"));
+            object.spec.node_name = "node-1".chars().cycle().take(size).collect();
+            object
+        });
+        let mut cache = Cache::default();
+        for object in &objects {
+            cache.update(&Event::Apply(object.clone()), |_| true);
+        }
+        for object in objects {
+            let cached = cache.take(&Key::of(&object));
+            assert!(matches!(cached, Cached::NeedsWork(cached) if *cached == object));
+            cache.update(&Event::Delete(object), |_| true);
+            cache.update(&Event::Apply(at(2)), |_| true);
+        }
     }
 
     /// Version 1 is the deletion, and 2 has the error of a first attempt.
