@@ -164,11 +164,23 @@ impl Backend {
             .any(|item| item.status == status)
     }
 
-    pub(super) fn has_shared_volume_with(&self, status: &str) -> bool {
-        self.0.state.lock().items.values().any(|versions| {
-            let items = || versions.iter().flat_map(|(_, item)| item);
-            items().any(|item| item.status == status) && items().any(|item| item.servers.len() > 1)
-        })
+    /// Whether a volume got the status directly after an attach or detach on the server, and still
+    /// had that status at `since`. The driver then cannot see the end of its change.
+    pub(super) fn hides_change_on(&self, server: &str, status: &str, since: Instant) -> bool {
+        let is_attached = |item: &Item| item.servers.iter().any(|name| name == server);
+        let hides = |versions: &[(Instant, Option<Item>)]| match versions {
+            [(_, Some(before)), (done, Some(after)), later @ ..] => {
+                let mut periods = later
+                    .windows(2)
+                    .filter(|pair| pair[0].1.as_ref().is_some_and(|item| item.status == status));
+                is_attached(before) != is_attached(after)
+                    && periods.clone().any(|pair| pair[0].0 < *done + Duration::from_secs(1))
+                    && periods.any(|pair| since < pair[1].0)
+            }
+            _ => false,
+        };
+        let state = self.0.state.lock();
+        state.items.values().any(|versions| (0..versions.len()).any(|at| hides(&versions[at..])))
     }
 
     /// The item as a lookup shows it.

@@ -119,12 +119,12 @@ impl Sidecars {
             Err(error) => format!("{:?}: {}", error.code(), error.message()),
         };
         self.backend.log(format!("{} {subject}: {outcome}", rpc.name));
-        if let Some((id, _node)) = subject.split_once(' ')
+        if let Some((id, node)) = subject.split_once(' ')
             && self.plan == self.plan.responsive()
         {
             // A shared volume can get stuck during a change on this node, which has to wait for it.
             let may_wait = self.backend.has_had_status(id, STUCK)
-                || self.backend.has_shared_volume_with(STUCK);
+                || self.backend.hides_change_on(node, STUCK, start);
             let is_quick = start.elapsed() < Duration::from_secs(2);
             self.backend.check(is_quick || may_wait, "a stuck volume delays no other volume");
         }
