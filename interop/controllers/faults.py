@@ -23,6 +23,7 @@ GATEWAY_ERRORS = [
 ]
 # After these codes, the outcome of a call is unknown.
 UNKNOWN_OUTCOMES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
+NEEDS_QUOTA = {"CreateVolume", "CreateSnapshot", "ControllerPublishVolume", "ControllerExpandVolume"}
 # Seconds for which a driver stays unready after its replica has handed over all Leases
 UNREADY_AFTER_HANDOVER = 10
 # The prefix of the PVCs for which `Faults.burst_fails_in` applies
@@ -129,7 +130,11 @@ class Faults:
         self._for_a_while(replica, "driver timeouts", {"TimeoutRate": self.rng.choice([0.3, 1])})
 
     def driver_errors(self, replica: Replica) -> None:
-        self._for_a_while(replica, "driver errors", {"FailureRate": self.rng.choice([0.3, 1])})
+        if self.rng.random() < 0.5:
+            self._for_a_while(replica, "driver errors", {"FailureRate": self.rng.choice([0.3, 1])})
+            return
+        for each in self.world.replicas.values():
+            self._for_a_while(each, "the storage is over its quota", {"OverQuota": True}, 20)
 
     def driver_not_ready(self, replica: Replica) -> None:
         self._for_a_while(replica, "the driver is not ready", {"Unready": True})
@@ -232,6 +237,7 @@ class Faults:
     def _misbehave(self, replica: Replica, call: Call, carry_out: Callable[[], Json], may_fail_finally: bool) -> Json:
         rng, settings = self._call_rng, self._settings(replica)
         times_out, fails = (rng.random() < settings.get(rate, 0) for rate in ("TimeoutRate", "FailureRate"))
+        fails |= "OverQuota" in settings and call.method in NEEDS_QUOTA
         duration = TIMEOUT + rng.uniform(0.2, 3) if times_out else rng.uniform(0, self.plan.latency)
         before = rng.uniform(0, duration)
         has_effect = not (times_out or fails) or rng.random() < 0.5
