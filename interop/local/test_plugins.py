@@ -70,3 +70,14 @@ def test_ask_plugin(plugin, program, ours, folder, page):
     module = pinned(plugin.package, f"plugins/{plugin.name}")
     result = f"fails {', '.join(failed)}" if failed else "passes"
     page.add(TEXT, ["driver", "`csi-identity verify`"], [module, result])
+
+
+@pytest.mark.needs("go version")
+def test_explain_succeeds_if_only_csc_fails(ours, folder):
+    socket = folder / "csi.sock"
+    # Its Probe does not set `ready`.
+    with running(go("./backend-driver"), "disk.acme.io", "1.0.0", "node-1", socket, folder / "outage"):
+        wait_for("the plugin starts", lambda: accepts(socket))
+        output = subprocess.check_output([ours, "explain", "--endpoint", socket, "-o", "json"], timeout=60)
+    outcomes = {caller["name"]: caller["outcome"] for caller in json.loads(output)["callers"]}
+    assert outcomes["csc"] == "exits"

@@ -158,6 +158,13 @@ def test_a_finding_has_the_log_and_what_is_left_but_no_secret(ours, programs, fo
     assert "exit status" in log.read_text() and log.stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.needs("bindfs --version")
+def test_a_mount_that_ends_with_the_driver_does_not_count_against_clones(ours, programs, folder):
+    driver = faulty(programs, folder, "fuse-in-container")
+    _, report, failed = verify(ours, driver, "--only=CSI-ID-241:clone,CSI-ID-243", *QUICK)
+    assert (list(failed), rule(report, 241)["result"]) == (["CSI-ID-243"], "passed")
+
+
 def test_a_volume_with_foreign_files_is_left_alone(ours, programs, folder):
     (folder / "data/all/data").mkdir(parents=True)
     (folder / "data/all/data/database").write_text("theirs")

@@ -272,6 +272,7 @@ impl Driver {
             OkWhileCopying | DoneBeforeCopy => {
                 "[ -f $1/data ] || mkdir $2/data; touch $2/done; sleep 0.5; cp -aT $1/data $2/data"
             }
+            FuseInContainer => "sleep 0.3; cp -aT $1/data $2/data",
             LeaksCopies => {
                 "[ ! -e $2/begun ] || mkdir $2-$$; touch $2/begun; sleep 0.3; cp -aT $1/data $2/data"
             }

@@ -66,6 +66,8 @@ enum Fault {
     DetachesFromAnyNode,
     DoesNotDeleteSnapshots,
     SharesAPathToStage,
+    /// Its FUSE servers exit with the driver.
+    FuseInContainer,
     /// After a crash, it starts a copy again, and forgets the first one.
     LeaksCopies,
     /// Like `NoLockToMount`, and NodeUnpublishVolume removes the target with all its files.

@@ -46,6 +46,8 @@ impl Node for Driver {
             || (self.has(StagedOnceForEver) && note.exists())
         {
             return Ok(Response::new(NodeStageVolumeResponse {}));
+        } else if self.has(FuseInContainer) {
+            self.sh("bindfs $1/data $2", &[&id, &path])?;
         } else if self.has(SharesAPathToStage) {
             self.sh(
                 "flock .lock ln -sfn $1/data .next; sleep 0.2; mount --bind .next $2",
