@@ -140,7 +140,7 @@ impl Server {
                 return Some(list.items);
             }
             Ok(Ok(list)) => {
-                let problem = format!("more than {MAX_OBJECTS} {}s", T::kind(&()));
+                let problem = format!("more than {MAX_OBJECTS} {}", T::plural(&()));
                 self.unchecked.borrow_mut().push(problem);
                 return Some(list.items);
             }
@@ -148,7 +148,7 @@ impl Server {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no answer within {}", humantime::format_duration(TIME_LIMIT)),
         };
-        self.unchecked.borrow_mut().push(format!("{}s: {problem}", T::kind(&())));
+        self.unchecked.borrow_mut().push(format!("{}: {problem}", T::plural(&())));
         None
     }
 }
