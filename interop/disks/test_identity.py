@@ -149,6 +149,18 @@ def test_a_retried_deletion_does_not_succeed_on_a_failed_disk(node, fs):
     assert "OK" not in [code(node.client.delete, volume) for _ in range(3)]
 
 
+def test_an_unreadable_image_does_not_count_as_deleted(node):
+    node.pools["slow"] = "mnt/usb"
+    disk = node.add_disk("mnt/usb", "btrfs")
+    node.start()
+    volume = node.create("slow", source=node.run_pod(node.create("slow"), "data"), thin=True)
+    # The disk fails in the middle of a deletion. The kernel's cache still knows that the metadata file is gone.
+    node.shell(f"cd mnt/usb/volumes; mv {volume.name}.img .{volume.name}.img.deleted; rm {volume.name}.json")
+    disk.die()
+    node.shell("sync --file-system mnt/usb || true")
+    assert "OK" not in [code(node.client.delete, volume) for _ in range(3)]
+
+
 def test_a_backup_that_is_unpacked_on_a_new_disk_ends_the_fault(node):
     node.pools["slow"] = "mnt/slow"
     node.add_disk("mnt/slow")

@@ -241,10 +241,10 @@ impl Images {
         let path = self.hidden(name, extension);
         match extension {
             // It was complete when the image got its name.
-            "json.new" if image.exists() && !json.exists() => {
+            "json.new" if exists(&image)? && !exists(&json)? => {
                 fs::rename(&path, json).at(path.shown())
             }
-            "img.deleted" if !image.exists() => remove(&json).and_then(|()| remove(&path)),
+            "img.deleted" if !exists(&image)? => remove(&json).and_then(|()| remove(&path)),
             _ => remove(&path),
         }
     }
@@ -261,7 +261,7 @@ impl Images {
                     "{json} is damaged: {error}; restore or rewrite it"
                 ))
             })?,
-            None if path.exists() => {
+            None if exists(&path)? => {
                 let reason = format!("{json} is missing, but {path} exists; restore or rewrite it");
                 return Err(Status::failed_precondition(reason));
             }
@@ -269,7 +269,9 @@ impl Images {
         };
         let file = match fs::metadata(&path) {
             // It may have been deleted since.
-            Err(error) if error.kind() == ErrorKind::NotFound && !json.exists() => return Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotFound && !exists(&json)? => {
+                return Ok(None);
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(self.missing(name)),
             file => file.at(path.shown())?,
         };
@@ -459,7 +461,9 @@ impl Images {
     /// What cannot be removed now is removed at the next start.
     fn abandon(&self, name: &str) {
         // An image that has its name already gets its metadata file then.
-        if remove(&self.hidden(name, "img.new")).is_ok() && !self.path(name).exists() {
+        if remove(&self.hidden(name, "img.new")).is_ok()
+            && matches!(exists(&self.path(name)), Ok(false))
+        {
             let _ = remove(&self.hidden(name, "json.new"));
         }
     }
@@ -598,11 +602,16 @@ fn remove(path: &Pinned) -> Result<(), Status> {
     }
 }
 
+/// `Path::exists` would take an I/O error for a missing file.
+fn exists(path: &Pinned) -> Result<bool, Status> {
+    path.try_exists().at(path.shown())
+}
+
 /// Renames a file, unless the new name is taken.
 fn rename_new(from: &Pinned, to: &Pinned) -> Result<(), Status> {
     match renameat_with(CWD, &**from, CWD, &**to, RenameFlags::NOREPLACE) {
         // Not every file system can do that, such as ZFS before 2.2.
-        Err(Errno::INVAL) if !to.exists() => fs::rename(from, to).at(to.shown()),
+        Err(Errno::INVAL) if !exists(to)? => fs::rename(from, to).at(to.shown()),
         result => result.at(to.shown()),
     }
 }
