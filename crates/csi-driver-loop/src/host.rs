@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use tonic::Status;
 
 pub(crate) use self::pinned::Pinned;
+use crate::system::is_present;
 
 /// Where the node's `/proc` is.
 #[derive(clap::Args)]
@@ -66,7 +67,7 @@ pub(crate) struct Resolved {
 
 impl HostArgs {
     pub(crate) fn find(&self) -> anyhow::Result<Host> {
-        let usual = Some(Path::new("/host/proc")).filter(|dir| dir.join("self").exists());
+        let usual = Some(Path::new("/host/proc")).filter(|dir| is_present(&dir.join("self")));
         let Some(proc) = self.host_proc.as_deref().or(usual) else {
             return Ok(Host::of(Path::new("/proc/self"), false)?);
         };

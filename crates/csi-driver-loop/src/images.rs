@@ -23,6 +23,7 @@ use self::metadata::ImageMetadata;
 use crate::file_system::FileSystem;
 use crate::host::{Host, Pinned};
 use crate::id::{Id, is_file_name};
+use crate::system::{is_absent, is_present};
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;
@@ -194,8 +195,8 @@ impl Images {
     pub(crate) fn was_copying(&self, is_first_start: bool) -> Result<bool, Status> {
         Ok(self.files()?.iter().any(|file| match (file.strip_suffix(".img"), hidden(file)) {
             // Version 0.1.0 leaves this. It is never removed, and can have other causes.
-            (Some(name), _) => is_first_start && !self.file(name, "json").exists(),
-            (_, Some((name, "img.new"))) => !self.hidden(name, "json.new").exists(),
+            (Some(name), _) => is_first_start && is_absent(&self.file(name, "json")),
+            (_, Some((name, "img.new"))) => is_absent(&self.hidden(name, "json.new")),
             _ => false,
         }))
     }
@@ -222,7 +223,7 @@ impl Images {
         _ = self.dir.dir().sync_all();
         for file in self.files()? {
             let odd = match file.rsplit_once('.') {
-                Some((name, "img")) if self.file(name, "json").exists() => {
+                Some((name, "img")) if is_present(&self.file(name, "json")) => {
                     make_private(&self.path(name));
                     None
                 }
@@ -461,9 +462,7 @@ impl Images {
     /// What cannot be removed now is removed at the next start.
     fn abandon(&self, name: &str) {
         // An image that has its name already gets its metadata file then.
-        if remove(&self.hidden(name, "img.new")).is_ok()
-            && matches!(exists(&self.path(name)), Ok(false))
-        {
+        if remove(&self.hidden(name, "img.new")).is_ok() && is_absent(&self.path(name)) {
             let _ = remove(&self.hidden(name, "json.new"));
         }
     }
@@ -602,7 +601,6 @@ fn remove(path: &Pinned) -> Result<(), Status> {
     }
 }
 
-/// `Path::exists` would take an I/O error for a missing file.
 fn exists(path: &Pinned) -> Result<bool, Status> {
     path.try_exists().at(path.shown())
 }

@@ -26,7 +26,7 @@ use crate::pool::{Health, State};
 use crate::pools::why_lost;
 use crate::prompt::printable;
 use crate::setting::PoolSetting;
-use crate::system::absolute;
+use crate::system::{absolute, is_present};
 
 /// List the volumes and snapshots on this node, and show whether the cluster has an object for each
 ///
@@ -137,7 +137,7 @@ impl List {
         pools.extend(recorded);
         let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
         // A driver without images may have no records.
-        let is_empty = pools.is_empty() && endpoint.path().exists();
+        let is_empty = pools.is_empty() && is_present(endpoint.path());
         let node = self.node_id.or(node).filter(|_| !pools.is_empty());
         let node = node.or(is_empty.then(String::new)).with_context(no_driver)?;
 

@@ -32,6 +32,16 @@ pub(crate) fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
+/// Whether a file surely exists. After an I/O error, a file is neither present nor absent.
+pub(crate) fn is_present(path: &Path) -> bool {
+    path.try_exists().is_ok_and(|exists| exists)
+}
+
+/// Whether a file surely does not exist.
+pub(crate) fn is_absent(path: &Path) -> bool {
+    path.try_exists().is_ok_and(|exists| !exists)
+}
+
 /// Writes a small file in one step, also across a power cut.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();

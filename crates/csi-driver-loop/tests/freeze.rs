@@ -142,6 +142,19 @@ async fn a_copy_fails_if_its_volume_is_written_meanwhile() {
     assert_eq!((error.code(), node.files().len()), (Code::Aborted, 2));
 }
 
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
+    let mut node = Node::with_disk("xfs", "512M").await;
+    let (volume, staging_path) = staged(&mut node, "ext4").await;
+    let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
+    // From then on, XFS returns EIO even for the files in the kernel's cache.
+    let fail = format!("xfs_io -x -c shutdown {}", path(&node.data_dir));
+    node.replace_tool("fsfreeze", &format!("test $1 = --freeze || exec {real}; {real}; {fail}"));
+    node.snapshot(&volume, "snapshot").await.unwrap_err();
+    assert!(!thaw(&staging_path));
+}
+
 /// A frozen ext4 goes on with its discards.
 #[tokio::test]
 #[ignore = "needs root"]

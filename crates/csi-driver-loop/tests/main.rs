@@ -1,6 +1,7 @@
 //! The driver as a process, called as Kubernetes calls it.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
+#![allow(clippy::disallowed_methods, reason = "the tests look for files only on working disks")]
 
 mod container;
 mod controller;

@@ -30,7 +30,7 @@ use crate::host::Location;
 use crate::id::{DEFAULT, is_disk};
 use crate::images::ImageState;
 use crate::setting::PoolSetting;
-use crate::system::{absolute, replace_file};
+use crate::system::{absolute, is_absent, is_present, replace_file};
 
 /// What versions without pools read, also after a rollback: the directory of the default pool and its
 /// path on the disk, while it has images.
@@ -142,7 +142,7 @@ impl Confirmation {
 impl Records {
     pub(crate) fn at(socket_dir: &Path) -> Self {
         let dir = socket_dir.join("disks");
-        let records = Self { has_files: dir.exists().into(), dir, cache: Mutex::default() };
+        let records = Self { has_files: (!is_absent(&dir)).into(), dir, cache: Mutex::default() };
         records.reload();
         records
     }
@@ -207,9 +207,8 @@ impl Records {
             }
         }
         cache.retain(|disk, cached| {
-            let is_deleted = || self.dir.join(disk).try_exists().is_ok_and(|exists| !exists);
-            let is_forgotten = cached.file.is_some() && is_deleted();
-            if is_forgotten && self.dir.exists() {
+            let is_forgotten = cached.file.is_some() && is_absent(&self.dir.join(disk));
+            if is_forgotten && is_present(&self.dir) {
                 _ = self.mark_forgotten(disk);
             }
             !is_forgotten
@@ -278,7 +277,7 @@ impl Records {
     }
 
     pub(crate) fn is_forgotten(&self, disk: &str) -> bool {
-        self.forgotten_file(disk).exists()
+        is_present(&self.forgotten_file(disk))
     }
 
     pub(crate) fn confirm(&self, pool: &str, contents: &Confirmation) -> io::Result<()> {
@@ -343,7 +342,7 @@ fn version(file: &Path) -> Option<FileVersion> {
 
 fn save(file: &Path, content: &[u8]) -> io::Result<()> {
     let dir = file.with_file_name("");
-    if !dir.exists() {
+    if !dir.try_exists()? {
         fs::create_dir_all(&dir)?;
         fs::File::open(dir.join(".."))?.sync_all()?;
     }

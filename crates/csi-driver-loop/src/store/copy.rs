@@ -40,7 +40,7 @@ pub(super) fn copy(from: &Found, mut to: Target) -> Result<bool, Status> {
                     true => Ok(true),
                     false => copy_frozen(image, &source, device, &mut to).map(|()| false),
                 });
-            source.thaw().and(copied)
+            source.thaw(device).and(copied)
         }
         device if to.share(from, &source, device.is_some())? => Ok(true),
         Some(_) => Err(Status::failed_precondition(format!(

@@ -12,6 +12,7 @@ use crate::disk::observation::Observation;
 use crate::host::Pinned;
 use crate::images::{Entry, Image, ImageKind, ImageState};
 use crate::loop_device::{Attachment, Device, Devices, Settings, discard};
+use crate::system::is_present;
 
 /// How many free loop devices are tried for a thin volume.
 const ATTEMPTS: usize = 8;
@@ -131,7 +132,7 @@ impl Store {
                 // The other volumes of the node are worth more than this one.
                 tracing::warn!(volume = name, error = error.message(), "cannot detach volume");
             }
-            if was_copying && let Err(error) = self.freezes.thaw_without_note(&image) {
+            if was_copying && let Err(error) = self.freezes.thaw_without_note(&image, device) {
                 tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
             }
         }
@@ -166,7 +167,7 @@ impl Store {
             }
             let previous = devices.named(name).find(|other| !other.is_foreign_reader());
             let was_replaced =
-                *state == ImageState::Unconfirmed || !self.images(kind).path(name).exists();
+                *state == ImageState::Unconfirmed || !is_present(&self.images(kind).path(name));
             // A device that returns errors is from before the same disk was reconnected.
             if previous.is_some_and(Attachment::is_readable)
                 || (was_replaced && !observed.is_confirmed)

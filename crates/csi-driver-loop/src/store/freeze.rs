@@ -31,7 +31,7 @@ use tonic::Status;
 use crate::host::Pinned;
 use crate::images::Images;
 use crate::loop_device::Device;
-use crate::system::mounts;
+use crate::system::{is_absent, mounts};
 
 /// With the wait for running calls, this is within the 30 s after which Kubernetes kills the driver.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
@@ -61,7 +61,7 @@ impl Freezes {
 
     /// Returns whether no version with notes has run here before.
     pub(super) fn create_dir(&self) -> bool {
-        let is_new = !self.dir.exists();
+        let is_new = is_absent(&self.dir);
         // If the disk is full, the first copy tries again.
         let _ = fs::create_dir(&self.dir);
         is_new
@@ -82,10 +82,14 @@ impl Freezes {
 
     /// Ends a freeze that a killed driver has left. The kernel may still be busy with it.
     pub(super) fn recover(&self, image: &Pinned) -> Result<(), Status> {
-        if !image.exists() {
-            return fs::remove_file(self.note(image)).at(self.dir.shown());
+        if is_absent(image) {
+            return remove_note(&self.note(image));
         }
-        self.lock(image)?.thaw()
+        let locked = self.lock(image)?;
+        match Device::of(image)? {
+            Some(device) => locked.thaw(device),
+            None => remove_note(&locked.note),
+        }
     }
 
     /// Ends the freezes of copies that still run. These fail if a pod writes before they end.
@@ -94,8 +98,10 @@ impl Freezes {
         for locked in self.images(volumes).iter().filter_map(|image| self.open(image).ok()) {
             // A freeze that is not complete cannot be thawed yet, or lets the thaw hang.
             let _ = thread::Builder::new().spawn(move || {
-                while locked.note.exists() {
-                    if locked.unfreeze().is_ok_and(|was_frozen| was_frozen) {
+                while !is_absent(&locked.note) {
+                    if let Ok(Some(device)) = Device::of(&locked.image)
+                        && locked.unfreeze(device).is_ok_and(|was_frozen| was_frozen)
+                    {
                         let _ = fs::remove_file(&locked.note);
                     }
                     thread::sleep(INTERVAL);
@@ -112,8 +118,8 @@ impl Freezes {
     }
 
     /// Thaws an image that an earlier version may have frozen, which made no notes.
-    pub(super) fn thaw_without_note(&self, image: &Pinned) -> Result<(), Status> {
-        self.open(image)?.thaw_any().map(drop)
+    pub(super) fn thaw_without_note(&self, image: &Pinned, device: Device) -> Result<(), Status> {
+        self.open(image)?.thaw_any(device).map(drop)
     }
 
     fn open(&self, image: &Pinned) -> Result<Locked, Status> {
@@ -134,7 +140,7 @@ impl Locked {
     /// It also succeeds if somebody else has frozen it, or only another container has it mounted.
     /// Then writes may go on at any time: see [`writes`](Self::writes).
     pub(super) fn freeze(&self, device: Device) -> Result<(), Status> {
-        self.thaw()?;
+        self.thaw(device)?;
         let Some(point) = mount_point(device)? else { return Ok(()) };
         fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(self.note.shown())?;
         let mut note = File::create(&self.note).at(self.note.shown())?;
@@ -150,16 +156,14 @@ impl Locked {
         }
     }
 
-    /// Ends our freeze, if there is one.
-    pub(super) fn thaw(&self) -> Result<(), Status> {
-        if !self.note.exists() {
+    /// Ends our freeze, if there is one. This also thaws if the pool's disk has failed meanwhile,
+    /// because a pod that waits for a frozen file system cannot terminate.
+    pub(super) fn thaw(&self, device: Device) -> Result<(), Status> {
+        if is_absent(&self.note) {
             return Ok(());
         }
-        self.unfreeze()?;
-        match fs::remove_file(&self.note) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(self.note.shown()),
-            _ => Ok(()),
-        }
+        self.unfreeze(device)?;
+        remove_note(&self.note)
     }
 
     /// Changes with each write to the image. A frozen ext4 goes on discarding what it has freed.
@@ -175,17 +179,16 @@ impl Locked {
     }
 
     /// Returns whether it has thawed the file system.
-    fn unfreeze(&self) -> Result<bool, Status> {
-        let Some(device) = Device::of(&self.image)? else { return Ok(false) };
+    fn unfreeze(&self, device: Device) -> Result<bool, Status> {
         let is_ours = match fs::read_to_string(&self.note) {
             Ok(note) => !note.is_empty() && note != self.counters(device),
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
-        Ok(is_ours && self.thaw_any()?)
+        Ok(is_ours && self.thaw_any(device)?)
     }
 
-    fn thaw_any(&self) -> Result<bool, Status> {
-        let point = Device::of(&self.image)?.map(mount_point).transpose()?.flatten();
+    fn thaw_any(&self, device: Device) -> Result<bool, Status> {
+        let point = mount_point(device)?;
         point.map_or(Ok(false), |point| self.fsfreeze("--unfreeze", &point, "Invalid argument"))
     }
 
@@ -213,6 +216,13 @@ impl Locked {
             return Ok(output.status.success());
         }
         Err(Status::internal(format!("fsfreeze: {}: {}", output.status, message.trim())))
+    }
+}
+
+fn remove_note(note: &Pinned) -> Result<(), Status> {
+    match fs::remove_file(note) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(note.shown()),
+        _ => Ok(()),
     }
 }
 
