@@ -64,6 +64,21 @@ def test_an_offline_expansion_on_a_full_disk_keeps_the_journal(node, disk):
     assert {name for directory in directories for name in os.listdir(directory)} == {"new"}
 
 
+def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
+    volume = node.create(size=64 * MIB)
+    image = disk.path / f"volumes/{volume.name}.img"
+    linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ommp,^metadata_csum", image)
+    features, mmp_block, needs_recovery, fsck_is_running = 1024 + 0x60, 1024 + 0x168, 4, 0xE24D4D50
+    # As if another host had just started to check it. The tools would wait for the protection themselves.
+    with image.open("r+b") as file:
+        head = file.read(4096)
+        os.pwrite(file.fileno(), bytes([head[features] | needs_recovery]), features)
+        block = int.from_bytes(head[mmp_block : mmp_block + 8], "little")
+        os.pwrite(file.fileno(), fsck_is_running.to_bytes(4, "little"), block * 4096 + 4)
+    assert "cannot replay the journal" in node.refusal(volume)
+    assert image.read_bytes()[features] & needs_recovery
+
+
 def test_fast_commits_are_replayed_after_a_power_cut(node, disk):
     volume = node.create(size=64 * MIB)
     linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ofast_commit", disk.path / f"volumes/{volume.name}.img")
