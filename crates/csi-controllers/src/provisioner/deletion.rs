@@ -225,7 +225,9 @@ impl Deletion {
 
     /// The name of a PV that needs a volume, or through which the volume is attached.
     async fn find_user(&self, volume_id: &str, released_pv: &str) -> Result<Option<String>, Error> {
-        if !self.references.may_be_shared(volume_id, released_pv).ok_or(Error::Conflict)? {
+        let may_be_shared =
+            self.references.may_be_shared(&self.context.driver, volume_id, released_pv);
+        if !may_be_shared.ok_or(Error::Conflict)? {
             return Ok(None);
         }
         for volume in references::find(&self.context, volume_id).await? {

@@ -18,6 +18,7 @@ use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
 use crate::volumes::access::csi_volume;
 use crate::volumes::driver::Driver;
+use crate::volumes::migration::InTree;
 
 /// Follows the watch, so that an ordinary deletion needs no list of all PVs.
 #[derive(Clone, Default)]
@@ -25,9 +26,9 @@ pub(super) struct References(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// By the hash of a PV's name: the hash of its volume ID, and whether it [`needs_volume`].
+    /// By the hash of a PV's name: the hash of its [`disk_key`], and whether it [`needs_volume`].
     volumes: HashMap<u64, (u64, bool)>,
-    /// By the hash of a volume ID: the number of its PVs.
+    /// By the hash of a [`disk_key`]: the number of its PVs.
     counts: HashMap<u64, u32>,
     is_listing: bool,
 }
@@ -59,7 +60,7 @@ impl References {
                     let id = id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_)));
                     state.set(
                         hash(&volume.name_any()),
-                        id.map(|id| (hash(&id), needs_volume(volume))),
+                        id.map(|id| (hash(&disk_key(&driver, &id)), needs_volume(volume))),
                     );
                 }
             }
@@ -73,12 +74,17 @@ impl References {
 
     /// Whether [`find`] may find more than this released PV. None while the watch lists the PVs.
     ///
-    /// A watch that has not shown a PV's release still counts that PV, so a late watch is safe.
-    pub(super) fn may_be_shared(&self, volume_id: &str, released_pv: &str) -> Option<bool> {
-        let (state, id) = (self.0.lock(), hash(volume_id));
+    /// False only if the watch has shown the PV's release, and so every PV that was written before it.
+    pub(super) fn may_be_shared(
+        &self,
+        driver: &Driver,
+        volume_id: &str,
+        released_pv: &str,
+    ) -> Option<bool> {
+        let (state, id) = (self.0.lock(), hash(&disk_key(driver, volume_id)));
         let is_released = state.volumes.get(&hash(released_pv)) == Some(&(id, false));
-        let count = state.counts.get(&id).copied().unwrap_or_default();
-        (!state.is_listing).then_some(count > u32::from(is_released))
+        let is_only_pv = is_released && state.counts.get(&id) == Some(&1);
+        (!state.is_listing).then_some(!is_only_pv)
     }
 }
 
@@ -87,9 +93,11 @@ pub(super) async fn find(
     context: &Context,
     volume_id: &str,
 ) -> Result<Vec<PersistentVolume>, Error> {
+    let driver = &context.driver;
+    let key = disk_key(driver, volume_id);
     let mut found = Vec::new();
     pages::for_each(&Api::all(context.client.clone()), ListParams::default(), |volume| {
-        if id_of(&volume, &context.driver).is_some_and(|id| id == volume_id) {
+        if id_of(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
             found.push(volume);
         }
     })
@@ -113,6 +121,16 @@ fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, st
     }
 }
 
+/// Equal for all IDs that may mean the same disk. A false match only leaks the disk, with a warning.
+fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
+    match InTree::of_driver(&driver.name) {
+        // An in-tree PV names no project, and perhaps no zone.
+        Some(InTree::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
+        Some(InTree::AzureDisk) => volume_id.to_lowercase().into(),
+        _ => volume_id.into(),
+    }
+}
+
 fn hash(text: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(text)
 }
@@ -132,11 +150,28 @@ mod tests {
             ("other", Some(("second disk", true)), false),
             ("other", Some(("disk", true)), true),
             ("own", None, true),
-            ("other", None, false),
+            ("other", None, true),
         ] {
             references.0.lock().set(hash(pv), volume.map(|(id, is_needed)| (hash(id), is_needed)));
-            assert_eq!(references.may_be_shared("disk", "own"), Some(expected), "{pv}: {volume:?}");
+            let is_shared = references.may_be_shared(&Driver::example(), "disk", "own");
+            assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");
         }
         assert!(references.0.lock().counts.is_empty());
+    }
+
+    #[test]
+    fn spellings_of_one_disk_have_one_key() {
+        let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
+        let in_tree = "projects/UNSPECIFIED/zones/UNSPECIFIED/disks/data";
+        for (name, ids, is_same) in [
+            (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/data"], true),
+            (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/logs"], false),
+            (azure, ["/resourceGroups/MC_shop/disks/a", "/resourcegroups/mc_shop/disks/a"], true),
+            ("disk.acme.io", ["pool-1/data", "pool-2/data"], false),
+            ("disk.acme.io", ["data", "DATA"], false),
+        ] {
+            let driver = Driver { name: name.into(), ..Driver::example() };
+            assert_eq!(disk_key(&driver, ids[0]) == disk_key(&driver, ids[1]), is_same, "{ids:?}");
+        }
     }
 }
