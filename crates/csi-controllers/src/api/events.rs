@@ -2,16 +2,20 @@
 //!
 //! They need only the RBAC permissions that the upstream sidecars have too: create, list and patch.
 
+use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Once;
+use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kube::api::{ListParams, Patch};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use crate::api::cause::{self, Cause};
 use crate::api::error::Error;
@@ -20,8 +24,12 @@ use crate::api::text::one_line;
 
 /// The limit of the API server, in bytes.
 const MAX_NAME: usize = 253;
-/// For each kind. Further events are dropped, as by the upstream sidecars.
-const MAX_WAITING: usize = 1000;
+/// How many events can wait. Further events are dropped, as by the upstream sidecars.
+const MAX_NORMAL: usize = 1000;
+const MAX_WARNINGS: usize = 10_000;
+/// While the API server is unreachable. Some warnings, such as a leak, are reported only once.
+const WARNING_RETRIES: u32 = 12;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, Hash)]
 enum Kind {
@@ -33,8 +41,12 @@ enum Kind {
 #[derive(Clone)]
 pub(crate) struct Events {
     normal: mpsc::Sender<Note>,
-    warnings: mpsc::Sender<Note>,
+    /// The order in which the `warnings` are written.
+    warning_keys: mpsc::UnboundedSender<u64>,
+    warnings: Warnings,
 }
+
+type Warnings = Arc<Mutex<HashMap<u64, Box<Note>>>>;
 
 struct Note {
     about: ObjectReference,
@@ -50,60 +62,72 @@ impl Events {
     /// node, or of this replica.
     ///
     /// Normal events take turns with the other requests of `client`, so they do not slow down a burst.
-    /// Warnings wait neither for those requests nor for normal events.
+    /// Warnings wait for neither, unless a rate limit applies to both clients.
     pub(crate) fn start(
         client: Client,
         warning_client: Client,
         driver: &str,
         instance: &str,
     ) -> Self {
-        let [normal, warnings] = [client, warning_client].map(|client| {
-            let (sender, mut notes) = mpsc::channel(MAX_WAITING);
-            let (driver, instance) = (driver.to_owned(), instance.to_owned());
-            tokio::spawn(async move {
-                let writer = Writer { client, driver, instance, refused: Once::new() };
-                while let Some(note) = notes.recv().await {
-                    Box::pin(writer.write(note)).await;
-                }
-            });
-            sender
-        });
-        Self { normal, warnings }
+        let writer = |client| Writer {
+            client,
+            driver: driver.to_owned(),
+            instance: instance.to_owned(),
+            refused: Once::new(),
+        };
+        let (normal, notes) = mpsc::channel(MAX_NORMAL);
+        tokio::spawn(writer(client).write_normal(notes));
+        let (warning_keys, keys) = mpsc::unbounded_channel();
+        let warnings = Warnings::default();
+        tokio::spawn(writer(warning_client).write_warnings(keys, Arc::clone(&warnings)));
+        Self { normal, warning_keys, warnings }
     }
 
     pub(crate) fn normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
-        self.send(about, Kind::Normal, None, reason, text);
+        if let Ok(slot) = self.normal.try_reserve() {
+            slot.send(Note::new(about, Kind::Normal, None, reason, text));
+        }
     }
 
     pub(crate) fn warning(&self, about: ObjectReference, reason: &'static str, error: &Error) {
         let cause = if let Error::Blocked(cause, _) = error { *cause } else { Cause::Other };
-        self.send(about, Kind::Warning, Some(cause), reason, &error.to_string());
+        let key = hash((&about.uid, &about.name, reason));
+        self.queue_warning(
+            key,
+            Note::new(about, Kind::Warning, Some(cause), reason, &error.to_string()),
+        );
     }
 
     /// Reports storage that we leave alone, because it may be in use. The text has the ID and what to
     /// do. It is also logged, because the object may be gone, and events expire.
     pub(crate) fn leak(&self, about: ObjectReference, text: &str) {
         tracing::warn!(kind = about.kind, object = about.name, "possible leak: {}", one_line(text));
-        self.send(about, Kind::Warning, Some(Cause::Other), "PossibleLeak", text);
+        let key = hash((&about.uid, text));
+        self.queue_warning(
+            key,
+            Note::new(about, Kind::Warning, Some(Cause::Other), "PossibleLeak", text),
+        );
     }
 
-    fn send(
-        &self,
+    /// Replaces a waiting warning with the same key, so that retries cannot crowd out other objects.
+    fn queue_warning(&self, key: u64, note: Note) {
+        let mut warnings = self.warnings.lock();
+        let has_space = warnings.len() < MAX_WARNINGS || warnings.contains_key(&key);
+        if has_space && warnings.insert(key, Box::new(note)).is_none() {
+            _ = self.warning_keys.send(key);
+        }
+    }
+}
+
+impl Note {
+    fn new(
         about: ObjectReference,
         kind: Kind,
         cause: Option<Cause>,
         reason: &'static str,
         text: &str,
-    ) {
-        let queue = match kind {
-            Kind::Normal => &self.normal,
-            Kind::Warning => &self.warnings,
-        };
-        // A warning is in the log too, and comes again with the next attempt.
-        if let Ok(slot) = queue.try_reserve() {
-            let (text, time) = (one_line(text), Time(Timestamp::now()));
-            slot.send(Note { about, kind, cause, reason, text, time });
-        }
+    ) -> Self {
+        Self { about, kind, cause, reason, text: one_line(text), time: Time(Timestamp::now()) }
     }
 }
 
@@ -115,39 +139,47 @@ struct Writer {
 }
 
 impl Writer {
+    async fn write_normal(self, mut notes: mpsc::Receiver<Note>) {
+        while let Some(note) = notes.recv().await {
+            Box::pin(self.write(note, 0)).await;
+        }
+    }
+
+    async fn write_warnings(self, mut keys: mpsc::UnboundedReceiver<u64>, warnings: Warnings) {
+        while let Some(key) = keys.recv().await {
+            let Some(note) = warnings.lock().remove(&key) else { continue };
+            Box::pin(self.write(*note, WARNING_RETRIES)).await;
+        }
+    }
+
     /// If the same event is already there, it counts up.
-    async fn write(&self, note: Note) {
+    async fn write(&self, note: Note, mut retries: u32) {
         let event = self.event(note);
-        match publish(self.client.clone(), &event).await {
-            Ok(()) => {}
-            // A namespace that is being deleted takes no events.
-            Err(kube::Error::Api(status))
-                if status.code == 403 && !status.message.contains("being terminated") =>
-            {
-                self.refused.call_once(|| {
-                    tracing::warn!("cannot write events: {}", one_line(&status.message));
-                });
+        while let Err(error) = publish(self.client.clone(), &event).await {
+            // A webhook that fails the events of one namespace must not delay all other warnings.
+            let may_retry = retries > 0 && !matches!(error, kube::Error::Api(_));
+            match Error::from(error) {
+                Error::Unreachable(_) if may_retry => retries -= 1,
+                // A namespace that is being deleted takes no events.
+                Error::Forbidden(message) if !message.contains("being terminated") => {
+                    let warn = || tracing::warn!("cannot write events: {}", one_line(&message));
+                    return self.refused.call_once(warn);
+                }
+                error => return tracing::debug!(event.reason, "cannot write an event: {error}"),
             }
-            Err(error) => {
-                tracing::debug!(event.reason, "cannot write an event: {}", Error::from(error));
-            }
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// The same event always has the same name, so that nothing has to be remembered.
     fn event(&self, note: Note) -> Event {
         let Note { about, kind, cause, reason, text, time: now } = note;
-        let mut hasher = DefaultHasher::new();
-        (&about.uid, kind, reason, &text, &self.instance).hash(&mut hasher);
+        let suffix = hash((&about.uid, kind, reason, &text, &self.instance));
         let object = about.name.as_deref().unwrap_or_default();
         let object = &object[..object.len().min(MAX_NAME - 17)];
         Event {
             metadata: ObjectMeta {
-                name: Some(format!(
-                    "{}.{:016x}",
-                    object.trim_end_matches(['-', '.']),
-                    hasher.finish()
-                )),
+                name: Some(format!("{}.{suffix:016x}", object.trim_end_matches(['-', '.']))),
                 namespace: Some(about.namespace.clone().unwrap_or_else(|| "default".to_owned())),
                 annotations: cause
                     .map(|it| [(cause::ANNOTATION.to_owned(), it.name().to_owned())].into()),
@@ -186,37 +218,77 @@ async fn publish(client: Client, event: &Event) -> kube::Result<()> {
     events.patch(name, &patch).await.map(drop)
 }
 
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use kube::client::Body;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::{Instant, timeout};
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_warning_does_not_wait_for_normal_events() {
-        let (sender, mut warnings) = mpsc::unbounded_channel();
+    /// Each request takes a second, and fails during the first `outage`. Returns the written warnings.
+    fn start(outage: Duration) -> (Events, mpsc::UnboundedReceiver<String>) {
+        let (sender, warnings) = mpsc::unbounded_channel();
+        let outage_end = Instant::now() + outage;
         let server = tower::service_fn(move |request: http::Request<Body>| {
             let sender = sender.clone();
             async move {
                 sleep(Duration::from_secs(1)).await;
+                if Instant::now() < outage_end {
+                    return Err("connection refused");
+                }
                 let body = request.into_body().collect_bytes().await.unwrap();
                 let event: Event = serde_json::from_slice(&body).unwrap();
                 if event.type_.unwrap() == "Warning" {
                     sender.send(event.message.unwrap()).unwrap();
                 }
-                http::Response::builder().body(Body::from(body))
+                let saved = br#"{"metadata": {"resourceVersion": "1"}}"#;
+                Ok(http::Response::new(Body::from(saved.to_vec())))
             }
         });
         let client = Client::new(server, "default");
-        let events = Events::start(client.clone(), client, "disk.acme.io", "node-1");
-        for _ in 0..2 * MAX_WAITING {
-            events.normal(ObjectReference::default(), "Provisioning", "Creating a volume");
+        (Events::start(client.clone(), client, "disk.acme.io", "node-1"), warnings)
+    }
+
+    fn pvc(name: &str) -> ObjectReference {
+        ObjectReference { name: Some(name.into()), ..ObjectReference::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_warning_does_not_wait_for_normal_events() {
+        let (events, mut warnings) = start(Duration::ZERO);
+        for _ in 0..2 * MAX_NORMAL {
+            events.normal(pvc("data"), "Provisioning", "Creating a volume");
         }
-        events.warning(ObjectReference::default(), "ProvisioningFailed", &"no space".into());
+        events.warning(pvc("data"), "ProvisioningFailed", &"no space".into());
         let warning = timeout(Duration::from_secs(3), warnings.recv()).await;
         assert_eq!(warning.unwrap().unwrap(), "no space");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_warning_is_replaced_by_a_newer_warning_but_a_leak_is_not() {
+        let (events, mut warnings) = start(Duration::ZERO);
+        for attempt in 1..=20_000 {
+            events.warning(pvc("data"), "ProvisioningFailed", &format!("attempt {attempt}").into());
+        }
+        events.warning(pvc("logs"), "ProvisioningFailed", &"no space".into());
+        events.leak(pvc("data"), "volume 1");
+        events.leak(pvc("data"), "volume 2");
+        for expected in ["attempt 20000", "no space", "volume 1", "volume 2"] {
+            assert_eq!(warnings.recv().await.unwrap(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_warning_outlasts_a_short_outage_of_the_api_server() {
+        let (events, mut warnings) = start(Duration::from_secs(30));
+        events.leak(pvc("data"), "volume 1");
+        let warning = timeout(Duration::from_secs(40), warnings.recv()).await;
+        assert_eq!(warning.unwrap().unwrap(), "volume 1");
     }
 }
