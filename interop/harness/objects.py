@@ -37,6 +37,7 @@ WANTED = {
     r"small events": "no event says that a volume is being created when the claim is smaller than its source",
     r"capacities.*DaemonSet.*\| .*Pod": "capacities go with the pod, and so with a removed node",
     r"expand impossible .*OUT_OF_RANGE: the volume needs": "an error is its gRPC code and message, without the words of Go",
+    r"wrong calls in five seconds: 1 \| [2-4]$": "INVALID_ARGUMENT gets the ordinary backoff, as a Secret may be corrected",
     r"slow_and_restarted left: 1 \| 0": "a restart while a volume is created leaves nothing behind",
 }
 
