@@ -85,6 +85,26 @@ async fn a_restart_during_create_volume_leaves_nothing_behind() {
 }
 
 #[tokio::test]
+async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
+    let cluster = Cluster::start().await;
+    cluster.run_controllers();
+    cluster.create_claim("first", &[]);
+    eventually("the first PVC is bound", || cluster.is_bound("first")).await;
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 2).await;
+    let mut pv = cluster.api.all("persistentvolumes").remove(0);
+    let uid = cluster.claim("data")["metadata"]["uid"].take();
+    pv["metadata"]["name"] = format!("pvc-{}", uid.as_str().unwrap()).into();
+    pv["spec"]["claimRef"] = json!({"namespace": "default", "name": "data", "uid": uid});
+    pv["spec"]["csi"]["volumeHandle"] = "another".into();
+    cluster.api.put("persistentvolumes", pv);
+    cluster.driver.open();
+    cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+}
+
+#[tokio::test]
 async fn a_file_of_the_first_release_is_finished() {
     let cluster = Cluster::start().await;
     let dir = cluster.folder.path().join("unfinished-volumes");

@@ -122,7 +122,7 @@ fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, st
 }
 
 /// Equal for all IDs that may mean the same disk. A false match only leaks the disk, with a warning.
-fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
+pub(super) fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
     match InTree::of_driver(&driver.name) {
         // An in-tree PV names no project, and perhaps no zone.
         Some(InTree::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),

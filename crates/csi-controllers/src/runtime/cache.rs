@@ -32,6 +32,8 @@ enum State {
     Waiting(Box<[u8]>),
     /// An attempt has begun, so only the API server has the current object.
     Taken,
+    /// Like `Taken`, whatever versions the watch shows.
+    Bypassed,
     /// The watch has not shown our last write yet.
     Done,
 }
@@ -72,6 +74,7 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         let state = match self.entries.get_mut(&*key.to_string()) {
             None if !self.is_complete => return Cached::Unknown,
             None | Some((_, State::Done)) => return Cached::NeedsNothing,
+            Some((_, State::Bypassed)) => return Cached::Unknown,
             Some((_, state)) => std::mem::replace(state, State::Taken),
         };
         let State::Waiting(compressed) = state else { return Cached::Unknown };
@@ -79,6 +82,13 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         match serde_json::from_slice(&json.unwrap_or_default()) {
             Ok(object) if !self.is_finalized(&object) => Cached::NeedsWork(Box::new(object)),
             _ => Cached::Unknown,
+        }
+    }
+
+    /// Makes all later attempts read the object, until the watch shows that it needs no more work.
+    pub(crate) fn bypass(&mut self, key: &Key) {
+        if let Some((_, state)) = self.entries.get_mut(&*key.to_string()) {
+            *state = State::Bypassed;
         }
     }
 
@@ -112,12 +122,12 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         {
             return false;
         }
-        if needs_work {
+        if !needs_work {
+            self.entries.remove(&*key);
+        } else if !matches!(self.entries.get(&*key), Some((_, State::Bypassed))) {
             let json = serde_json::to_vec(object).ok().filter(|_| seen.is_some());
             let state = json.map_or(State::Taken, |json| State::Waiting(self.compress(&json)));
             self.entries.insert(key.into(), (seen, state));
-        } else {
-            self.entries.remove(&*key);
         }
         true
     }
@@ -182,6 +192,20 @@ mod tests {
         }
         cache.update(&Event::Delete(at(2)), |_| true);
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
+    }
+
+    /// Version 2 has a new label, and 3 is bound. The watch shows both after the volume was deleted.
+    #[test]
+    fn a_late_version_does_not_create_a_volume_again() {
+        let (mut cache, key) = (Cache::default(), Key::of(&at(1)));
+        cache.update(&Event::Apply(at(1)), |_| true);
+        cache.bypass(&key);
+        for _ in 0..2 {
+            cache.update(&Event::Apply(at(2)), |_| true);
+            assert!(matches!(cache.take(&key), Cached::Unknown));
+        }
+        cache.update(&Event::Apply(at(3)), |_| false);
+        assert!(cache.entries.is_empty());
     }
 
     /// Version 1 is new, 2 and 3 are our writes, and 4 is the deletion.

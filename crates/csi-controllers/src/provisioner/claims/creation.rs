@@ -27,6 +27,9 @@ impl Claims {
         let mut call = request.to_csi(driver, config)?;
         call.secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
         let is_retry = self.unfinished.has(&request.id());
+        // A late watch can show the PVC as pending when its volume has already been used and deleted.
+        // Another call would then create a second volume.
+        self.cache.lock().bypass(&request.id().key);
         self.protection.begin(request).await?;
         let place = driver.node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
@@ -175,6 +178,13 @@ impl Claims {
             return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
         };
         if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
+            let (_, csi) = access::csi_volume(&saved).unwrap_or_default();
+            let key = |id| references::disk_key(&self.context.driver, id);
+            if key(&csi.volume_handle) != key(&id) {
+                return self
+                    .report_leak(request, Some(&id), "its PV refers to another volume")
+                    .await;
+            }
             return self.protection.finish(request).await;
         }
         let (spec, csi) = access::csi_volume(&saved)?;
