@@ -194,10 +194,12 @@ def test_the_start_has_its_own_time_limit(ours, programs, folder):
 
 def test_a_running_driver_is_killed_only_by_a_restart_command(ours, programs, folder):
     socket = folder / "csi.sock"
-    start = f"{faulty(programs, folder, 'done-before-copy')} --endpoint={socket} & echo $! >{folder}/pid; wait"
+    driver = f"{faulty(programs, folder, 'done-before-copy')} --endpoint={socket}"
+    # The PID is written first, because a simulated reboot kills the driver again as soon as it responds.
+    start = f"sh -c 'echo $$ >{folder}/pid; exec {driver}' & wait"
     supervisor = f"while :; do {start}; done"
     with running("sh", "-c", f"trap 'kill $(cat {folder}/pid); exit' TERM; {supervisor}"):
-        wait_for("the driver starts", lambda: accepts(socket) and (folder / "pid").exists())
+        wait_for("the driver starts", lambda: accepts(socket))
         flags = [f"--endpoint={socket}", "--only=CSI-ID-220:clone,CSI-ID-241:clone,CSI-ID-244:filesystem"]
         first = (folder / "pid").read_text()
         code, report, _ = verify(ours, None, *flags, *QUICK)
@@ -205,7 +207,8 @@ def test_a_running_driver_is_killed_only_by_a_restart_command(ours, programs, fo
         ended = run(ours, *flags, "--restart-command=true")
         assert ended.returncode == 2 and "the old process of the driver is still running" in ended.stderr
         code, report, failed = verify(ours, None, *flags, *QUICK, f"--restart-command=kill -KILL $(cat {folder}/pid)")
-        assert (code, list(failed), rule(report, 244)["result"]) == (1, ["CSI-ID-241"], "passed")
+        assert (code, list(failed)) == (1, ["CSI-ID-241"])
+        assert rule(report, 244)["result"] == "passed", rule(report, 244)["seen"]
 
 
 def test_a_cancelled_job_has_a_report_with_what_is_left(ours, programs, folder):
