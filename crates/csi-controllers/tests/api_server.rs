@@ -34,8 +34,9 @@ struct Store {
     /// Counts up to end all watches.
     epoch: u64,
     faults: Vec<Fault>,
-    /// A resource whose watches send nothing.
+    /// A resource whose watches send nothing after the version `stalled_at`.
     stalled: Option<&'static str>,
+    stalled_at: usize,
     /// A request that never gets a response, as with a webhook that hangs.
     hanging: Option<&'static str>,
     /// Whether each patch changes an annotation, as with a mutating webhook.
@@ -98,6 +99,12 @@ impl ApiServer {
 
     pub(crate) fn stall(&self, plural: Option<&'static str>) {
         self.lock().stalled = plural;
+        self.changed.send_replace(());
+    }
+
+    /// Lets the stalled watches send their changes up to this version.
+    pub(crate) fn send_until(&self, version: usize) {
+        self.lock().stalled_at = version;
         self.changed.send_replace(());
     }
 
@@ -252,7 +259,7 @@ impl ApiServer {
         if store.epoch != epoch {
             return None;
         }
-        if store.stalled == Some(plural) {
+        if store.stalled == Some(plural) && *next >= store.stalled_at {
             return Some(None);
         }
         if *next < store.oldest {

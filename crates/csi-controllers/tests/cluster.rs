@@ -420,6 +420,28 @@ async fn claims_that_wait_at_the_start_cost_no_reads() {
 }
 
 #[tokio::test]
+async fn a_late_watch_does_not_create_a_deleted_volume_again() {
+    let cluster = start(Controller::Provisioner).await;
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("the call runs", || cluster.driver.count("CreateVolume") == 1).await;
+    cluster.api.stall(Some("persistentvolumeclaims"));
+    let label = json!({"metadata": {"labels": {"app": "shop"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &label);
+    let pending = cluster.claim("data")["metadata"]["resourceVersion"].take();
+    cluster.driver.open();
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    cluster.delete_with_volume("data").await;
+
+    let reads = || cluster.api.count("GET persistentvolumeclaims");
+    let (reads_before, calls) = (reads(), || cluster.driver.count("CreateVolume"));
+    cluster.api.send_until(pending.as_str().unwrap().parse().unwrap());
+    eventually("the provisioner reacts", || reads() > reads_before || calls() > 1).await;
+    assert_eq!(calls(), 1);
+}
+
+#[tokio::test]
 async fn a_claim_costs_one_request_and_its_events() {
     let mut cluster = start(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
