@@ -1,6 +1,7 @@
 //! Reads objects without their `managedFields`. No controller needs them, each of their keys
 //! costs several allocations, and any user can write values there that cannot be parsed.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess, Visitor};
@@ -54,6 +55,11 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Filter<S> {
     }
 }
 
+/// Unlike a plain `Cow`, it borrows from the input.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+
 struct Fields<A> {
     map: A,
     is_metadata: bool,
@@ -66,7 +72,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        while let Some(key) = self.map.next_key::<String>()? {
+        while let Some(FieldName(key)) = self.map.next_key()? {
             if key != "managedFields" {
                 self.is_metadata = key == "metadata";
                 return seed.deserialize(key.into_deserializer()).map(Some);

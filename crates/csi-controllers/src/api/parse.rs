@@ -40,11 +40,10 @@ pub(crate) struct Names {
 
 /// One line of a watch.
 #[derive(Deserialize)]
-pub(crate) struct Line<'a> {
+pub(crate) struct Line<'a, T> {
     #[serde(rename = "type", borrow)]
     pub(crate) change: Cow<'a, str>,
-    #[serde(borrow)]
-    pub(crate) object: &'a RawValue,
+    pub(crate) object: T,
 }
 
 /// Parses the response to a request for one object.
@@ -74,7 +73,7 @@ pub(crate) fn page<K: DeserializeOwned>(text: &str) -> kube::Result<Page<K>> {
     Ok(page)
 }
 
-pub(crate) fn line(text: &str) -> kube::Result<Line<'_>> {
+pub(crate) fn line<'a, T: Deserialize<'a>>(text: &'a str) -> kube::Result<Line<'a, T>> {
     serde_json::from_str(text).map_err(|_| foreign())
 }
 

@@ -8,9 +8,11 @@ use http_body_util::{BodyDataStream, BodyExt};
 use kube::ResourceExt;
 use kube::client::Body;
 use kube::runtime::watcher::Event;
+use serde_json::value::RawValue;
 
+use crate::api::lean::Lean;
 use crate::api::objects::Object;
-use crate::api::parse;
+use crate::api::parse::{self, Line};
 
 pub(crate) struct Changes<K> {
     pub(super) is_http2: bool,
@@ -62,7 +64,16 @@ impl<K: Object> Changes<K> {
 
 impl<K: Object> Change<K> {
     fn parse(line: &[u8]) -> kube::Result<Self> {
-        let line = parse::line(str::from_utf8(line).map_err(|_| parse::foreign())?)?;
+        let line = str::from_utf8(line).map_err(|_| parse::foreign())?;
+        // Most lines need only this one pass.
+        if let Ok(Line { change, object: Lean(object) }) = parse::line::<Lean<K>>(line)
+            && matches!(&*change, "ADDED" | "MODIFIED" | "DELETED")
+        {
+            let version = object.resource_version();
+            let event = if change == "DELETED" { Event::Delete } else { Event::Apply };
+            return Ok(Self { event: Some(event(object)), version, is_bookmark: false });
+        }
+        let line = parse::line::<&RawValue>(line)?;
         let text = line.object.get();
         let is_deletion = match &*line.change {
             "ADDED" | "MODIFIED" => false,
