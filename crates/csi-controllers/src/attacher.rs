@@ -116,9 +116,9 @@ impl Worker for Attachments {
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let cached = self.cache.lock().take(&id.key);
         let attachment = match cached {
-            Cached::NeedsWork(attachment) => *attachment,
+            Cached::NeedsWork(attachment) => attachment,
             Cached::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
-            _ => self.attachments().get(&id.key.name).await?,
+            _ => Box::new(self.attachments().get(&id.key.name).await?),
         };
         let finished = match self.next_step(&attachment) {
             Step::Nothing => attachment,
@@ -160,7 +160,7 @@ impl Attachments {
     }
 
     /// Returns the attachment after the last write.
-    async fn attach(&self, attachment: &VolumeAttachment) -> Result<VolumeAttachment, Error> {
+    async fn attach(&self, attachment: &VolumeAttachment) -> Result<Box<VolumeAttachment>, Error> {
         let Context { client, driver, plugin, config, presence, .. } = &self.context;
         let (id, node) = (&Id::of(attachment), &attachment.spec.node_name);
         presence.check_ready()?;
@@ -180,13 +180,13 @@ impl Attachments {
                 format!("PersistentVolume {name} now refers to another disk; {advice}").into()
             );
         }
-        let (spec, csi) = access::csi_volume(&volume)?;
+        let csi = access::csi_source(&volume)?.into_owned();
         let node_id = self.node_ids.get(&self.context, node).await?;
         let node_id =
             node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
         let request = ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle,
-            volume_capability: Some(access::capability(&spec, driver, &config.default_fstype)?),
+            volume_capability: Some(access::capability(&volume, driver, &config.default_fstype)?),
             node_id,
             readonly: csi.read_only == Some(true)
                 && driver.can(ControllerCapability::PublishReadonly),
@@ -239,13 +239,11 @@ impl Attachments {
         &self,
         attachment: &VolumeAttachment,
         protects: bool,
-    ) -> Result<PersistentVolume, Error> {
+    ) -> Result<Box<PersistentVolume>, Error> {
         let source = &attachment.spec.source;
         if let Some(spec) = &source.inline_volume_spec {
-            return Ok(PersistentVolume {
-                spec: Some(spec.clone()),
-                ..PersistentVolume::default()
-            });
+            let spec = Some(spec.clone());
+            return Ok(Box::new(PersistentVolume { spec, ..PersistentVolume::default() }));
         }
         let name = source.persistent_volume_name.as_deref().unwrap_or_default();
         let volumes = Api::<PersistentVolume>::all(self.context.client.clone());
@@ -259,13 +257,13 @@ impl Attachments {
             && self.protected.get(name).is_some()
             && let Some(volume) = volumes.get_opt(name).await?.filter(is_settled)
         {
-            return Ok(volume);
+            return Ok(Box::new(volume));
         }
         let mut refusal = None;
         if protects {
             let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
             match volumes.patch(name, &patch).await {
-                Ok(volume) => return Ok(volume),
+                Ok(volume) => return Ok(Box::new(volume)),
                 Err(error) => refusal = Some(Error::of_change(error)),
             }
         }
@@ -277,14 +275,14 @@ impl Attachments {
         match refusal.filter(|_| !is_settled(&volume)) {
             Some(Error::Gone) => Err(Error::Conflict),
             Some(error) => Err(error),
-            None => Ok(volume),
+            None => Ok(Box::new(volume)),
         }
     }
 
-    async fn save(&self, id: &Id, status: Value) -> Result<VolumeAttachment, Error> {
+    async fn save(&self, id: &Id, status: Value) -> Result<Box<VolumeAttachment>, Error> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let saved = self.attachments().patch_status(&id.key.name, &patch).await;
-        saved.map_err(Error::of_change)
+        saved.map(Box::new).map_err(Error::of_change)
     }
 
     fn attachments(&self) -> Api<VolumeAttachment> {

@@ -24,8 +24,8 @@ impl Attachments {
     /// Returns the VolumeAttachment as it is afterwards, unless it is gone.
     pub(super) async fn detach(
         &self,
-        mut attachment: VolumeAttachment,
-    ) -> Result<VolumeAttachment, Error> {
+        mut attachment: Box<VolumeAttachment>,
+    ) -> Result<Box<VolumeAttachment>, Error> {
         let Context { client, driver, plugin, .. } = &self.context;
         if driver.can(PublishUnpublishVolume)
             && let Some((disk, node_id)) = self.target(&attachment).await?
@@ -45,13 +45,13 @@ impl Attachments {
         }
         self.cache.lock().mark_finalized(&attachment);
         // If the status changed first, the next attempt would detach the volume a second time.
-        merge_finalizer(client, &attachment, &finalizer(driver), false).await?;
+        merge_finalizer(client, &*attachment, &finalizer(driver), false).await?;
         change_finalizer(&mut attachment.metadata, &finalizer(driver), false);
         if attachment.finalizers().is_empty() {
             return Ok(attachment);
         }
         let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
-        self.save(&Id::of(&attachment), status).await
+        self.save(&Id::of(&*attachment), status).await
     }
 
     /// Takes a VolumeAttachment that is gone. Somebody may have removed its finalizer, or its deletion

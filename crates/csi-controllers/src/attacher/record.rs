@@ -31,9 +31,9 @@ pub(super) struct Disk {
 
 impl Disk {
     pub(super) fn of(volume: &PersistentVolume) -> Result<Self, Error> {
-        let (_, csi) = access::csi_volume(volume)?;
-        let secret = csi.controller_publish_secret_ref.map(Box::new);
-        Ok(Self { handle: csi.volume_handle.into(), secret })
+        let csi = access::csi_source(volume)?;
+        let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
+        Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
     }
 
     /// None if external-attacher or an older release has attached it.

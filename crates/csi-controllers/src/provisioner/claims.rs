@@ -153,8 +153,8 @@ impl Worker for Claims {
             ),
             None => {
                 let (claim, is_cached) = match cached {
-                    Cached::NeedsWork(claim) if claim.metadata.uid == id.uid => (*claim, true),
-                    _ => (id.read(client).await?, false),
+                    Cached::NeedsWork(claim) if claim.metadata.uid == id.uid => (claim, true),
+                    _ => (Box::new(id.read(client).await?), false),
                 };
                 // Kubernetes may not have bound the PV yet. A false negative only repeats CreateVolume.
                 let name = volume_name(&claim, config);
@@ -228,7 +228,7 @@ impl Claims {
     /// Returns whether a volume was created.
     async fn provision(
         &self,
-        claim: PersistentVolumeClaim,
+        claim: Box<PersistentVolumeClaim>,
         class: StorageClass,
         attempts: &mut Attempts,
     ) -> Result<bool, Error> {
@@ -242,7 +242,8 @@ impl Claims {
             }
             Step::Create => {
                 attempts.begin("create", &(class.uid(), claim.annotations().get(SELECTED_NODE)))?;
-                self.create(&self.collect(claim, class, attempts).await?).await
+                let request = Arc::new(self.collect(claim, class, attempts).await?);
+                self.create(&request).await
             }
         }
     }
@@ -250,7 +251,7 @@ impl Claims {
     /// Reads the other objects that a volume is made from.
     async fn collect(
         &self,
-        mut claim: PersistentVolumeClaim,
+        mut claim: Box<PersistentVolumeClaim>,
         class: StorageClass,
         attempts: &Attempts,
     ) -> Result<CreateRequest, Error> {
@@ -262,7 +263,7 @@ impl Claims {
             Some(kind) => kind.class_to_csi(class)?,
             None => class,
         };
-        let request = CreateRequest::new(claim, class, config)?;
+        let request = CreateRequest::new(*claim, class, config)?;
         let places = self.places(&request, attempts).await?;
         let attributes = match request.attributes_class() {
             Some(class) => attributes::parameters(client, driver, class).await?,

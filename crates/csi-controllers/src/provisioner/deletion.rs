@@ -182,8 +182,9 @@ impl Deletion {
     ) -> Result<(), Error> {
         let Context { client, plugin, stats, presence, space, events, .. } = &self.context;
         presence.check_ready()?;
-        let (start, (spec, csi)) = (Instant::now(), access::csi_volume(volume)?);
-        let labels = [("class", spec.storage_class_name.unwrap_or_default())];
+        let (start, csi) = (Instant::now(), access::csi_source(volume)?);
+        let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
+        let labels = [("class", class.unwrap_or_default())];
         let (secrets, missing) = match secrets::read(client, self.secret(volume).await?.as_ref())
             .await
         {
@@ -207,7 +208,7 @@ impl Deletion {
             events.leak(volume.object_ref(&()), &text);
             return Ok(());
         }
-        let request = DeleteVolumeRequest { volume_id: csi.volume_handle, secrets };
+        let request = DeleteVolumeRequest { volume_id: csi.volume_handle.clone(), secrets };
         if let Err(error) = plugin.call(plugin.controller().delete_volume(request)).await {
             if error.code() == Some(Code::FailedPrecondition)
                 && is_just_released(volume, Timestamp::now())
@@ -230,9 +231,9 @@ impl Deletion {
         if !may_be_shared.ok_or(Error::Conflict)? {
             return Ok(None);
         }
-        for volume in references::find(&self.context, volume_id).await? {
-            if references::needs_volume(&volume) || self.is_attached(&volume).await? {
-                return Ok(volume.metadata.name);
+        for volume in &references::find(&self.context, volume_id).await? {
+            if references::needs_volume(volume) || self.is_attached(volume).await? {
+                return Ok(volume.metadata.name.clone());
             }
         }
         Ok(None)
@@ -249,12 +250,12 @@ impl Deletion {
             return Ok(secrets::annotated(volume, DELETION_SECRET));
         }
         // Releases of external-provisioner before 3.2 left no annotation.
-        let spec = volume.spec.clone().unwrap_or_default();
-        let class = spec.storage_class_name.filter(|name| !name.is_empty());
+        let Some(spec) = &volume.spec else { return Ok(None) };
+        let class = spec.storage_class_name.as_ref().filter(|name| !name.is_empty());
         let Some(class) = class else { return Ok(None) };
         let classes = Api::<StorageClass>::all(self.context.client.clone());
-        let class = classes.get_opt(&class).await?.unwrap_or_default();
-        let claim = spec.claim_ref.unwrap_or_default();
+        let class = classes.get_opt(class).await?.unwrap_or_default();
+        let claim = spec.claim_ref.clone().unwrap_or_default();
         let values = Values {
             volume: &volume.name_any(),
             namespace: claim.namespace.as_deref().unwrap_or_default(),

@@ -133,9 +133,9 @@ impl Protection {
     }
 
     /// Records a request as unfinished, and protects its source. Must succeed before the call.
-    pub(super) async fn begin(&self, request: &CreateRequest) -> Result<(), Error> {
+    pub(super) async fn begin(&self, request: &Arc<CreateRequest>) -> Result<(), Error> {
         let is_first = !self.unfinished.has(&request.id());
-        self.unfinished.add(request).await?;
+        self.unfinished.add(Arc::clone(request)).await?;
         let Some(source) = request.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
         let lock = self.lock(&source.key).await;
         let result = self.set(source.kind, &source.id(), true).await;
@@ -160,7 +160,7 @@ impl Protection {
     pub(super) async fn unprotect(&self, mut request: CreateRequest) -> Result<(), Error> {
         let Some(source) = request.source.clone() else { return Ok(()) };
         request.source.iter_mut().for_each(|it| it.is_here = false);
-        self.unfinished.add(&request).await?;
+        self.unfinished.add(Arc::new(request)).await?;
         self.release_if_unused(source.kind, &source.id()).await.map(drop)
     }
 

@@ -16,7 +16,7 @@ use crate::api::objects::Api;
 use crate::api::pages;
 use crate::runtime::context::Context;
 use crate::runtime::watch::Watches;
-use crate::volumes::access::csi_volume;
+use crate::volumes::access::csi_source;
 use crate::volumes::driver::Driver;
 use crate::volumes::migration::InTree;
 
@@ -114,11 +114,9 @@ pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
 }
 
 /// The ID of a PV's volume, unless the volume is surely managed elsewhere.
-fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
-    match &volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?.csi {
-        Some(csi) => Some(csi.volume_handle.as_str().into()),
-        None => Some(csi_volume(volume).ok()?.1.volume_handle.into()),
-    }
+fn id_of(volume: &PersistentVolume, driver: &Driver) -> Option<String> {
+    let volume = Some(volume).filter(|volume| driver.may_be_here(volume))?;
+    Some(csi_source(volume).ok()?.volume_handle.clone())
 }
 
 /// Equal for all IDs that may mean the same disk. A false match only leaks the disk, with a warning.

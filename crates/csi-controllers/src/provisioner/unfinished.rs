@@ -26,8 +26,10 @@ const DIRECTORY_MODE: u32 = 0o700;
 pub(super) struct Unfinished {
     /// None if a restart may leave volumes behind, as with external-provisioner.
     dir: Option<PathBuf>,
-    requests: Arc<Mutex<HashMap<Id, (CreateRequest, ClaimState)>>>,
+    requests: Arc<Mutex<HashMap<Id, Entry>>>,
 }
+
+type Entry = (Arc<CreateRequest>, ClaimState);
 
 /// What we know about the PVC of an unfinished call. A later variant replaces an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +71,7 @@ impl Unfinished {
             }
             make_private(&path, if path.is_dir() { DIRECTORY_MODE } else { FILE_MODE });
             let request = fs::read(&path)
-                .and_then(|text| Ok(serde_json::from_slice::<CreateRequest>(&text)?));
+                .and_then(|text| Ok(Arc::new(serde_json::from_slice::<CreateRequest>(&text)?)));
             match request {
                 Ok(request) => drop(requests.insert(request.id(), (request, ClaimState::Unknown))),
                 Err(error) => {
@@ -86,7 +88,7 @@ impl Unfinished {
     }
 
     pub(super) fn get(&self, claim: &Id) -> Option<CreateRequest> {
-        self.requests.lock().get(claim).map(|(request, _)| request.clone())
+        self.requests.lock().get(claim).map(|(request, _)| CreateRequest::clone(request))
     }
 
     pub(super) fn has(&self, claim: &Id) -> bool {
@@ -118,9 +120,9 @@ impl Unfinished {
     }
 
     /// Must have returned before the driver is called, and again before the PV is written.
-    pub(super) async fn add(&self, request: &CreateRequest) -> Result<(), String> {
+    pub(super) async fn add(&self, request: Arc<CreateRequest>) -> Result<(), String> {
         if let Some(dir) = self.dir.clone() {
-            let (path, text) = (dir.join(file_name(request)), serde_json::to_vec(request));
+            let (path, text) = (dir.join(file_name(&request)), serde_json::to_vec(&*request));
             let write = move || {
                 let new = path.with_extension(NEW);
                 let mut options = File::options();
@@ -134,9 +136,10 @@ impl Unfinished {
             let written = spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.into()));
             written.map_err(|error| format!("cannot write to the state directory: {error}"))?;
         }
+        let id = request.id();
         let mut requests = self.requests.lock();
-        let state = requests.get(&request.id()).map_or(ClaimState::Pending, |(_, state)| *state);
-        requests.insert(request.id(), (request.clone(), state));
+        let state = requests.get(&id).map_or(ClaimState::Pending, |(_, state)| *state);
+        requests.insert(id, (request, state));
         Ok(())
     }
 

@@ -76,7 +76,7 @@ impl Worker for Expansion {
         let expands_itself = driver.can(ControllerCapability::ExpandVolume);
         let Some(size) = next_size(claim, volume, expands_itself) else { return Ok(()) };
         // This fails for the kinds of in-tree volumes that need the original.
-        access::csi_volume(volume)?;
+        access::csi_source(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
         let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff);
         let job = Job { claim, volume, size };
@@ -113,12 +113,12 @@ impl Expansion {
         if config.handle_volume_inuse_error && was_in_use(job.claim) {
             self.check_unused(job.claim).await?;
         }
-        let (spec, csi) = access::csi_volume(job.volume)?;
+        let csi = access::csi_source(job.volume)?;
         let required_bytes = to_bytes(job.size).unwrap_or_default();
         let request = ControllerExpandVolumeRequest {
-            volume_id: csi.volume_handle,
+            volume_id: csi.volume_handle.clone(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-            volume_capability: Some(access::capability(&spec, driver, "")?),
+            volume_capability: Some(access::capability(job.volume, driver, "")?),
             secrets: secrets::read(client, csi.controller_expand_secret_ref.as_ref()).await?,
         };
         let has_secret = !request.secrets.is_empty();

@@ -84,7 +84,7 @@ impl Modification {
         let names = names_for_driver(&Key::of(claim), &name);
         let names = names.into_iter().filter(|_| config.extra_modify_metadata);
         let mutable_parameters = parameters?.into_iter().chain(names).collect();
-        let csi = access::csi_volume(volume)?.1;
+        let csi = access::csi_source(volume)?.into_owned();
         // Older PVs lack the annotations, and their drivers expect the secret for expansion.
         let secret = secrets::annotated(volume, MODIFY_SECRET).or(csi.controller_expand_secret_ref);
         let secrets = secrets::read(client, secret.as_ref()).await?;

@@ -41,6 +41,9 @@ pub(crate) trait Worker: Send + Sync + 'static {
     ///
     /// Called after each change, and again after a failure. A change can come during the backoff, so
     /// [`Attempts::begin`] has to stand before everything that must not be repeated too often.
+    ///
+    /// The future is copied several times, and each worker has one. So box a PV or a
+    /// VolumeAttachment, which takes over 3 kB, if it lives across an `await` in the usual case.
     fn work(
         &self,
         id: &Id,

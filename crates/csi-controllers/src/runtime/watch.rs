@@ -20,7 +20,7 @@ use crate::api::index::Index;
 use crate::api::objects::{Api, Object};
 use crate::api::watch::{Listener, Session, Start, Watch};
 use crate::runtime::peers::Peers;
-use crate::volumes::access::csi_volume;
+use crate::volumes::access::csi_source;
 use crate::volumes::attached::AttachedVolumes;
 use crate::volumes::driver::Driver;
 use crate::volumes::ownership::Owner;
@@ -98,7 +98,7 @@ impl Watches {
         self.volumes.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let own = Some(volume).filter(|it| driver.owner_of_volume(it) == Owner::Us)?;
-                Some(csi_volume(own).ok()?.1.volume_handle)
+                Some(csi_source(own).ok()?.volume_handle.clone())
             });
         }));
         handles

@@ -25,7 +25,7 @@ use crate::api::snapshots::Content;
 use crate::runtime::peers::Peers;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
-use crate::volumes::access::csi_volume;
+use crate::volumes::access::csi_source;
 use crate::volumes::ownership::Owner;
 
 /// How often some node says that none has taken a content.
@@ -111,7 +111,7 @@ impl Adoption {
                 let Some(name) = self.handles.find(|it| it == handle) else { return Ok(false) };
                 let is_same = |volume: PersistentVolume| {
                     driver.owner_of_volume(&volume) == Owner::Us
-                        && csi_volume(&volume).is_ok_and(|(_, csi)| csi.volume_handle == *handle)
+                        && csi_source(&volume).is_ok_and(|csi| csi.volume_handle == *handle)
                 };
                 if volumes.get_opt(&name).await?.is_some_and(is_same) {
                     break;

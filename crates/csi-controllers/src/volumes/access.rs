@@ -1,5 +1,7 @@
 //! How a volume is used: its access modes and volume mode, in the words of CSI.
 
+use std::borrow::Cow;
+
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::VolumeCapability;
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
@@ -11,25 +13,26 @@ use k8s_openapi::api::core::v1::{
 use crate::volumes::driver::Driver;
 use crate::volumes::migration::InTree;
 
-/// A volume as its driver knows it, also an in-tree one. Fails if it has no ID there.
-pub(crate) fn csi_volume(
+const NOT_CSI: &str = "the PV is not a CSI volume";
+
+/// The CSI source of a PV. An in-tree PV is translated, and a CSI PV is only borrowed.
+pub(crate) fn csi_source(
     volume: &PersistentVolume,
-) -> Result<(PersistentVolumeSpec, CSIPersistentVolumeSource), String> {
-    let spec = match volume.spec.as_ref().and_then(InTree::of_volume) {
-        Some(kind) => kind.volume_to_csi(volume.clone())?.spec,
-        None => volume.spec.clone(),
+) -> Result<Cow<'_, CSIPersistentVolumeSource>, String> {
+    let csi = match translated(volume)? {
+        Cow::Borrowed(spec) => spec.csi.as_ref().map(Cow::Borrowed),
+        Cow::Owned(spec) => spec.csi.map(Cow::Owned),
     };
-    let spec = spec.unwrap_or_default();
-    let csi = spec.csi.clone().ok_or("the PV is not a CSI volume")?;
-    Ok((spec, csi))
+    csi.ok_or_else(|| NOT_CSI.to_owned())
 }
 
 /// What a driver has to know about a volume to publish or expand it. The volume may have no file system yet.
 pub(crate) fn capability(
-    volume: &PersistentVolumeSpec,
+    volume: &PersistentVolume,
     driver: &Driver,
     default_fs_type: &str,
 ) -> Result<VolumeCapability, String> {
+    let volume = translated(volume)?;
     let fs_type = volume.csi.as_ref().and_then(|csi| csi.fs_type.clone());
     let fs_type = fs_type.filter(|it| !it.is_empty()).or(Some(default_fs_type.to_owned()));
     let mount_flags = volume.mount_options.clone();
@@ -73,6 +76,15 @@ pub(crate) fn access_mode(mode: &str, driver: &Driver) -> Result<Mode, String> {
     })
 }
 
+/// The spec of a PV as its CSI driver sees it.
+fn translated(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
+    let spec = volume.spec.as_ref().ok_or(NOT_CSI)?;
+    match InTree::of_volume(spec) {
+        Some(kind) => Ok(Cow::Owned(kind.volume_to_csi(volume.clone())?.spec.ok_or(NOT_CSI)?)),
+        None => Ok(Cow::Borrowed(spec)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,7 +99,8 @@ mod tests {
             (vec!["ReadWriteOnce", "ReadOnlyMany"], Err(())),
         ] {
             let access_modes = Some(modes.iter().map(|mode| (*mode).to_owned()).collect());
-            let volume = PersistentVolumeSpec { access_modes, ..Default::default() };
+            let spec = Some(PersistentVolumeSpec { access_modes, ..Default::default() });
+            let volume = PersistentVolume { spec, ..Default::default() };
             let capability = capability(&volume, &Driver::example(), "");
             let mode = capability.map(|it| it.access_mode.unwrap_or_default().mode());
             assert_eq!(mode.map_err(drop), expected, "{modes:?}");

@@ -113,8 +113,8 @@ fn reference(
     values: &Values<'_>,
 ) -> Result<Option<SecretReference>, String> {
     let keys = [("-name", "Name"), ("-namespace", "Namespace")].map(|(new, old)| {
-        let new = format!("{RESERVED}{purpose}-secret{new}");
-        match old_name.map(|name| format!("{name}{old}")).filter(|it| parameters.contains_key(it)) {
+        let new = [RESERVED, purpose, "-secret", new].concat();
+        match old_name.map(|name| [name, old].concat()).filter(|it| parameters.contains_key(it)) {
             Some(old) if parameters.contains_key(&new) => {
                 Err(format!("the StorageClass has both {old} and {new}"))
             }
@@ -123,7 +123,9 @@ fn reference(
     });
     let [name, namespace] = keys;
     let found = match both(parameters, [name?, namespace?])? {
-        None => both(parameters, ["name", "namespace"].map(|it| format!("{RESERVED}secret-{it}")))?,
+        None => {
+            both(parameters, ["name", "namespace"].map(|it| [RESERVED, "secret-", it].concat()))?
+        }
         found => found,
     };
     let Some((name, namespace)) = found else { return Ok(None) };

@@ -3,7 +3,10 @@
 //! If a local clone or restore fits neither on its node nor on the source's node, the PVC waits with an
 //! event. With `--node-deployment`, the PVC returns to the scheduler instead.
 
+use std::sync::Arc;
+
 use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
 use tonic::Code;
 
@@ -21,15 +24,16 @@ use crate::volumes::{access, secrets};
 
 impl Claims {
     /// Returns whether the PVC has a new volume. Otherwise another node takes care of it.
-    pub(super) async fn create(&self, request: &CreateRequest) -> Result<bool, Error> {
+    pub(super) async fn create(&self, request: &Arc<CreateRequest>) -> Result<bool, Error> {
         let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
         presence.check_ready()?;
         let mut call = request.to_csi(driver, config)?;
         call.secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
-        let is_retry = self.unfinished.has(&request.id());
+        let id = request.id();
+        let is_retry = self.unfinished.has(&id);
         // A late watch can show the PVC as pending when its volume has already been used and deleted.
         // Another call would then create a second volume.
-        self.cache.lock().bypass(&request.id().key);
+        self.cache.lock().bypass(&id.key);
         self.protection.begin(request).await?;
         let place = driver.node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
@@ -110,8 +114,8 @@ impl Claims {
     }
 
     /// Saves a new volume in the API server, where Kubernetes binds it to the PVC.
-    async fn save(&self, request: &CreateRequest, created: Volume) -> Result<bool, Error> {
-        let Context { client, driver, config, events, space, .. } = &self.context;
+    async fn save(&self, request: &Arc<CreateRequest>, created: Volume) -> Result<bool, Error> {
+        let Context { client, driver, events, space, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
         let state = self.unfinished.state(&request.id());
@@ -126,12 +130,7 @@ impl Claims {
             let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
             return self.report_leak(request, Some(&id), &reason).await.map(|()| false);
         }
-        let volume = check(request, &created).map(|()| request.volume(driver, config, created));
-        let volume = match driver.replaces(&request.class.provisioner) {
-            Some(kind) => volume.and_then(|volume| kind.volume_from_csi(volume)),
-            None => volume,
-        };
-        let mut volume = match volume {
+        let volume = match self.new_pv(request, created) {
             Ok(volume) => volume,
             Err(reason) if id.is_empty() || self.saved(name).await?.is_some() => {
                 return Err(reason.into());
@@ -143,14 +142,15 @@ impl Claims {
                 return Err(reason.into());
             }
         };
-        volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
         space.add(Change::of(&volume));
-        self.unfinished.add(&CreateRequest { never_had_pv: false, ..request.clone() }).await?;
-        match Api::all(client.clone()).add(&volume).await {
+        let may_have_pv =
+            Arc::new(CreateRequest { never_had_pv: false, ..CreateRequest::clone(request) });
+        self.unfinished.add(may_have_pv).await?;
+        match Api::all(client.clone()).add(&*volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 // This attempt has written no PV after all.
-                self.unfinished.add(request).await?;
+                self.unfinished.add(Arc::clone(request)).await?;
                 return self.settle(request, id).await.map(|()| false);
             }
             Err(error) => {
@@ -169,6 +169,22 @@ impl Claims {
         Ok(true)
     }
 
+    /// Fails if the PVC cannot use the volume.
+    fn new_pv(
+        &self,
+        request: &CreateRequest,
+        created: Volume,
+    ) -> Result<Box<PersistentVolume>, String> {
+        let Context { driver, config, .. } = &self.context;
+        check(request, &created)?;
+        let mut volume = request.volume(driver, config, created);
+        if let Some(kind) = driver.replaces(&request.class.provisioner) {
+            volume = kind.volume_from_csi(volume)?;
+        }
+        volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
+        Ok(Box::new(volume))
+    }
+
     /// Ends a request whose PVC has a PV already.
     async fn settle(&self, request: &CreateRequest, id: String) -> Result<(), Error> {
         let Some(saved) = self.saved(&request.name).await? else {
@@ -178,7 +194,7 @@ impl Claims {
             return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
         };
         if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
-            let (_, csi) = access::csi_volume(&saved).unwrap_or_default();
+            let csi = access::csi_source(&saved).unwrap_or_default();
             let key = |id| references::disk_key(&self.context.driver, id);
             if key(&csi.volume_handle) != key(&id) {
                 return self
@@ -187,10 +203,10 @@ impl Claims {
             }
             return self.protection.finish(request).await;
         }
-        let (spec, csi) = access::csi_volume(&saved)?;
+        let claim = saved.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         // With the same ID, it could be the same volume.
-        if csi.volume_handle != id
-            && spec.claim_ref.is_some_and(|claim| claim.uid == request.claim.uid)
+        if access::csi_source(&saved)?.volume_handle != id
+            && claim.is_some_and(|claim| claim.uid == request.claim.uid)
         {
             return self.discard(request, id).await;
         }

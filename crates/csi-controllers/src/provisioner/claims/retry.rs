@@ -8,6 +8,7 @@
 //! ALREADY_EXISTS, the earlier call is repeated, and the PVC gets the volume from that call.
 
 use std::mem::take;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
@@ -65,7 +66,7 @@ impl Claims {
             && matches!(next_step(&claim, &class), Step::Create)
         {
             let (new, mut earlier) =
-                (self.collect(claim, class, attempts).await?, take(&mut request.earlier));
+                (self.collect(Box::new(claim), class, attempts).await?, take(&mut request.earlier));
             tracing::info!(
                 volume = request.name,
                 earlier_node = request.node,
@@ -77,7 +78,7 @@ impl Claims {
             request = CreateRequest { never_had_pv, earlier, ..new };
         }
         loop {
-            let result = self.create(&request).await;
+            let result = self.create(&Arc::new(request.clone())).await;
             let is_refused = result.is_err() && !self.unfinished.has(&request.id());
             let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
             // The refusal says nothing about the call before, which may have left a volume.
@@ -86,7 +87,7 @@ impl Claims {
                 never_had_pv: request.never_had_pv,
                 ..before
             };
-            self.protection.begin(&request).await?;
+            self.protection.begin(&Arc::new(request.clone())).await?;
             self.unfinished.observe(&request.id(), state);
             // It has worked after all, and only the same call gets its volume.
             if !matches!(result, Err(Error::Driver(Code::AlreadyExists, _))) {

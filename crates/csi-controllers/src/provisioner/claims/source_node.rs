@@ -20,7 +20,7 @@ use crate::api::snapshots::VolumeSnapshot;
 use crate::provisioner::nodes;
 use crate::provisioner::source::{Kind, Source, content_of, volume_of};
 use crate::runtime::context::Context;
-use crate::volumes::access::csi_volume;
+use crate::volumes::access::csi_source;
 use crate::volumes::topology::allows;
 
 /// None if the source is not on one node. Fails if that node cannot make a copy now, or if a PVC of
@@ -74,7 +74,7 @@ async fn node_of_source(context: &Context, source: &Source) -> Result<Option<Str
     let Some(claim) = claims.get_opt(&claim).await? else { return Ok(None) };
     // The PVC may have another volume than the snapshot was made of.
     let is_same = |it: &PersistentVolume| {
-        handle.is_none() || csi_volume(it).ok().map(|it| it.1.volume_handle) == handle
+        handle.is_none() || csi_source(it).ok().map(|csi| csi.volume_handle.clone()) == handle
     };
     let Some(labels) = volume_of(client, &claim).await?.filter(is_same).and_then(only_segment)
     else {
