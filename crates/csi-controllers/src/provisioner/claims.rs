@@ -156,13 +156,15 @@ impl Worker for Claims {
                     Cached::NeedsWork(claim) if claim.metadata.uid == id.uid => (claim, true),
                     _ => (Box::new(id.read(client).await?), false),
                 };
-                // Kubernetes may not have bound the PV yet. A false negative only repeats CreateVolume.
+                // Kubernetes may not have bound the PV yet. A false negative repeats CreateVolume.
                 let name = volume_name(&claim, config);
                 let may_exist =
                     !is_cached || !self.unbound.is_complete() || self.unbound.get(&name).is_some();
-                if !needs_volume(&claim, driver)
-                    || (may_exist && self.saved(&name).await?.is_some())
-                {
+                if !needs_volume(&claim, driver) {
+                    return Ok(());
+                }
+                if may_exist && self.saved(&name).await?.is_some() {
+                    self.bypass_cache(id);
                     return Ok(());
                 }
                 // Users can name any class, and a label stays in the metrics.
@@ -223,6 +225,16 @@ impl Claims {
                     .then_some(())
             });
         }));
+    }
+
+    /// Takes a PVC that may have a volume. A late watch can still show it as pending after its PV was
+    /// deleted. Another CreateVolume would then create a second volume, or give a retained volume a
+    /// new PV that deletes it.
+    fn bypass_cache(&self, id: &Id) {
+        // On a node, no watch fills or clears the cache.
+        if self.context.driver.node().is_none() {
+            self.cache.lock().bypass(id);
+        }
     }
 
     /// Returns whether a volume was created.

@@ -24,6 +24,8 @@ pub(crate) struct Cache<K> {
     is_complete: bool,
     /// Deleted objects whose cleanup is done. False until the current list shows the object.
     finalized: HashMap<Id, bool>,
+    /// The UIDs of objects that each attempt has to read. False until the current list shows the object.
+    bypassed: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
 }
 
@@ -32,8 +34,6 @@ enum State {
     Waiting(Box<[u8]>),
     /// An attempt has begun, so only the API server has the current object.
     Taken,
-    /// Like `Taken`, whatever versions the watch shows.
-    Bypassed,
     /// The watch has not shown our last write yet.
     Done,
 }
@@ -56,14 +56,17 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
                 let id = Id::of(object);
                 self.entries.remove(&*id.key.to_string());
                 self.finalized.remove(&id);
+                self.bypassed.remove(uid(object));
             }
             Event::Init => {
                 (self.entries, self.is_complete) = (HashMap::new(), false);
-                self.finalized.values_mut().for_each(|exists| *exists = false);
+                let marks = self.finalized.values_mut().chain(self.bypassed.values_mut());
+                marks.for_each(|exists| *exists = false);
             }
             Event::InitDone => {
                 self.is_complete = true;
                 self.finalized.retain(|_, exists| *exists);
+                self.bypassed.retain(|_, exists| *exists);
             }
         }
         true
@@ -74,22 +77,24 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         let state = match self.entries.get_mut(&*key.to_string()) {
             None if !self.is_complete => return Cached::Unknown,
             None | Some((_, State::Done)) => return Cached::NeedsNothing,
-            Some((_, State::Bypassed)) => return Cached::Unknown,
             Some((_, state)) => std::mem::replace(state, State::Taken),
         };
         let State::Waiting(compressed) = state else { return Cached::Unknown };
         let json = decompress_size_prepended_with_dict(&compressed, &self.dictionary);
         match serde_json::from_slice(&json.unwrap_or_default()) {
-            Ok(object) if !self.is_finalized(&object) => Cached::NeedsWork(Box::new(object)),
+            Ok(object)
+                if !self.is_finalized(&object) && !self.bypassed.contains_key(uid(&object)) =>
+            {
+                Cached::NeedsWork(Box::new(object))
+            }
             _ => Cached::Unknown,
         }
     }
 
     /// Makes all later attempts read the object, until the watch shows that it needs no more work.
-    pub(crate) fn bypass(&mut self, key: &Key) {
-        if let Some((_, state)) = self.entries.get_mut(&*key.to_string()) {
-            *state = State::Bypassed;
-        }
+    /// This outlasts a new list, whose pages can be as late as a watch.
+    pub(crate) fn bypass(&mut self, id: &Id) {
+        self.bypassed.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
 
     /// Takes the result of a write or read after which nothing is left to do.
@@ -117,6 +122,9 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         let (id, seen) = (Id::of(object), version(object));
         let key = id.key.to_string();
         self.finalized.entry(id).and_modify(|exists| *exists = true);
+        if let Some(exists) = self.bypassed.get_mut(uid(object)) {
+            *exists = true;
+        }
         if let Some((Some(done), State::Done)) = self.entries.get(&*key)
             && seen.is_some_and(|seen| seen < *done)
         {
@@ -124,7 +132,8 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         }
         if !needs_work {
             self.entries.remove(&*key);
-        } else if !matches!(self.entries.get(&*key), Some((_, State::Bypassed))) {
+            self.bypassed.remove(uid(object));
+        } else {
             let json = serde_json::to_vec(object).ok().filter(|_| seen.is_some());
             let state = json.map_or(State::Taken, |json| State::Waiting(self.compress(&json)));
             self.entries.insert(key.into(), (seen, state));
@@ -138,6 +147,10 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
         }
         compress_prepend_size_with_dict(json, &self.dictionary)[..].into()
     }
+}
+
+fn uid(object: &impl Resource) -> &str {
+    object.meta().uid.as_deref().unwrap_or_default()
 }
 
 /// Kubernetes orders versions as numbers. With a server that has other versions, each attempt reads.
@@ -194,18 +207,42 @@ mod tests {
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
     }
 
-    /// Version 2 has a new label, and 3 is bound. The watch shows both after the volume was deleted.
+    /// Version 2 has a new label, and 3 is bound. The call can begin at any point of a new list.
     #[test]
     fn a_late_version_does_not_create_a_volume_again() {
-        let (mut cache, key) = (Cache::default(), Key::of(&at(1)));
-        cache.update(&Event::Apply(at(1)), |_| true);
-        cache.bypass(&key);
-        for _ in 0..2 {
-            cache.update(&Event::Apply(at(2)), |_| true);
-            assert!(matches!(cache.take(&key), Cached::Unknown));
+        let events = [
+            Event::Apply(at(1)),
+            Event::Init,
+            Event::InitApply(at(1)),
+            Event::InitDone,
+            Event::Apply(at(2)),
+        ];
+        for call_after in 0..events.len() {
+            let (mut cache, id) = (Cache::default(), Id::of(&at(1)));
+            for (number, event) in events.iter().enumerate() {
+                cache.update(event, |_| true);
+                if number == call_after {
+                    cache.bypass(&id);
+                }
+                if number >= call_after {
+                    assert!(matches!(cache.take(&id.key), Cached::Unknown), "{call_after}");
+                }
+            }
+            cache.update(&Event::Apply(at(3)), |_| false);
+            assert!(cache.entries.is_empty() && cache.bypassed.is_empty());
         }
-        cache.update(&Event::Apply(at(3)), |_| false);
-        assert!(cache.entries.is_empty());
+    }
+
+    #[test]
+    fn a_bypassed_object_is_forgotten_after_its_deletion() {
+        for events in [vec![Event::Delete(at(2))], vec![Event::Init, Event::InitDone]] {
+            let mut cache = Cache::default();
+            cache.bypass(&Id::of(&at(1)));
+            for event in &events {
+                cache.update(event, |_| true);
+            }
+            assert!(cache.bypassed.is_empty());
+        }
     }
 
     /// Version 1 is new, 2 and 3 are our writes, and 4 is the deletion.

@@ -31,9 +31,7 @@ impl Claims {
         call.secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
         let id = request.id();
         let is_retry = self.unfinished.has(&id);
-        // A late watch can show the PVC as pending when its volume has already been used and deleted.
-        // Another call would then create a second volume.
-        self.cache.lock().bypass(&id.key);
+        self.bypass_cache(&id);
         self.protection.begin(request).await?;
         let place = driver.node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
