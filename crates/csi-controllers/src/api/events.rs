@@ -30,6 +30,8 @@ const MAX_WARNINGS: usize = 10_000;
 /// While the API server is unreachable. Some warnings, such as a leak, are reported only once.
 const WARNING_RETRIES: u32 = 12;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// What an overloaded API server returns, or a gateway without an API server.
+const OUTAGE_CODES: [u16; 3] = [429, 502, 503];
 
 #[derive(Clone, Copy, Debug, Hash)]
 enum Kind {
@@ -157,7 +159,8 @@ impl Writer {
         let event = self.event(note);
         while let Err(error) = publish(self.client.clone(), &event).await {
             // A webhook that fails the events of one namespace must not delay all other warnings.
-            let may_retry = retries > 0 && !matches!(error, kube::Error::Api(_));
+            let may_retry = retries > 0
+                && !matches!(&error, kube::Error::Api(status) if !OUTAGE_CODES.contains(&status.code));
             match Error::from(error) {
                 Error::Unreachable(_) if may_retry => retries -= 1,
                 // A namespace that is being deleted takes no events.
@@ -231,8 +234,9 @@ mod tests {
 
     use super::*;
 
-    /// Each request takes a second, and fails during the first `outage`. Returns the written warnings.
-    fn start(outage: Duration) -> (Events, mpsc::UnboundedReceiver<String>) {
+    /// Each request takes a second, and fails during the first `outage`. The failure is a `status`, or else
+    /// a refused connection. Returns the written warnings.
+    fn start(outage: Duration, status: Option<u16>) -> (Events, mpsc::UnboundedReceiver<String>) {
         let (sender, warnings) = mpsc::unbounded_channel();
         let outage_end = Instant::now() + outage;
         let server = tower::service_fn(move |request: http::Request<Body>| {
@@ -240,7 +244,9 @@ mod tests {
             async move {
                 sleep(Duration::from_secs(1)).await;
                 if Instant::now() < outage_end {
-                    return Err("connection refused");
+                    let code = status.ok_or("connection refused")?;
+                    let body = json!({"status": "Failure", "code": code}).to_string().into_bytes();
+                    return Ok(http::Response::builder().status(code).body(body.into()).unwrap());
                 }
                 let body = request.into_body().collect_bytes().await.unwrap();
                 let event: Event = serde_json::from_slice(&body).unwrap();
@@ -248,7 +254,7 @@ mod tests {
                     sender.send(event.message.unwrap()).unwrap();
                 }
                 let saved = br#"{"metadata": {"resourceVersion": "1"}}"#;
-                Ok(http::Response::new(Body::from(saved.to_vec())))
+                Ok::<_, &str>(http::Response::new(Body::from(saved.to_vec())))
             }
         });
         let client = Client::new(server, "default");
@@ -261,7 +267,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_warning_does_not_wait_for_normal_events() {
-        let (events, mut warnings) = start(Duration::ZERO);
+        let (events, mut warnings) = start(Duration::ZERO, None);
         for _ in 0..2 * MAX_NORMAL {
             events.normal(pvc("data"), "Provisioning", "Creating a volume");
         }
@@ -272,7 +278,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_waiting_warning_is_replaced_by_a_newer_warning_but_a_leak_is_not() {
-        let (events, mut warnings) = start(Duration::ZERO);
+        let (events, mut warnings) = start(Duration::ZERO, None);
         for attempt in 1..=20_000 {
             events.warning(pvc("data"), "ProvisioningFailed", &format!("attempt {attempt}").into());
         }
@@ -286,9 +292,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_warning_outlasts_a_short_outage_of_the_api_server() {
-        let (events, mut warnings) = start(Duration::from_secs(30));
-        events.leak(pvc("data"), "volume 1");
-        let warning = timeout(Duration::from_secs(40), warnings.recv()).await;
-        assert_eq!(warning.unwrap().unwrap(), "volume 1");
+        for status in [None, Some(429), Some(502), Some(503)] {
+            let (events, mut warnings) = start(Duration::from_secs(30), status);
+            events.leak(pvc("data"), "volume 1");
+            let warning = timeout(Duration::from_secs(40), warnings.recv()).await;
+            assert_eq!(warning.ok().flatten().as_deref(), Some("volume 1"), "{status:?}");
+        }
     }
 }
