@@ -44,6 +44,23 @@ async fn attach_and_expand(cluster: &Cluster, driver: &str) {
 }
 
 #[tokio::test]
+async fn a_disk_with_the_same_name_in_another_zone_is_reported_as_a_leak() {
+    let driver = "pd.csi.storage.gke.io";
+    let cluster = start(driver, driver).await;
+    cluster.driver.close();
+    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+    let uid = cluster.claim("data")["metadata"]["uid"].take();
+    let name = format!("pvc-{}", uid.as_str().unwrap());
+    let spec = json!({
+        "claimRef": {"namespace": "default", "name": "data", "uid": uid},
+        "csi": {"driver": driver, "volumeHandle": format!("zones/b/disks/vol-{name}")},
+    });
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    cluster.driver.open();
+    cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
+}
+
+#[tokio::test]
 async fn the_life_of_an_ebs_volume() {
     let cluster = start("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
     attach_and_expand(&cluster, "ebs.csi.aws.com").await;

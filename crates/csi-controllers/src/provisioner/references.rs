@@ -114,12 +114,22 @@ pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
 }
 
 /// The ID of a PV's volume, unless the volume is surely managed elsewhere.
-fn id_of(volume: &PersistentVolume, driver: &Driver) -> Option<String> {
-    let volume = Some(volume).filter(|volume| driver.may_be_here(volume))?;
-    Some(csi_source(volume).ok()?.volume_handle.clone())
+fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
+    let spec = volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?;
+    // We do not translate these three kinds of in-tree PVs, but their CSI drivers use the same IDs.
+    let ids = [
+        spec.csi.as_ref().map(|csi| &csi.volume_handle),
+        spec.cinder.as_ref().map(|cinder| &cinder.volume_id),
+        spec.portworx_volume.as_ref().map(|portworx| &portworx.volume_id),
+        spec.vsphere_volume.as_ref().map(|vsphere| &vsphere.volume_path),
+    ];
+    match ids.into_iter().flatten().next() {
+        Some(id) => Some(id.into()),
+        None => Some(csi_source(volume).ok()?.into_owned().volume_handle.into()),
+    }
 }
 
-/// Equal for all IDs that may mean the same disk. A false match only leaks the disk, with a warning.
+/// Equal for all IDs that may mean the same disk. A false match only leaks the disk.
 pub(super) fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
     match InTree::of_driver(&driver.name) {
         // An in-tree PV names no project, and perhaps no zone.
@@ -135,6 +145,8 @@ fn hash(text: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -155,6 +167,19 @@ mod tests {
             assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");
         }
         assert!(references.0.lock().counts.is_empty());
+    }
+
+    #[test]
+    fn an_in_tree_pv_refers_to_its_disk_also_without_a_translation() {
+        for (name, spec) in [
+            ("cinder.csi.openstack.org", json!({"cinder": {"volumeID": "disk"}})),
+            ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),
+            ("csi.vsphere.vmware.com", json!({"vsphereVolume": {"volumePath": "disk"}})),
+        ] {
+            let driver = Driver { name: name.into(), ..Driver::example() };
+            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(id_of(&volume, &driver).as_deref(), Some("disk"), "{spec}");
+        }
     }
 
     #[test]

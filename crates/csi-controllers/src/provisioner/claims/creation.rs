@@ -194,7 +194,9 @@ impl Claims {
         if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
             let csi = access::csi_source(&saved).unwrap_or_default();
             let key = |id| references::disk_key(&self.context.driver, id);
-            if key(&csi.volume_handle) != key(&id) {
+            // An in-tree PV keeps only a part of the ID.
+            let is_in_tree = saved.spec.as_ref().is_some_and(|spec| spec.csi.is_none());
+            if csi.volume_handle != id && !(is_in_tree && key(&csi.volume_handle) == key(&id)) {
                 return self
                     .report_leak(request, Some(&id), "its PV refers to another volume")
                     .await;
