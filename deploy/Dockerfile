@@ -23,8 +23,8 @@ WORKDIR /source
 COPY . .
 
 FROM source AS driver
-RUN cargo build --profile dist --locked --package csi-driver-loop \
- && install -D target/dist/csi-driver-loop /image/usr/bin/csi-driver-loop \
+RUN cargo build --profile dist-loop --locked --package csi-driver-loop \
+ && install -D target/dist-loop/csi-driver-loop /image/usr/bin/csi-driver-loop \
  && scripts/notices /image/licenses "$(uname -m)-unknown-linux-gnu" --package csi-driver-loop
 
 FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241 AS csi-driver-loop

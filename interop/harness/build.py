@@ -44,7 +44,7 @@ def common() -> None:
         subprocess.run(["rustup", "target", "add", MUSL], cwd=ROOT, check=True)
     # As users install them
     install(cargo("csi-identity-cli", "csi-identity", "dist", target=MUSL))
-    install(cargo("csi-driver-loop", "csi-driver-loop", "dist"))
+    install(cargo("csi-driver-loop", "csi-driver-loop", "dist-loop"))
     install(cargo("scripted-driver", "scripted-driver", "release"))
     install(cargo("stock-tonic", "registrar", "release"), "tonic-registrar")
     with_kubernetes("build", "-o", f"{BUILT}/", "./programs/kubernetes", "tool")
