@@ -4,6 +4,7 @@
 //! whole list for one object, and takes a missing API for a missing object.
 
 use std::any::TypeId;
+use std::borrow::Borrow;
 use std::marker::PhantomData;
 
 use http::Response;
@@ -142,7 +143,8 @@ impl<K: Object + Serialize> Api<K> {
     }
 
     /// Like `create`, but parses only enough of the response to know that it is the API server's.
-    pub(crate) async fn add(&self, object: &K) -> kube::Result<()> {
+    /// An owned object is freed before the request waits for its turn.
+    pub(crate) async fn add(&self, object: impl Borrow<K>) -> kube::Result<()> {
         let saved = parse::names(&self.post(object).await?);
         saved.resource_version.map(drop).ok_or_else(parse::foreign)
     }
@@ -154,8 +156,9 @@ impl<K: Object + Serialize> Api<K> {
         parse::object(&send(&self.client, request).await?)
     }
 
-    async fn post(&self, object: &K) -> kube::Result<String> {
-        let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
+    async fn post(&self, object: impl Borrow<K>) -> kube::Result<String> {
+        let body = serde_json::to_vec(object.borrow()).map_err(kube::Error::SerdeError)?;
+        drop(object);
         send(&self.client, self.path.create(&PostParams::default(), body)).await
     }
 }

@@ -212,7 +212,7 @@ impl<K: Object> Watcher<K> {
             } else {
                 self.objects = self.objects.saturating_add(1);
             }
-            change.event.inspect(&self.listener);
+            change.event.as_deref().inspect(|event| (self.listener)(event));
             if resync.is_some_and(|time| time.is_zero()) {
                 return Ok(());
             }

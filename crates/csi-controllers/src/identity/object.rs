@@ -54,7 +54,7 @@ impl NodeObject {
         });
         let changes = changes.try_filter_map(|event| async {
             Ok(event
-                .map(|event| if let Event::Apply(object) = event { Some(object) } else { None }))
+                .map(|event| if let Event::Apply(object) = *event { Some(object) } else { None }))
         });
         Ok(stream::iter([Ok(list.items.pop())]).chain(changes).boxed())
     }

@@ -169,7 +169,7 @@ impl Worker for Claims {
                 }
                 // Users can name any class, and a label stays in the metrics.
                 let class = self.classes.get(&class_name(&claim)).await;
-                let name = class.as_ref().map(ResourceExt::name_any).unwrap_or_default();
+                let name = class.as_deref().map(ResourceExt::name_any).unwrap_or_default();
                 let labels = labels(name, claim.spec.as_ref());
                 match class {
                     Ok(class) => (labels, Box::pin(self.provision(claim, class, attempts)).await),
@@ -241,7 +241,7 @@ impl Claims {
     async fn provision(
         &self,
         claim: Box<PersistentVolumeClaim>,
-        class: StorageClass,
+        class: Arc<StorageClass>,
         attempts: &mut Attempts,
     ) -> Result<bool, Error> {
         match next_step(&claim, &class) {
@@ -264,7 +264,7 @@ impl Claims {
     async fn collect(
         &self,
         mut claim: Box<PersistentVolumeClaim>,
-        class: StorageClass,
+        class: Arc<StorageClass>,
         attempts: &Attempts,
     ) -> Result<CreateRequest, Error> {
         let Context { client, driver, config, .. } = &self.context;
@@ -272,11 +272,11 @@ impl Claims {
             claim.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
         let class = match driver.replaces(&class.provisioner) {
-            Some(kind) => kind.class_to_csi(class)?,
+            Some(kind) => Arc::new(kind.class_to_csi(Arc::unwrap_or_clone(class))?),
             None => class,
         };
         let request = CreateRequest::new(*claim, class, config)?;
-        let places = self.places(&request, attempts).await?;
+        let places = self.places(&request, attempts).await?.map(Arc::new);
         let attributes = match request.attributes_class() {
             Some(class) => attributes::parameters(client, driver, class).await?,
             None => Default::default(),

@@ -16,7 +16,7 @@ use crate::volumes::driver::Driver;
 
 #[derive(Clone)]
 pub(super) struct Classes {
-    known: Index<StorageClass>,
+    known: Index<Arc<StorageClass>>,
     api: Api<StorageClass>,
     driver: Arc<Driver>,
 }
@@ -30,20 +30,22 @@ impl Classes {
             known.update(event, |class| {
                 let name = class.metadata.name.clone();
                 let metadata = ObjectMeta { name, uid: class.uid(), ..ObjectMeta::default() };
-                driver.owns_class(class).then(|| StorageClass { metadata, ..class.clone() })
+                driver
+                    .owns_class(class)
+                    .then(|| Arc::new(StorageClass { metadata, ..class.clone() }))
             });
         }));
         classes
     }
 
     /// Fails unless it exists and is ours.
-    pub(super) async fn get(&self, name: &str) -> Result<StorageClass, Error> {
+    pub(super) async fn get(&self, name: &str) -> Result<Arc<StorageClass>, Error> {
         if let Some(class) = self.known.get(name) {
             return Ok(class);
         }
         // The watch may be late.
         match self.api.get_opt(name).await? {
-            Some(class) if self.driver.owns_class(&class) => Ok(class),
+            Some(class) if self.driver.owns_class(&class) => Ok(Arc::new(class)),
             Some(class) => {
                 Err(format!("StorageClass {name} belongs to the provisioner {}", class.provisioner)
                     .into())
@@ -63,7 +65,7 @@ impl Classes {
 
     pub(super) async fn all(&self) -> Result<Vec<StorageClass>, Error> {
         if self.known.is_complete() {
-            return Ok(self.known.values());
+            return Ok(self.known.values().into_iter().map(Arc::unwrap_or_clone).collect());
         }
         let all = self.api.list(&ListParams::default()).await?.items;
         Ok(all.into_iter().filter(|class| self.driver.owns_class(class)).collect())

@@ -134,9 +134,11 @@ impl Protection {
 
     /// Records a request as unfinished, and protects its source. Must succeed before the call.
     pub(super) async fn begin(&self, request: &Arc<CreateRequest>) -> Result<(), Error> {
+        let Some(source) = request.source.as_ref().filter(|it| it.is_here) else {
+            return Ok(self.unfinished.add(Arc::clone(request)).await?);
+        };
         let is_first = !self.unfinished.has(&request.id());
         self.unfinished.add(Arc::clone(request)).await?;
-        let Some(source) = request.source.as_ref().filter(|it| it.is_here) else { return Ok(()) };
         let lock = self.lock(&source.key).await;
         let result = self.set(source.kind, &source.id(), true).await;
         drop(lock);

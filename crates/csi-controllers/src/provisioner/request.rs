@@ -1,6 +1,7 @@
 //! From a PVC to the call that creates its volume, and from the response to the PersistentVolume.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use csi_proto::csi::v1::volume_capability::AccessMode;
 use csi_proto::csi::v1::{
@@ -35,25 +36,26 @@ const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 /// All that a volume is made from.
 ///
 /// It is kept until the result is certain, so that a repeated call asks for the same, whatever has
-/// happened to the PVC. Its fields are the format of the files in `--state-dir`.
+/// happened to the PVC. Its fields are the format of the files in `--state-dir`. Each volume needs
+/// a clone, so clones share the large fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct CreateRequest {
     pub(super) claim: ObjectReference,
     /// Name of the PersistentVolume, and of the volume in the driver. external-provisioner would choose
     /// the same.
     pub(super) name: String,
-    pub(super) spec: PersistentVolumeClaimSpec,
-    pub(super) class: StorageClass,
+    pub(super) spec: Arc<PersistentVolumeClaimSpec>,
+    pub(super) class: Arc<StorageClass>,
     pub(super) source: Option<Source>,
     /// The node that the scheduler has chosen.
     pub(super) node: Option<String>,
     /// Where the volume may be. Only used if the controllers work for the whole cluster.
-    pub(super) places: Option<Places>,
+    pub(super) places: Option<Arc<Places>>,
     pub(super) secrets: Secrets,
     /// What the PVC's VolumeAttributesClass means for the driver.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
-    pub(super) annotations: BTreeMap<String, String>,
+    pub(super) annotations: Arc<BTreeMap<String, String>>,
     /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier: Vec<CreateRequest>,
@@ -94,7 +96,7 @@ impl CreateRequest {
     /// What PVC and class say. Places, source and attributes are in other objects.
     pub(super) fn new(
         claim: PersistentVolumeClaim,
-        class: StorageClass,
+        class: Arc<StorageClass>,
         config: &Config,
     ) -> Result<Self, String> {
         let (key, name) = (Key::of(&claim), volume_name(&claim, config));
@@ -107,7 +109,7 @@ impl CreateRequest {
             claim: &key.name,
             annotations: &annotations,
         };
-        let secrets = Secrets::of(&class.parameters.clone().unwrap_or_default(), &values)?;
+        let secrets = Secrets::of(class.parameters.as_ref().unwrap_or(&BTreeMap::new()), &values)?;
         let spec = PersistentVolumeClaimSpec {
             storage_class_name: class.metadata.name.clone(),
             ..claim.spec.unwrap_or_default()
@@ -115,14 +117,14 @@ impl CreateRequest {
         Ok(Self {
             name,
             claim: reference,
-            spec,
+            spec: Arc::new(spec),
             class,
             source: None,
             node: annotations.get(SELECTED_NODE).cloned(),
             places: None,
             secrets,
             attributes: BTreeMap::new(),
-            annotations,
+            annotations: Arc::new(annotations),
             earlier: Vec::new(),
             never_had_pv: true,
         })
@@ -267,7 +269,7 @@ impl CreateRequest {
     /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
     fn place(&self, driver: &Driver) -> Result<Option<TopologyRequirement>, String> {
         let Some(here) = driver.topology() else {
-            return Ok(self.places.as_ref().map(TopologyRequirement::from));
+            return Ok(self.places.as_deref().map(TopologyRequirement::from));
         };
         allows(&self.class, here)?;
         let here = vec![here.clone()];

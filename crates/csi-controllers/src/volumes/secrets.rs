@@ -55,6 +55,10 @@ impl Secrets {
         if let Some(key) = find_unknown(parameters, &plain, &purposes) {
             return Err(format!("the StorageClass has an unknown parameter {key}"));
         }
+        // Most classes name no secret, and each lookup builds several keys.
+        if !parameters.keys().any(|key| key.contains("secret-") || key.contains("Secret")) {
+            return Ok(Self::default());
+        }
         let find = |purpose, old_name| reference(parameters, purpose, old_name, values);
         Ok(Self {
             provisioner: for_provisioner(parameters, values)?,

@@ -25,8 +25,8 @@ pub(crate) struct Changes<K> {
 }
 
 pub(crate) struct Change<K> {
-    /// None for a bookmark, and for an object that cannot be parsed.
-    pub(crate) event: Option<Event<K>>,
+    /// None for a bookmark, and for an object that cannot be parsed. A PV takes over 3 kB.
+    pub(crate) event: Option<Box<Event<K>>>,
     pub(super) version: Option<String>,
     pub(super) is_bookmark: bool,
 }
@@ -71,7 +71,7 @@ impl<K: Object> Change<K> {
         {
             let version = object.resource_version();
             let event = if change == "DELETED" { Event::Delete } else { Event::Apply };
-            return Ok(Self { event: Some(event(object)), version, is_bookmark: false });
+            return Ok(Self { event: Some(Box::new(event(object))), version, is_bookmark: false });
         }
         let line = parse::line::<&RawValue>(line)?;
         let text = line.object.get();
@@ -97,7 +97,7 @@ impl<K: Object> Change<K> {
             }
         };
         let event = object.map(if is_deletion { Event::Delete } else { Event::Apply });
-        Ok(Self { event, version, is_bookmark: false })
+        Ok(Self { event: event.map(Box::new), version, is_bookmark: false })
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
         let mut changes = Changes::<Claim>::new(Response::new(text.concat().into_bytes().into()));
         let mut next = async || {
             let change = changes.next().await.ok()??;
-            Some((change.version?, change.event.map(|it| matches!(it, Event::Delete(_)))))
+            Some((change.version?, change.event.map(|it| matches!(*it, Event::Delete(_)))))
         };
         assert_eq!(next().await, Some(("1".to_owned(), None)));
         assert_eq!(next().await, Some(("2".to_owned(), Some(true))));

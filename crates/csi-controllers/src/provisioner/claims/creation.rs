@@ -116,7 +116,8 @@ impl Claims {
         let Context { client, driver, events, space, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
-        let state = self.unfinished.state(&request.id());
+        let claim = request.id();
+        let state = self.unfinished.state(&claim);
         if state == ClaimState::Bound {
             return self.settle(request, id).await.map(|()| false);
         }
@@ -144,7 +145,7 @@ impl Claims {
         let may_have_pv =
             Arc::new(CreateRequest { never_had_pv: false, ..CreateRequest::clone(request) });
         self.unfinished.add(may_have_pv).await?;
-        match Api::all(client.clone()).add(&*volume).await {
+        match Api::<PersistentVolume>::all(client.clone()).add(volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 // This attempt has written no PV after all.
@@ -161,7 +162,7 @@ impl Claims {
             }
         }
         self.protection.finish(request).await?;
-        tracing::info!(volume = name, claim = %request.id().key, "volume created");
+        tracing::info!(volume = name, claim = %claim.key, "volume created");
         let note = format!("Successfully provisioned volume {name}");
         events.normal(request.claim.clone(), "ProvisioningSucceeded", &note);
         Ok(true)
