@@ -4,8 +4,21 @@ Under load, both sides drop some Kubernetes events. No other part of Kubernetes 
 """
 
 import os
+from statistics import stdev
 
-from benchmarks.throughput import DIR, DRIVER, NODE, WORKERS, Result, add_claims, average, prepare, provision, run_until
+from benchmarks.throughput import (
+    DIR,
+    DRIVER,
+    NODE,
+    WORKERS,
+    Result,
+    add_claims,
+    average,
+    prepare,
+    provision,
+    remove_volumes,
+    run_until,
+)
 from harness import load
 from harness.cluster import expect
 from harness.measure import sidecar_versions
@@ -15,6 +28,8 @@ from harness.processes import Failure
 COUNT = 10_000
 # Whether ours are the next. The speed of a machine drifts, so each is once the first of a pair.
 TURNS = [False, True, True, False]
+# Creation is the shortest step, so one slow phase of the machine would decide its result.
+MORE_CREATIONS = TURNS * 3
 STEPS = ["create", "attach", "detach", "delete"]
 # The largest share of upstream's seconds, requests, CPU time and memory
 LIMITS = [1, 1.1, 0.55, 0.15]
@@ -22,7 +37,7 @@ PAGE = """\
 ## {count:,} volumes from creation to deletion
 
 `interop/cluster/run lifecycle` compares our controllers with {versions}.
-Each cell shows the upstream value, then our value. Each value is the mean of two runs.
+Each cell shows the upstream value, then our value. Each value is the mean of two runs, or of {creations} runs for `create`, most of which reuse the PVCs.
 
 | step | seconds | API requests | CPU seconds | peak memory (`VmHWM`), MB |
 | --- | --- | --- | --- | --- |
@@ -31,31 +46,46 @@ Each step is timed from the first call to the driver until the last Kubernetes o
 also include the controllers' startup. Deletion needs both the provisioner and the attacher, so that row shows their sum.
 
 Both sides have {workers} workers and no API rate limit. They run on {cores} cores, together with the API server, etcd and a driver
-that responds immediately.
+that responds immediately. The API server and etcd use most of that CPU time, so they decide the seconds. The machine's speed
+varies: the standard error of the seconds for `create` is {their_error:.1f} for upstream and {own_error:.1f} for us.
 """
 
 
 def measure() -> str:
     """Returns a section for docs/benchmarks.md. Fails if a ratio is above its limit."""
     driver = prepare()
-    results: dict[bool, list[list[Result]]] = {False: [], True: []}
+    results: dict[tuple[str, bool], list[Result]] = {(step, ours): [] for step in STEPS for ours in (False, True)}
+
+    def record(step: str, ours: bool, result: Result) -> None:
+        results[step, ours].append(result)
+        print(step, "ours:" if ours else "upstream:", result, flush=True)
+
     for ours in TURNS:
-        results[ours].append(life(COUNT, ours))
-        print("ours:" if ours else "upstream:", *results[ours][-1], sep="\n", flush=True)
+        for step, result in zip(STEPS, life(COUNT, ours)):
+            record(step, ours, result)
         load.send([("DELETE", EVENTS, {})])
+    add_claims(COUNT)
+    for ours in MORE_CREATIONS:
+        record("create", ours, provision(ours, COUNT))
+        remove_volumes()
     driver.terminate()
     rows, is_within_limits = "", True
-    for number, step in enumerate(STEPS):
-        theirs, own = (average([turn[number] for turn in results[ours]]) for ours in (False, True))
+    for step in STEPS:
+        theirs, own = (average(results[step, ours]) for ours in (False, True))
         cells: list[str] = []
         for digits, limit, their_value, own_value in zip((1, 0, 1, 0), LIMITS, theirs, own):
             cells.append(f"{their_value:,.{digits}f} / {own_value:,.{digits}f}")
             is_within_limits &= own_value <= limit * their_value
         rows += f"| {step} | {' | '.join(cells)} |\n"
+    their_seconds, own_seconds = ([run.seconds for run in results["create", ours]] for ours in (False, True))
+    creations = len(own_seconds)
     section = PAGE.format(
         count=COUNT,
         versions=sidecar_versions("provisioner", "attacher").replace(", ", " and "),
         rows=rows,
+        creations=creations,
+        their_error=stdev(their_seconds) / creations**0.5,
+        own_error=stdev(own_seconds) / creations**0.5,
         workers=WORKERS,
         cores=os.cpu_count(),
     )
