@@ -183,17 +183,21 @@ impl Record {
         }
     }
 
-    /// A caller has deleted the object with this ID, or the ID now belongs to another name.
-    pub(super) fn release(&mut self, released: &str) {
-        if let Progress::Exists { id, .. } | Progress::Lost { id } = &self.progress
-            && id == released
-        {
-            self.forget();
+    /// The ID of the object, also if it is lost.
+    pub(super) fn last_id(&self) -> Option<&str> {
+        match &self.progress {
+            Progress::Exists { id, .. } | Progress::Lost { id } => Some(id),
+            Progress::Absent => None,
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn with_id(id: &str) -> Self {
+        Self { progress: Progress::Lost { id: id.to_owned() }, ..Self::default() }
+    }
+
     /// The object no longer exists, but its token would still return it.
-    fn forget(&mut self) {
+    pub(super) fn forget(&mut self) {
         self.progress = Progress::Absent;
         self.creator = None;
         self.predecessors += 1;

@@ -1,6 +1,7 @@
 //! Keeps the record and the idempotency tokens of each name between calls.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry::Occupied;
 use std::hash::{BuildHasher, RandomState};
 use std::mem::take;
 use std::time::Duration;
@@ -14,11 +15,18 @@ use super::machine::{ID_LIFETIME, Record};
 /// How long we expect a retry. It has to exceed any `--retry-interval-max` of the sidecars.
 const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The kind of an object, and its name.
+/// The kind of an object, and its name or ID.
 type Key = (&'static str, String);
 
 #[derive(Default)]
-pub(super) struct Names(Mutex<HashMap<Key, Stored>>);
+pub(super) struct Names(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    records: HashMap<Key, Stored>,
+    /// The names in `records`, by the kind and the last ID of their object.
+    by_id: HashMap<Key, Vec<String>>,
+}
 
 struct Stored {
     record: Record,
@@ -50,10 +58,41 @@ impl Names {
     }
 
     /// The ID no longer belongs to any remembered name. Some backends give it to the next object.
-    pub(super) fn release(&self, kind: &str, id: &str) {
-        for (_, stored) in self.0.lock().iter_mut().filter(|(key, _)| key.0 == kind) {
-            stored.record.release(id);
+    pub(super) fn release(&self, kind: &'static str, id: &str) {
+        let mut state = self.0.lock();
+        for name in state.by_id.remove(&(kind, id.to_owned())).unwrap_or_default() {
+            state.records.entry((kind, name)).and_modify(|stored| stored.record.forget());
         }
+    }
+}
+
+impl State {
+    fn insert(&mut self, key: Key, stored: Stored) {
+        if let Some(id) = stored.record.last_id() {
+            self.by_id.entry((key.0, id.to_owned())).or_default().push(key.1.clone());
+        }
+        self.records.insert(key, stored);
+    }
+
+    fn remove(&mut self, key: &Key) -> Option<Stored> {
+        let stored = self.records.remove(key)?;
+        if let Some(id) = stored.record.last_id()
+            && let Occupied(mut names) = self.by_id.entry((key.0, id.to_owned()))
+        {
+            names.get_mut().retain(|name| *name != key.1);
+            if names.get().is_empty() {
+                names.remove();
+            }
+        }
+        Some(stored)
+    }
+
+    /// Leaves room for as many names as remain, so that this rarely runs.
+    fn remove_expired(&mut self, now: Instant) {
+        let mut records = take(self).records;
+        records.retain(|_, stored| now < stored.expires);
+        self.records.reserve(2 * records.len());
+        records.into_iter().for_each(|(key, stored)| self.insert(key, stored));
     }
 }
 
@@ -62,11 +101,11 @@ impl Drop for Entry<'_> {
         let now = Instant::now();
         let expires = now + if self.record.is_done() { ID_LIFETIME } else { RETRY_LIFETIME };
         let stored = Stored { record: take(&mut self.record), salt: self.tokens.salt, expires };
-        let mut names = self.names.0.lock();
-        if names.len() == names.capacity() {
-            names.retain(|_, stored| now < stored.expires);
+        let mut state = self.names.0.lock();
+        if state.records.len() == state.records.capacity() {
+            state.remove_expired(now);
         }
-        names.insert(take(&mut self.tokens.key), stored);
+        state.insert(take(&mut self.tokens.key), stored);
     }
 }
 
@@ -96,6 +135,10 @@ mod tests {
         names.entry("volume", "pvc-1").tokens.get(spent_tokens)
     }
 
+    fn store(names: &Names, kind: &'static str, name: &str, id: &str) {
+        names.entry(kind, name).record = Record::with_id(id);
+    }
+
     /// Two versions of a driver have to agree on the token during a rolling update.
     #[test]
     fn the_first_token_never_changes() {
@@ -116,9 +159,39 @@ mod tests {
     async fn old_names_do_not_pile_up() {
         let names = Names::default();
         for number in 0..10_000 {
-            names.entry("volume", &number.to_string());
+            store(&names, "volume", &number.to_string(), &format!("vol-{number}"));
             advance(RETRY_LIFETIME / 100).await;
         }
-        assert!(names.0.lock().len() < 500);
+        let state = names.0.lock();
+        assert!(state.records.len() < 500 && state.by_id.len() < 500);
+    }
+
+    #[test]
+    fn a_release_affects_only_the_names_that_have_this_id_now() {
+        let names = Names::default();
+        store(&names, "volume", "replaced", "1");
+        let cases = [
+            ("volume", "a", "1", None),
+            ("volume", "b", "1", None),
+            ("volume", "replaced", "2", Some("2")),
+            ("snapshot", "a", "1", Some("1")),
+        ];
+        cases.iter().for_each(|(kind, name, id, _)| store(&names, kind, name, id));
+        names.release("volume", "1");
+        for (kind, name, _, expected) in cases {
+            assert_eq!(names.entry(kind, name).record.last_id(), expected, "{kind} {name}");
+        }
+    }
+
+    /// This takes under a second, and minutes if each release looks at all names.
+    #[test]
+    fn a_burst_of_volumes_does_not_slow_down_each_call() {
+        let (names, start) = (Names::default(), Instant::now());
+        for number in 0..50_000 {
+            let id = format!("vol-{number}");
+            names.release("volume", &id);
+            store(&names, "volume", &number.to_string(), &id);
+            assert!(start.elapsed() < Duration::from_secs(15), "after {number} volumes");
+        }
     }
 }
