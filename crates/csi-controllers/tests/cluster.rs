@@ -420,6 +420,30 @@ async fn claims_that_wait_at_the_start_cost_no_reads() {
 }
 
 #[tokio::test]
+async fn a_late_watch_does_not_create_the_deleted_volume_of_an_earlier_leader_again() {
+    let cluster = start(Controller::Provisioner).await;
+    cluster.create_claim("data", &[]);
+    let name = format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap());
+    let spec = json!({"csi": {"driver": NAME, "volumeHandle": "vol-1"}});
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    cluster.run_controllers();
+    // The first request is the list.
+    eventually("the PV is read", || cluster.api.count("GET persistentvolumes") > 1).await;
+    cluster.api.stall(Some("persistentvolumeclaims"));
+    let label = json!({"metadata": {"labels": {"app": "shop"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &label);
+    let pending = cluster.claim("data")["metadata"]["resourceVersion"].take();
+    cluster.delete_claim("data");
+    cluster.api.delete("persistentvolumes", &name);
+
+    let reads = || cluster.api.count("GET persistentvolumeclaims");
+    let (reads_before, calls) = (reads(), || cluster.driver.count("CreateVolume"));
+    cluster.api.send_until(pending.as_str().unwrap().parse().unwrap());
+    eventually("the provisioner reacts", || reads() > reads_before || calls() > 0).await;
+    assert_eq!(calls(), 0);
+}
+
+#[tokio::test]
 async fn a_late_watch_does_not_create_a_deleted_volume_again() {
     let cluster = start(Controller::Provisioner).await;
     cluster.driver.close();

@@ -30,7 +30,8 @@ const MAX_WARNINGS: usize = 10_000;
 /// While the API server is unreachable. Some warnings, such as a leak, are reported only once.
 const WARNING_RETRIES: u32 = 12;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// What an overloaded API server returns, or a gateway without an API server.
+/// What an overloaded API server returns, or a gateway without an API server. A slow webhook also
+/// causes 504, so that code is not retried.
 const OUTAGE_CODES: [u16; 3] = [429, 502, 503];
 
 #[derive(Clone, Copy, Debug, Hash)]

@@ -116,7 +116,8 @@ pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
 /// The ID of a PV's volume, unless the volume is surely managed elsewhere.
 fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
     let spec = volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?;
-    // We do not translate these three kinds of in-tree PVs, but their CSI drivers use the same IDs.
+    // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
+    // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
     let ids = [
         spec.csi.as_ref().map(|csi| &csi.volume_handle),
         spec.cinder.as_ref().map(|cinder| &cinder.volume_id),
@@ -129,8 +130,19 @@ fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, st
     }
 }
 
+/// Whether a PV refers to a volume. A false match would hide a leak.
+pub(super) fn refers_to(driver: &Driver, volume: &PersistentVolume, volume_id: &str) -> bool {
+    let handle = &csi_source(volume).unwrap_or_default().volume_handle;
+    let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
+    // The key of a GCE disk lacks the zone, but a CSI PV has the zone.
+    if is_csi && driver.in_tree() == Some(InTree::GcePd) {
+        return handle == volume_id;
+    }
+    disk_key(driver, handle) == disk_key(driver, volume_id)
+}
+
 /// Equal for all IDs that may mean the same disk. A false match only leaks the disk.
-pub(super) fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
+fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
     match InTree::of_driver(&driver.name) {
         // An in-tree PV names no project, and perhaps no zone.
         Some(InTree::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
@@ -179,6 +191,25 @@ mod tests {
             let driver = Driver { name: name.into(), ..Driver::example() };
             let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
             assert_eq!(id_of(&volume, &driver).as_deref(), Some("disk"), "{spec}");
+        }
+    }
+
+    #[test]
+    fn a_pv_refers_to_its_disk_in_any_spelling_but_not_to_another_zone() {
+        let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
+        let csi = |handle: &str| json!({"csi": {"volumeHandle": handle}});
+        let gce_id = "projects/shop/zones/us-east1-b/disks/data";
+        for (name, spec, id, expected) in [
+            (gce, csi(gce_id), gce_id, true),
+            (gce, csi("projects/shop/zones/us-east1-c/disks/data"), gce_id, false),
+            (gce, json!({"gcePersistentDisk": {"pdName": "data"}}), gce_id, true),
+            (gce, json!({"gcePersistentDisk": {"pdName": "logs"}}), gce_id, false),
+            (azure, csi("/resourcegroups/mc/disks/a"), "/resourceGroups/MC/disks/a", true),
+            ("disk.acme.io", csi("data"), "DATA", false),
+        ] {
+            let driver = Driver { name: name.into(), ..Driver::example() };
+            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(refers_to(&driver, &volume, id), expected, "{spec}");
         }
     }
 

@@ -193,11 +193,7 @@ impl Claims {
             return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
         };
         if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
-            let csi = access::csi_source(&saved).unwrap_or_default();
-            let key = |id| references::disk_key(&self.context.driver, id);
-            // An in-tree PV keeps only a part of the ID.
-            let is_in_tree = saved.spec.as_ref().is_some_and(|spec| spec.csi.is_none());
-            if csi.volume_handle != id && !(is_in_tree && key(&csi.volume_handle) == key(&id)) {
+            if !references::refers_to(&self.context.driver, &saved, &id) {
                 return self
                     .report_leak(request, Some(&id), "its PV refers to another volume")
                     .await;
