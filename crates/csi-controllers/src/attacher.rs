@@ -2,6 +2,7 @@
 
 mod comparison;
 mod detach;
+mod disks;
 mod node_ids;
 mod record;
 mod release;
@@ -21,11 +22,11 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::disks::Disks;
 use self::node_ids::NodeIds;
 use self::record::Disk;
 use crate::api::cause::Cause;
 use crate::api::error::Error;
-use crate::api::index::Index;
 use crate::api::key::Id;
 use crate::api::metadata::change_finalizer;
 use crate::api::names::object_name;
@@ -39,19 +40,12 @@ use crate::volumes::driver::Driver;
 use crate::volumes::{access, secrets};
 
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
-    let protected = Index::default();
-    let (known, ours) = (protected.clone(), finalizer(&context.driver));
-    watches.volumes.push(Box::new(move |event| {
-        known.update(event, |volume| {
-            volume.finalizers().contains(&ours).then(|| Disk::of(volume).ok())?
-        });
-    }));
     let attachments = Arc::new(Attachments {
         context: context.clone(),
         lost: Mutex::default(),
         cache: Mutex::default(),
         node_ids: NodeIds::default(),
-        protected,
+        disks: Disks::watch(&context.driver, watches),
     });
     watches.needs_attachments = true;
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
@@ -106,8 +100,7 @@ struct Attachments {
     lost: Mutex<HashSet<Id>>,
     cache: Mutex<Cache<VolumeAttachment>>,
     node_ids: NodeIds,
-    /// PersistentVolumes that have our finalizer.
-    protected: Index<Disk>,
+    disks: Disks,
 }
 
 impl Worker for Attachments {
@@ -254,7 +247,7 @@ impl Attachments {
         };
         // Even a patch that changes nothing waits for admission webhooks.
         if protects
-            && self.protected.get(name).is_some()
+            && self.disks.protected(name).is_some()
             && let Some(volume) = volumes.get_opt(name).await?.filter(is_settled)
         {
             return Ok(Box::new(volume));

@@ -12,6 +12,7 @@ use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use kube::ResourceExt;
 use tokio::time::sleep;
 
+use super::disks::Disks;
 use super::record::HANDLE;
 use super::{Attachments, is_attached};
 use crate::api::error::Error;
@@ -28,8 +29,7 @@ use crate::volumes::driver::Driver;
 /// What the watches show, so that a comparison costs no request.
 struct WatchedObjects {
     attachments: Index<Arc<Expected>>,
-    /// By the name of the PV.
-    handles: Index<String>,
+    disks: Disks,
     /// By the name of the node.
     node_ids: Index<Box<str>>,
 }
@@ -37,23 +37,31 @@ struct WatchedObjects {
 /// An attachment that the driver should have.
 struct Expected {
     uid: Option<String>,
-    volume: Box<str>,
+    volume: Volume,
     node: Box<str>,
     /// What the attachment has recorded.
-    handle: Option<Box<str>>,
     node_id: Option<Box<str>>,
 }
 
-/// Compares again and again, if the driver knows where its volumes are.
-pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue: Queue) {
-    let driver = &attachments.context.driver;
-    if ![PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
+enum Volume {
+    Handle(Box<str>),
+    /// The name of the PV, if the attachment has recorded no handle.
+    Pv(Box<str>),
+}
+
+/// Whether the driver knows where its volumes are.
+pub(super) fn is_possible(driver: &Driver) -> bool {
+    [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
         .all(|it| driver.can(it))
-    {
+}
+
+/// Compares again and again, if that is possible.
+pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue: Queue) {
+    if !is_possible(&attachments.context.driver) {
         return;
     }
-    let known = WatchedObjects::watch(&attachments.context, watches);
+    let known = WatchedObjects::watch(&attachments.context, watches, attachments.disks.clone());
     watches.spawn(async move {
         let context = &attachments.context;
         loop {
@@ -76,7 +84,7 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
 }
 
 impl WatchedObjects {
-    fn watch(context: &Context, watches: &mut Watches) -> Self {
+    fn watch(context: &Context, watches: &mut Watches, disks: Disks) -> Self {
         let (attachments, node_ids) = (Index::default(), Index::default());
         let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
         watches.attachments.push(Box::new(move |event| {
@@ -90,7 +98,7 @@ impl WatchedObjects {
                 index.update(event, |node| Some(driver.entry_in(node)?.node_id.as_str().into()));
             }),
         );
-        Self { attachments, handles: watches.handles(), node_ids }
+        Self { attachments, disks, node_ids }
     }
 
     /// The attachments that are there for Kubernetes, but not for the driver.
@@ -121,8 +129,10 @@ impl WatchedObjects {
         let node_id = self.node_ids.get(&expected.node);
         let node_id =
             node_id.or(expected.node_id.clone().filter(|_| !self.node_ids.is_complete()))?;
-        let recorded = expected.handle.as_deref().map(str::to_owned);
-        let handle = recorded.or_else(|| self.handles.get(&expected.volume))?;
+        let handle = String::from(match &expected.volume {
+            Volume::Handle(handle) => handle.clone(),
+            Volume::Pv(name) => self.disks.get(name)?.handle,
+        });
         // The ID of an in-tree volume may lack what only the ID of its node says.
         let kind = driver.in_tree().filter(|_| !published.contains_key(&handle));
         let handle =
@@ -144,9 +154,10 @@ impl Expected {
         let source = &attachment.spec.source;
         let inline = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
         let handle = handle.or_else(|| Some(inline?.volume_handle.as_str().into()));
-        let volume = source.persistent_volume_name.as_deref().unwrap_or_default().into();
+        let pv = source.persistent_volume_name.as_deref().unwrap_or_default();
+        let volume = handle.map_or_else(|| Volume::Pv(pv.into()), Volume::Handle);
         let node = attachment.spec.node_name.as_str().into();
-        Some(Self { uid: attachment.uid(), volume, node, handle, node_id })
+        Some(Self { uid: attachment.uid(), volume, node, node_id })
     }
 }
 

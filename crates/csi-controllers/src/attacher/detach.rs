@@ -140,7 +140,7 @@ impl Attachments {
             Some(recorded) => recorded.handle == disk.handle,
             None => record::fits_name(attachment, &disk.handle),
         };
-        if let Some(disk) = name.and_then(|name| self.protected.get(name)).filter(fits) {
+        if let Some(disk) = name.and_then(|name| self.disks.protected(name)).filter(fits) {
             return Ok(Some(disk));
         }
         match self.volume(attachment, false).await {

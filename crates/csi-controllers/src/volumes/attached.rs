@@ -19,7 +19,7 @@ use crate::api::pages::PAGE_SIZE;
 #[derive(Clone, Default)]
 pub(crate) struct AttachedVolumes {
     /// Empty for an inline volume.
-    volumes: Index<String>,
+    volumes: Index<Box<str>>,
     /// The resource version up to which `volumes` is known to be complete.
     version: Arc<AtomicU64>,
     /// Workers that doubt the watch at the same time share one request.
@@ -28,7 +28,7 @@ pub(crate) struct AttachedVolumes {
 
 impl AttachedVolumes {
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
-        self.volumes.update(event, |attachment| Some(volume_of(attachment).to_owned()));
+        self.volumes.update(event, |attachment| Some(volume_of(attachment).into()));
         match event {
             Event::Init => self.version.store(0, Relaxed),
             Event::Apply(attachment) | Event::Delete(attachment) => {
@@ -41,7 +41,7 @@ impl AttachedVolumes {
     /// Whether the watch shows that a volume is needed. Fails until all attachments are known.
     pub(crate) async fn has(&self, client: &Client, volume: &str) -> Result<bool, Error> {
         if self.volumes.is_complete() {
-            return Ok(self.volumes.any(|it| it == volume));
+            return Ok(self.volumes.any(|it| **it == *volume));
         }
         // The user has to know if a missing permission is the cause.
         Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default().limit(1)).await?;
@@ -68,7 +68,7 @@ impl AttachedVolumes {
         let query = ListParams::default().limit(PAGE_SIZE);
         let page = Api::<VolumeAttachment>::all(client.clone()).list(&query).await?;
         let is_known = |attachment: &VolumeAttachment| {
-            self.volumes.get(&attachment.name_any()).is_some_and(|it| it == volume_of(attachment))
+            self.volumes.get(&attachment.name_any()).is_some_and(|it| *it == *volume_of(attachment))
         };
         // Beyond the first page, only the number can show what the watch has missed.
         let rest = page.metadata.remaining_item_count.and_then(|count| count.try_into().ok());

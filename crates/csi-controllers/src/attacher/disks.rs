@@ -1,0 +1,43 @@
+//! The disks of PVs, as the watch shows them.
+
+use std::sync::Arc;
+
+use kube::ResourceExt;
+
+use super::record::Disk;
+use super::{comparison, finalizer};
+use crate::api::index::Index;
+use crate::runtime::watch::Watches;
+use crate::volumes::driver::Driver;
+use crate::volumes::ownership::Owner;
+
+/// By the name of the PV: its disk, and whether the PV has our finalizer.
+#[derive(Clone)]
+pub(super) struct Disks(Index<(Disk, bool)>);
+
+impl Disks {
+    /// Keeps a PV without our finalizer only if the comparison with the driver may need it.
+    pub(super) fn watch(driver: &Arc<Driver>, watches: &mut Watches) -> Self {
+        let disks = Index::default();
+        let (known, ours, driver) = (disks.clone(), finalizer(driver), Arc::clone(driver));
+        let compares = comparison::is_possible(&driver);
+        watches.volumes.push(Box::new(move |event| {
+            known.update(event, |volume| {
+                let is_protected = volume.finalizers().contains(&ours);
+                let is_compared = compares && driver.owner_of_volume(volume) == Owner::Us;
+                let disk = (is_protected || is_compared).then(|| Disk::of(volume).ok())??;
+                Some((disk, is_protected))
+            });
+        }));
+        Self(disks)
+    }
+
+    pub(super) fn get(&self, pv: &str) -> Option<Disk> {
+        self.0.get(pv).map(|(disk, _)| disk)
+    }
+
+    /// None unless the PV has our finalizer.
+    pub(super) fn protected(&self, pv: &str) -> Option<Disk> {
+        self.0.get(pv).and_then(|(disk, is_protected)| is_protected.then_some(disk))
+    }
+}
