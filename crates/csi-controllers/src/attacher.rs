@@ -45,7 +45,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
         lost: Mutex::default(),
         cache: Mutex::default(),
         node_ids: NodeIds::default(),
-        disks: Disks::watch(&context.driver, watches),
+        disks: Disks::watch(&context.driver, comparison::is_possible(&context.driver), watches),
     });
     watches.needs_attachments = true;
     let queue = Queue::start(context, watches, Arc::clone(&attachments));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use kube::ResourceExt;
 
+use super::finalizer;
 use super::record::Disk;
-use super::{comparison, finalizer};
 use crate::api::index::Index;
 use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
@@ -16,11 +16,10 @@ use crate::volumes::ownership::Owner;
 pub(super) struct Disks(Index<(Disk, bool)>);
 
 impl Disks {
-    /// Keeps a PV without our finalizer only if the comparison with the driver may need it.
-    pub(super) fn watch(driver: &Arc<Driver>, watches: &mut Watches) -> Self {
+    /// Keeps a PV without our finalizer only if the attacher `compares` it with the driver's list.
+    pub(super) fn watch(driver: &Arc<Driver>, compares: bool, watches: &mut Watches) -> Self {
         let disks = Index::default();
         let (known, ours, driver) = (disks.clone(), finalizer(driver), Arc::clone(driver));
-        let compares = comparison::is_possible(&driver);
         watches.volumes.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let is_protected = volume.finalizers().contains(&ours);
