@@ -87,7 +87,7 @@ impl State {
         Some(stored)
     }
 
-    /// Leaves room for as many names as remain, so that this rarely runs.
+    /// Reserves capacity for twice the remaining names, so that this rarely runs.
     fn remove_expired(&mut self, now: Instant) {
         let mut records = take(self).records;
         records.retain(|_, stored| now < stored.expires);
