@@ -77,7 +77,10 @@ fn next_step(attachment: &VolumeAttachment, driver: &Driver, is_lost: bool) -> S
         return Step::Nothing;
     }
     if attachment.metadata.deletion_timestamp.is_none() {
-        return if is_attached(attachment) && !is_lost { Step::Nothing } else { Step::Attach };
+        // A call that timed out may have attached a lost volume, with another publish context.
+        let has_error = attachment.status.as_ref().is_some_and(|it| it.attach_error.is_some());
+        let is_done = is_attached(attachment) && !is_lost && !has_error;
+        return if is_done { Step::Nothing } else { Step::Attach };
     }
     // Without it, the volume has never been attached, or is detached by now.
     let is_protected = attachment.finalizers().contains(&finalizer(driver));

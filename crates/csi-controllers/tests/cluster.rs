@@ -311,6 +311,28 @@ async fn a_volume_is_attached_again_if_the_driver_has_lost_it() {
 }
 
 #[tokio::test]
+async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
+    cluster.settings.timeout = Some(Duration::from_secs(1));
+    cluster.driver.list_endlessly();
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    cluster.driver.detach("data");
+    eventually("it is attached again", || cluster.driver.is_attached("data")).await;
+}
+
+#[tokio::test]
+async fn the_error_of_an_attached_volume_is_cleared_by_a_successful_call() {
+    let cluster = start_with_attachment().await;
+    let status = json!({"attached": true, "attachError": {"message": "no response within 15s"}});
+    cluster.api.patch("volumeattachments", "a", &json!({"status": status}));
+    cluster.run_controllers();
+    eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
+    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+}
+
+#[tokio::test]
 async fn a_volume_is_deleted_after_it_is_detached() {
     let cluster = start(Controller::Provisioner).await;
     let controllers = cluster.run_controllers();

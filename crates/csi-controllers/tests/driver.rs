@@ -43,6 +43,8 @@ struct State {
     /// The last ones that came with a call.
     secrets: HashMap<String, String>,
     errors: VecDeque<Status>,
+    /// Whether each page of the next listing of volumes announces another page.
+    has_endless_list: bool,
     /// What the last calls had in `grpc-timeout`, `max_entries` and `snapshot_ids`.
     seen: HashMap<&'static str, String>,
 }
@@ -128,6 +130,11 @@ impl Driver {
     /// Detaches a volume without updating its VolumeAttachment.
     pub(crate) fn detach(&self, volume: &str) {
         self.lock().attached.remove(volume).unwrap();
+    }
+
+    /// The next listing of volumes never reaches its last page.
+    pub(crate) fn list_endlessly(&self) {
+        self.lock().has_endless_list = true;
     }
 
     pub(crate) fn snapshots(&self) -> Vec<String> {
@@ -244,7 +251,10 @@ impl Controller for Driver {
             }),
         });
         let entries = entries.collect();
-        Ok(Response::new(ListVolumesResponse { entries, next_token: String::new() }))
+        let has_more = std::mem::take(&mut state.has_endless_list)
+            || !request.get_ref().starting_token.is_empty();
+        let next_token = if has_more { format!("{:?}", SystemTime::now()) } else { String::new() };
+        Ok(Response::new(ListVolumesResponse { entries, next_token }))
     }
 
     async fn controller_modify_volume(

@@ -6,6 +6,7 @@ use csi_identity::Endpoint;
 use serde_json::json;
 
 use crate::driver::Driver;
+use crate::replacements::{detach, force_delete};
 use crate::{Cluster, cluster, eventually};
 
 /// A driver that replaces a plugin, and a claim for that plugin.
@@ -72,6 +73,40 @@ async fn the_life_of_an_ebs_volume() {
     cluster.api.delete("volumeattachments", "a");
     cluster.delete_with_volume("data").await;
     assert!(!cluster.driver.is_attached(&id));
+}
+
+#[tokio::test]
+async fn the_attachment_of_a_replaced_ebs_pv_leaves_the_new_disk_alone() {
+    let driver = "ebs.csi.aws.com";
+    // The name that Kubernetes gives to the attachment of `vol-old` to `node-1`
+    let name = "csi-51dc15a07a207f1b16c98976fea36fbc1eda5c0d31829e3fd5567e0bb78f171e";
+    for is_recorded in [true, false] {
+        let cluster = start(driver, "kubernetes.io/aws-ebs").await;
+        let volume = |id: &str| {
+            let source = json!({"volumeID": format!("aws://eu-west-1a/{id}")});
+            let spec = json!({"awsElasticBlockStore": source, "claimRef": {"name": "old"}});
+            json!({"metadata": {"name": "old"}, "spec": spec})
+        };
+        let source = json!({"persistentVolumeName": "old"});
+        let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
+        let mut attachment = json!({"metadata": {"name": name}, "spec": spec});
+        if !is_recorded {
+            attachment["metadata"]["finalizers"] = json!(["external-attacher/ebs-csi-aws-com"]);
+            attachment["status"] = json!({"attached": true});
+        }
+        cluster.api.put("persistentvolumes", volume("vol-old"));
+        cluster.api.put("volumeattachments", attachment);
+        let status = || cluster.api.get("volumeattachments", name).unwrap()["status"].take();
+        eventually("it is attached", || status()["attached"] == true).await;
+
+        force_delete(&cluster, "persistentvolumes", "old");
+        cluster.api.put("persistentvolumes", volume("vol-new"));
+        cluster.api.patch("volumeattachments", name, &json!({"status": {"attached": false}}));
+        cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
+        let expected = is_recorded.then_some(["vol-old", "i-1"]);
+        assert_eq!(detach(&cluster, name).await, expected.as_slice());
+        assert!(!cluster.driver.is_attached("vol-new"));
+    }
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use crate::{Cluster, eventually};
 const HASHED: &str = "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
 const LEAK: &str = "volume data may still be attached to id of node-1";
 
-fn force_delete(cluster: &Cluster, plural: &str, name: &str) {
+pub(crate) fn force_delete(cluster: &Cluster, plural: &str, name: &str) {
     let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
     cluster.api.patch(plural, name, &json!({"metadata": metadata}));
 }
@@ -36,7 +36,7 @@ async fn attach(cluster: &Cluster) -> tokio::task::AbortHandle {
     controllers
 }
 
-async fn detach(cluster: &Cluster, name: &str) -> Vec<[String; 2]> {
+pub(crate) async fn detach(cluster: &Cluster, name: &str) -> Vec<[String; 2]> {
     cluster.api.delete("volumeattachments", name);
     eventually("it is gone", || cluster.api.get("volumeattachments", name).is_none()).await;
     cluster.driver.detached()
@@ -71,6 +71,20 @@ async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
             cluster.wait_for_event("PossibleLeak", "the original volume of PV data").await;
         }
     }
+}
+
+#[tokio::test]
+async fn the_secret_of_another_drivers_pv_is_never_sent() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
+    attach(&cluster).await;
+    let secret = json!({"name": "of-the-other-driver", "namespace": "default"});
+    let csi = json!({"driver": "other.acme.io", "controllerPublishSecretRef": secret});
+    cluster.api.patch("persistentvolumes", "data", &json!({"spec": {"csi": csi}}));
+    cluster.driver.detach("data");
+    cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
+    assert_eq!(detach(&cluster, "a").await, [["data", "id of node-1"]]);
+    assert_eq!(cluster.driver.secrets()["password"], "secret");
 }
 
 #[tokio::test]

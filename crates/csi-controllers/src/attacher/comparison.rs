@@ -10,11 +10,12 @@ use csi_identity::ControllerCapability::{
 use csi_proto::csi::v1::ListVolumesRequest;
 use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use kube::ResourceExt;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::disks::Disks;
 use super::record::HANDLE;
 use super::{Attachments, is_attached};
+use crate::Controller;
 use crate::api::error::Error;
 use crate::api::index::Index;
 use crate::api::key::Id;
@@ -131,13 +132,21 @@ impl WatchedObjects {
             node_id.or(expected.node_id.clone().filter(|_| !self.node_ids.is_complete()))?;
         let handle = String::from(match &expected.volume {
             Volume::Handle(handle) => handle.clone(),
-            Volume::Pv(name) => self.disks.get(name)?.handle,
+            Volume::Pv(name) => self.handle_of(name)?,
         });
         // The ID of an in-tree volume may lack what only the ID of its node says.
         let kind = driver.in_tree().filter(|_| !published.contains_key(&handle));
         let handle =
             kind.and_then(|kind| kind.repair_handle(&handle, &node_id).ok()).unwrap_or(handle);
         Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
+    }
+
+    fn handle_of(&self, pv: &str) -> Option<Box<str>> {
+        let disk = self.disks.get(pv);
+        if disk.is_none() && self.disks.is_complete() {
+            tracing::warn!(pv, "cannot compare an attachment: its PV is missing or unusable");
+        }
+        Some(disk?.handle)
     }
 }
 
@@ -170,14 +179,23 @@ async fn list_volumes(context: &Context) -> Result<Published, Error> {
     let max_entries = context.config.max_entries;
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };
     let mut volumes = HashMap::new();
+    // Tokens are opaque and pages may be empty, so only time shows that a list has no end.
+    let (limit, mut last_progress) = (context.config.timeout(Controller::Attacher), Instant::now());
     loop {
         let response = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
+        let known = volumes.len();
         for entry in response.entries {
             let nodes = entry.status.unwrap_or_default().published_node_ids;
             volumes.insert(entry.volume.unwrap_or_default().volume_id, nodes);
         }
         if response.next_token.is_empty() {
             return Ok(volumes);
+        }
+        if volumes.len() > known {
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() > limit {
+            let text = format!("ListVolumes returned more pages, but no new volume for {limit:?}");
+            return Err(text.into());
         }
         request.starting_token = response.next_token;
     }

@@ -146,7 +146,6 @@ impl Attachments {
         match self.volume(attachment, false).await {
             Err(Error::Blocked(..)) if recorded.is_some() => Ok(None),
             Err(error) => Err(error),
-            Ok(volume) if recorded.is_some() => Ok(Disk::of(&volume).ok().filter(fits)),
             Ok(volume) if record::is_replaced(attachment, &volume) => Ok(None),
             Ok(volume) => Disk::of(&volume).map(Some),
         }

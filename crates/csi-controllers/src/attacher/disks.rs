@@ -1,4 +1,4 @@
-//! The disks of PVs, as the watch shows them.
+//! The disks of the driver's PVs, as the watch shows them.
 
 use std::sync::Arc;
 
@@ -23,12 +23,17 @@ impl Disks {
         watches.volumes.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let is_protected = volume.finalizers().contains(&ours);
-                let is_compared = compares && driver.owner_of_volume(volume) == Owner::Us;
-                let disk = (is_protected || is_compared).then(|| Disk::of(volume).ok())??;
+                let is_kept = (is_protected || compares)
+                    && driver.owner_of_volume(volume) != Owner::OtherDriver;
+                let disk = is_kept.then(|| Disk::of(volume).ok())??;
                 Some((disk, is_protected))
             });
         }));
         Self(disks)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.is_complete()
     }
 
     pub(super) fn get(&self, pv: &str) -> Option<Disk> {

@@ -89,9 +89,10 @@ pub(super) fn node_ids(attachment: &VolumeAttachment) -> Vec<String> {
 
 /// Whether the PV surely has another disk than the VolumeAttachment was created for.
 pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
-    // The handle of an in-tree volume is the result of a translation, which may change.
-    let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { return false };
-    match attachment.annotations().get(HANDLE) {
+    let recorded = attachment.annotations().get(HANDLE);
+    let Ok(csi) = access::csi_source(volume) else { return recorded.is_some() };
+    match recorded {
+        _ if csi.driver != attachment.spec.attacher => true,
         Some(handle) => *handle != csi.volume_handle,
         // A tool may name its attachments in another way, but then the PV is the older object.
         None => {
