@@ -5,7 +5,9 @@ import time
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
+import grpc
 import pytest
+from google.protobuf.wrappers_pb2 import StringValue
 
 from harness import cluster, leftovers, loop
 from harness.cluster import DATA, api, until
@@ -32,8 +34,7 @@ def test_cpu_and_memory_with_1000_volumes():
         time.sleep(INTERVAL)
     share = (cpu_seconds() - before) / (time.monotonic() - start)
     megabytes = resident_bytes("csi-driver-loop") / 1e6
-    for file in DATA.glob("volumes/*"):
-        file.unlink()
+    delete_volumes([f"{cluster.NODE}/{image.stem}" for image in DATA.glob("volumes/*.img")])
     print(f"{share:.2%} of a core, {megabytes:.1f} MB")
     assert share <= 0.01 and megabytes <= 16
 
@@ -55,6 +56,17 @@ def test_memory_with_100_volumes(afterwards):
     megabytes = resident_bytes("csi-driver-loop") / 1e6
     print(f"{megabytes:.1f} MB")
     assert round(megabytes) <= 16
+
+
+def delete_volumes(ids):
+    """The driver would remember removed files as missing volumes, which would count in the next test's memory."""
+    socket = cluster.KUBELET / "plugins" / loop.NAME / "csi.sock"
+    with grpc.insecure_channel(f"unix:{socket}", options=[("grpc.default_authority", "localhost")]) as channel:
+        delete = channel.unary_unary("/csi.v1.Controller/DeleteVolume")
+        for volume_id in ids:
+            # Like StringValue, the request has its string in field 1.
+            delete(StringValue(value=volume_id).SerializeToString(), timeout=30)
+    leftovers.nothing_is_left()
 
 
 def scrape():
