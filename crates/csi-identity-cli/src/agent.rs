@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::{Arg, ArgAction};
 use csi_identity::{AgentOptions, Endpoint};
-use csi_testkit::sidecars::boolean;
+use csi_manifests::sidecars::boolean;
 
 use self::config::{AgentConfig, apply_checks};
 use crate::controllers::Controllers;

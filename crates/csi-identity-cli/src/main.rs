@@ -11,6 +11,7 @@ mod doctor;
 mod explain;
 mod info;
 mod kubelet;
+mod manifest_files;
 mod output;
 mod probe;
 mod query;
@@ -57,7 +58,7 @@ struct Cli {
     )]
     log_format: output::Format,
     #[arg(skip)]
-    sidecar: csi_testkit::sidecars::Translation,
+    sidecar: csi_manifests::sidecars::Translation,
 }
 
 const EXIT_CODES: &str = "\

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
-pub(crate) use csi_testkit::verify::printable;
+pub(crate) use csi_identity::printable;
 use rustix::termios::tcgetwinsize;
 use serde::Serialize;
 use tracing::Level;

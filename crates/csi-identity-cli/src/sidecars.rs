@@ -9,7 +9,7 @@ use std::process::exit;
 
 use clap::error::ErrorKind;
 use clap::{Arg, CommandFactory};
-use csi_testkit::sidecars::{Flag, Job, Translation};
+use csi_manifests::sidecars::{Flag, Job, Translation};
 
 use crate::{Cli, Command};
 

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use csi_identity::printable;
 use csi_identity::{Check, read_limited};
-use csi_testkit::sidecars::{Job, Version};
-use csi_testkit::verify::manifests::switch::{Config, Documents, Options, sidecar_version, switch};
-use csi_testkit::verify::printable;
+use csi_manifests::sidecars::{Job, Version};
+use csi_manifests::switch::{Config, Documents, Options, sidecar_version, switch};
 
 use crate::config::{File, text};
+use crate::manifest_files::read_each;
 use crate::sidecars::validator;
-use crate::verify::manifests::read_each;
 
 /// Replace the upstream sidecars in a driver's manifests with csi-identity
 ///

@@ -34,10 +34,10 @@ mod launch;
 mod launcher;
 mod node;
 pub mod observation;
-#[doc(hidden)]
-pub mod sidecars;
 pub mod verify;
 
+#[doc(hidden)]
+pub use csi_manifests::sidecars;
 pub use explain::{explain, explain_complete};
 #[cfg(feature = "fake-plugin")]
 pub use fake_plugin::{FakePlugin, Fault};

@@ -5,9 +5,7 @@ mod finding;
 mod formats;
 mod listing;
 pub mod manifests;
-mod objects;
 mod report;
-mod reserved;
 mod rules;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -22,8 +20,9 @@ use tokio::time::sleep;
 
 use crate::{Observation, ObserveOptions, observe};
 
-pub use escape::printable;
-pub use finding::{Finding, Location};
+pub use csi_identity::printable;
+pub use csi_manifests::Location;
+pub use finding::Finding;
 pub use listing::Listing;
 pub use report::{Annotated, Detail, Incomplete, Notes, Verdict};
 pub use rules::{Problem, RULES, Rule, Severity};

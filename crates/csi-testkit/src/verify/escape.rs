@@ -1,19 +1,6 @@
 //! Keeps text from drivers and manifests as text, in each format.
 
-/// Escapes control characters, so that text from a driver stays in its line and cannot steer a
-/// terminal.
-pub fn printable(text: &str) -> String {
-    let escape = |c: char| {
-        let reorders = matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        let is_invalid_xml = matches!(c, '\u{fffe}' | '\u{ffff}');
-        if c.is_control() || reorders || is_invalid_xml {
-            c.escape_default().to_string()
-        } else {
-            c.into()
-        }
-    };
-    text.chars().map(escape).collect()
-}
+use csi_identity::printable;
 
 pub(super) fn xml(text: &str) -> String {
     let text = printable(text).replace('&', "&amp;").replace('<', "&lt;");

@@ -5,7 +5,8 @@ use std::fmt;
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use serde_json::{Value, json};
 
-use super::escape::{fenced, github, github_property, markdown, printable, xml};
+use super::escape::{fenced, github, github_property, markdown, xml};
+use super::printable;
 use super::{Annotated, Finding, Location, Notes, Problem, Report, Verdict};
 
 impl Report {
@@ -74,7 +75,7 @@ impl Annotated<'_> {
         });
         let findings = self.findings().into_iter().map(|finding| {
             let Finding { rule, case, message, location, fix, paste, log } = finding;
-            let location = location.map(|Location { file, line, template, snippet }| {
+            let location = location.map(|Location { file, line, template, snippet, .. }| {
                 json!({"file": file, "line": line, "template": template, "snippet": snippet})
             });
             json!({

@@ -15,30 +15,20 @@
 //! # }
 //! ```
 
-mod declared;
 mod findings;
-mod flags;
-mod image;
-mod index;
-mod input;
-mod installation;
-mod needs;
-mod outline;
-mod paths;
-mod rbac;
 mod rules;
-mod sidecar;
-#[doc(hidden)]
-pub mod switch;
-mod workload;
+mod running;
 
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use csi_manifests::input::Input;
+use csi_manifests::installation::{Installation, Parser};
+use csi_manifests::objects::invalid;
+#[doc(hidden)]
+pub use csi_manifests::switch;
+
 use self::findings::Findings;
-use self::input::Input;
-use self::installation::{Installation, Parser};
-use super::objects::invalid;
 use super::{Notes, Profile, Report, Rule};
 use crate::Observation;
 
@@ -133,7 +123,7 @@ pub fn check_with_notes(
     }
     let started = Instant::now();
     let input = &manifests.input;
-    let mut installation = Installation::new(&input.objects, driver);
+    let mut installation = Installation::new(&input.objects, driver.map(|driver| driver as _));
     installation.losses = &input.losses;
     installation.parser = options.parser;
     if !installation.has_pod() {

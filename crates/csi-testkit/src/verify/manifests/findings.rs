@@ -3,11 +3,13 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 
+use csi_manifests::installation::Driver;
+use csi_manifests::workload::{Container, Workload};
 use serde_json::Value;
 
-use crate::verify::objects::label;
 use crate::verify::report::NOT_APPLICABLE;
 use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
+use csi_manifests::objects::label;
 
 /// What a finding is about. It is displayed as the name that `--skip` takes.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +33,24 @@ pub(super) struct Findings {
 impl Case {
     pub(super) fn of(object: &Value) -> Self {
         Self::named(label(object), None).at(object)
+    }
+
+    /// Returns the case of a finding about one container.
+    pub(super) fn of_container(workload: &Workload<'_>, container: &Container<'_>) -> Self {
+        Self::of(workload.object).part(container.name).at(container.spec)
+    }
+
+    /// Returns the case of a finding about the service account of a workload.
+    pub(super) fn of_account(workload: &Workload<'_>) -> Self {
+        let Workload { object, pod, .. } = workload;
+        Self::of(object).at(&pod["serviceAccount"]).at(&pod["serviceAccountName"])
+    }
+
+    /// Returns the case of a finding about a driver as a whole.
+    pub(super) fn of_driver(driver: Driver<'_>) -> Self {
+        let pod = || driver.workloads().next().map(|workload| workload.object);
+        Self::named(format!("CSIDriver/{}", driver.name), None)
+            .at(driver.object.or_else(pod).unwrap_or(&Value::Null))
     }
 
     pub(super) fn named(name: String, location: Option<Location>) -> Self {

@@ -11,8 +11,9 @@ mod permissions;
 mod references;
 mod sockets;
 
+use csi_manifests::installation::Installation;
+
 use super::findings::Findings;
-use super::installation::Installation;
 use crate::verify::{Profile, Severity};
 
 const BREAKS: Severity = Severity::Breaks(&[Profile::Kubernetes]);

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use self::plain::{Map, Plain};
 pub(super) use self::settings::Settings;
-use crate::verify::objects::{self, invalid};
+use csi_manifests::objects::{self, invalid};
 
 /// The parameters and secrets of volumes and snapshots. By default there are none.
 ///

@@ -1,17 +1,17 @@
 //! Whether each sidecar accepts its command line, and works in a current cluster.
 
 use super::{BREAKS, Check, is_misspelling};
-use crate::sidecars::go::{self, Argument};
-use crate::sidecars::{Flag, Translation};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::flags::{HIDDEN, Setting};
-use crate::verify::manifests::image::{Image, parse_version};
-use crate::verify::manifests::installation::Parser;
-use crate::verify::manifests::sidecar::{Job, Origin, REPLACES, Sidecar};
-use crate::verify::manifests::workload::Container;
-use crate::verify::objects::text;
 use crate::verify::rules::checks;
+use csi_manifests::flags::{HIDDEN, Setting};
+use csi_manifests::image::{Image, parse_version};
+use csi_manifests::installation::Parser;
+use csi_manifests::objects::text;
+use csi_manifests::sidecar::{Job, Origin, REPLACES, Sidecar};
+use csi_manifests::sidecars::go::{self, Argument};
+use csi_manifests::sidecars::{Flag, Translation};
+use csi_manifests::workload::Container;
 
 /// Flags that upstream removed before the oldest known versions.
 const REMOVED: [&str; 5] = [
@@ -34,7 +34,7 @@ pub(super) static RULES: &[Check] = checks![
         test: |all, findings| {
             for workload in &all.workloads {
                 for (container, sidecar) in workload.sidecars() {
-                    let case = workload.case(container);
+                    let case = Case::of_container(workload, container);
                     match (sidecar.origin, &sidecar.jobs[..]) {
                         (Origin::BuiltIn, _) | (_, []) => {}
                         _ if sidecar.flags.is_hidden() => findings.not_tested(format!(
@@ -75,7 +75,7 @@ pub(super) static RULES: &[Check] = checks![
                             sidecar.origin == Origin::Other
                                 && !sidecar.flags.is_hidden()
                                 && !is_vendors(container.image),
-                            workload.case(container).at(&container.spec["image"]),
+                            Case::of_container(workload, container).at(&container.spec["image"]),
                             &format!("the {} {} uses {api}", job.name(), container.image.tag),
                         );
                     }

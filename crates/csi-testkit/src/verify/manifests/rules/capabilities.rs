@@ -5,10 +5,10 @@ use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use super::{BREAKS, Check};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::installation::{Driver, Installation};
-use crate::verify::manifests::sidecar::{Job, Origin};
-use crate::verify::objects::name;
 use crate::verify::rules::checks;
+use csi_manifests::installation::{Driver, Installation};
+use csi_manifests::objects::name;
+use csi_manifests::sidecar::{Job, Origin};
 
 const NEEDS_DRIVER: &str =
     "needs --endpoint or --command, to compare the manifests with the driver";
@@ -47,7 +47,7 @@ pub(super) static RULES: &[Check] = checks![
             match driver.declared.controller(Rpc::PublishUnpublishVolume) {
                 Some(attaches) => findings.fail_if(
                     attaches && *driver.spec("attachRequired") == false,
-                    driver.case().at(driver.spec("attachRequired")),
+                    Case::of_driver(driver).at(driver.spec("attachRequired")),
                     "the driver declares PUBLISH_UNPUBLISH_VOLUME, but attachRequired is false",
                 ),
                 None => findings.not_tested(NEEDS_CONTROLLER),
@@ -79,12 +79,15 @@ pub(super) static RULES: &[Check] = checks![
                 for (workload, container, sidecar) in driver.doing(job) {
                     match (is_declared, sidecar.origin) {
                         (Some(false), Origin::Upstream(_)) => findings.fail(
-                            workload.case(container),
+                            Case::of_container(workload, container),
                             format!("the driver does not declare {capability}"),
                         ),
-                        (Some(false), Origin::Unversioned | Origin::Other) => findings.not_tested(
-                            format!("the version of {} is not known", workload.case(container)),
-                        ),
+                        (Some(false), Origin::Unversioned | Origin::Other) => {
+                            findings.not_tested(format!(
+                                "the version of {} is not known",
+                                Case::of_container(workload, container)
+                            ))
+                        }
                         (Some(_), _) => findings.pass(),
                         (None, _) => findings.not_tested(NEEDS_CONTROLLER),
                     }
@@ -119,7 +122,7 @@ pub(super) static RULES: &[Check] = checks![
             for (workload, container, sidecar) in driver.doing(Job::Provisioner) {
                 let asks_nodes = sidecar.flags.switch("immediate-topology", true) == Some(true)
                     || driver.waits_for_consumer();
-                let case = workload.case(container);
+                let case = Case::of_container(workload, container);
                 match (driver.declared.topology(), driver.declared.node_has_topology(), sidecar.uses_topology()) {
                     (Some(true), Some(true), Some(false)) => findings.fail(case, "the driver reports a topology, but the feature gate Topology is off"),
                     (Some(true), Some(false), Some(true)) if asks_nodes => findings.fail(case, "the feature gate Topology is on, but NodeGetInfo returns no topology"),
@@ -161,7 +164,7 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
             (None, _) => findings.not_tested(NEEDS_CONTROLLER),
             (Some(true), Err(reason)) => findings.not_tested(reason),
             (Some(true), Ok(false)) if !is_offered => findings.fail(
-                driver.case().part(job.name()),
+                Case::of_driver(driver).part(job.name()),
                 format!("the driver declares {capability}, but no container runs a {}", job.name()),
             ),
             (Some(_), _) => findings.pass(),
@@ -174,6 +177,6 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
         && provisioners.all(|(_, _, sidecar)| sidecar.publishes_capacity() == Some(false))
     {
         let seen = "the driver declares GET_CAPACITY, but the provisioner lacks --enable-capacity";
-        findings.fail(driver.case().part("capacity"), seen);
+        findings.fail(Case::of_driver(driver).part("capacity"), seen);
     }
 }

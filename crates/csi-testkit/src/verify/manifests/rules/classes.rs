@@ -5,11 +5,11 @@ use serde_json::Value;
 use super::{BREAKS, Check};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::installation::{Driver, Installation};
-use crate::verify::manifests::sidecar::{Job, Origin};
-use crate::verify::objects::{label, text};
-use crate::verify::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 use crate::verify::rules::checks;
+use csi_manifests::installation::{Driver, Installation};
+use csi_manifests::objects::{label, text};
+use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
+use csi_manifests::sidecar::{Job, Origin};
 
 /// A kind of class, and the parameters that its sidecar knows.
 struct Kind {

@@ -7,12 +7,12 @@ use serde_json::Value;
 use super::{BREAKS, Check};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::flags::Setting;
-use crate::verify::manifests::installation::Installation;
-use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
-use crate::verify::manifests::workload::{Container, Workload};
-use crate::verify::objects::{entries, text};
 use crate::verify::rules::checks;
+use csi_manifests::flags::Setting;
+use csi_manifests::installation::Installation;
+use csi_manifests::objects::{entries, text};
+use csi_manifests::sidecar::{Job, Origin, Sidecar};
+use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
@@ -36,7 +36,7 @@ pub(super) static RULES: &[Check] = checks![
                         sidecar.is_per_node(),
                     ) {
                         (Some(false), Some(false)) if has_replicas => findings.fail(
-                            workload.case(container).fix(
+                            Case::of_container(workload, container).fix(
                                 "Run one replica, or add this argument:",
                                 "- --leader-election",
                             ),
@@ -270,7 +270,7 @@ fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &m
     let on_port: Vec<_> = listeners.iter().filter(|listener| listener.port == port).collect();
     if !on_port.is_empty() {
         return match unanswered(workload, request, port, &on_port) {
-            Some(seen) => findings.fail(workload.case(container).at(request), seen),
+            Some(seen) => findings.fail(Case::of_container(workload, container).at(request), seen),
             None => findings.pass(),
         };
     }
@@ -288,7 +288,7 @@ fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &m
         findings.not_tested(hidden(workload));
     } else if is_sidecar && !is_mentioned && !is_declared {
         findings.fail(
-            workload.case(container).at(&request["port"]),
+            Case::of_container(workload, container).at(&request["port"]),
             format!("the probe uses port {port}, on which no container listens"),
         );
     }
@@ -326,7 +326,7 @@ fn useless_probe(workload: &Workload<'_>) -> Option<(Case, String)> {
     let listeners = listeners(workload);
     for container in &workload.containers {
         let request = probe(container);
-        let case = |field| workload.case(container).at(&request[field]);
+        let case = |field| Case::of_container(workload, container).at(&request[field]);
         let Some(port) = port(container, request) else {
             let Some(name) = request["port"].as_str() else { continue };
             let seen =
@@ -341,7 +341,7 @@ fn useless_probe(workload: &Workload<'_>) -> Option<(Case, String)> {
         }
     }
     let Listener { container, port, .. } = unused_sidecar(workload)?;
-    let case = workload.case(container);
+    let case = Case::of_container(workload, container);
     Some(match stray_probe(workload) {
         Some((driver, other)) => (
             case.at(&probe(driver)["port"]),
@@ -373,7 +373,7 @@ fn probe_for_other_pod(
         .get(&port)?
         .iter()
         .find(|other| other.sidecar.does(Job::LivenessProbe) && has_driver(other.workload))?;
-    let case = workload.case(driver).at(&probe(driver)["port"]);
+    let case = Case::of_container(workload, driver).at(&probe(driver)["port"]);
     Some((
         case.fix("Use the port of this pod's livenessprobe:", format!("port: {own}")),
         format!("the probe uses port {port}, which belongs to {}", other.workload.label),

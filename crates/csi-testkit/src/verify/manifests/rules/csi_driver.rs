@@ -8,12 +8,12 @@ use serde_json::Value;
 use super::{BREAKS, Check};
 use crate::verify::Severity::{Advice, Must};
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::flags::Setting;
-use crate::verify::manifests::installation::{Driver, Installation};
-use crate::verify::manifests::paths::{Place, mounts};
-use crate::verify::manifests::sidecar::{Job, Origin};
-use crate::verify::objects::{entries, label, name, text};
 use crate::verify::rules::checks;
+use csi_manifests::flags::Setting;
+use csi_manifests::installation::{Driver, Installation};
+use csi_manifests::objects::{entries, label, name, text};
+use csi_manifests::paths::{Place, mounts};
+use csi_manifests::sidecar::{Job, Origin};
 
 const SWITCHES: [&str; 5] =
     ["attachRequired", "podInfoOnMount", "storageCapacity", "requiresRepublish", "seLinuxMount"];
@@ -52,7 +52,7 @@ pub(super) static RULES: &[Check] = checks![
                     }
                     Ok(has) => findings.fail_if(
                         !has,
-                        driver.case().at(driver.spec("attachRequired")),
+                        Case::of_driver(driver).at(driver.spec("attachRequired")),
                         "attachRequired is true, but no container runs an attacher",
                     ),
                     Err(reason) => findings.not_tested(reason),
@@ -119,7 +119,7 @@ pub(super) static RULES: &[Check] = checks![
                     }
                 };
                 if driver.waits_for_consumer() && !has_objects {
-                    findings.fail(driver.case().at(driver.spec("storageCapacity")), seen);
+                    findings.fail(Case::of_driver(driver).at(driver.spec("storageCapacity")), seen);
                 } else {
                     findings.not_tested(format!(
                         "{seen}, which matters only for a StorageClass with WaitForFirstConsumer"
@@ -147,7 +147,7 @@ pub(super) static RULES: &[Check] = checks![
                         || *driver.spec("storageCapacity") == false;
                     findings.fail_if(
                         is_off,
-                        driver.case().at(driver.spec("storageCapacity")),
+                        Case::of_driver(driver).at(driver.spec("storageCapacity")),
                         seen,
                     );
                 }
@@ -167,7 +167,8 @@ pub(super) static RULES: &[Check] = checks![
             for driver in all.drivers().filter(|driver| driver.object.is_some()) {
                 match ignored_fs_group(all, driver) {
                     Some(seen) => {
-                        findings.fail(driver.case().at(driver.spec("fsGroupPolicy")), seen);
+                        findings
+                            .fail(Case::of_driver(driver).at(driver.spec("fsGroupPolicy")), seen);
                     }
                     None => findings.pass(),
                 }
@@ -183,7 +184,7 @@ fn report_values(driver: Driver<'_>, findings: &mut Findings) {
             has_capitals.then(|| format!("the driver name {:?} has capital letters", driver.name))
         });
     if let Some(message) = wrong_name {
-        findings.fail(driver.case().part("name"), message);
+        findings.fail(Case::of_driver(driver).part("name"), message);
     }
     let mut expect =
         |object: &Value, field: &str, value: &Value, is_valid: bool, expected: &str| {

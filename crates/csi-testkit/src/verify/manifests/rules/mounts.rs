@@ -7,11 +7,11 @@ use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 use super::{BREAKS, Check};
 use crate::verify::Severity::{Advice, Must};
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::installation::Installation;
-use crate::verify::manifests::paths::{Place, kubelet_directory, mounts};
-use crate::verify::manifests::sidecar::Job;
-use crate::verify::manifests::workload::{Container, Workload};
 use crate::verify::rules::checks;
+use csi_manifests::installation::Installation;
+use csi_manifests::paths::{Place, kubelet_directory, mounts};
+use csi_manifests::sidecar::Job;
+use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
@@ -86,7 +86,11 @@ pub(super) static RULES: &[Check] = checks![
                 for container in &workload.containers {
                     if mounts(workload, container).iter().any(|mount| mount.is_bidirectional()) {
                         let seen = "the container has a Bidirectional mount, but is not privileged";
-                        findings.fail_if(!is_privileged(container), workload.case(container), seen);
+                        findings.fail_if(
+                            !is_privileged(container),
+                            Case::of_container(workload, container),
+                            seen,
+                        );
                     }
                 }
             }
@@ -126,8 +130,9 @@ fn with_fix<'a>(workload: &Workload<'a>, driver: &Container<'a>, directory: &Pat
     mounts.retain(|mount| {
         mount.source.contains(&directory) && mount.source != Place::Host("/".into())
     });
-    let case =
-        mounts.iter().fold(workload.case(driver), |case, mount| case.at(&mount.spec["mountPath"]));
+    let case = mounts.iter().fold(Case::of_container(workload, driver), |case, mount| {
+        case.at(&mount.spec["mountPath"])
+    });
     case.fix("Set this field in the volumeMount:", "mountPropagation: Bidirectional")
 }
 
@@ -140,7 +145,7 @@ fn report_nested<'a>(workload: &Workload<'a>, container: &Container<'a>, finding
             inner.path.starts_with(&outer.path) && outer.source.contains(&inner.source)
         }) {
             Some(outer) => findings.fail(
-                workload.case(container).at(&inner.spec["mountPath"]),
+                Case::of_container(workload, container).at(&inner.spec["mountPath"]),
                 format!(
                     "the Bidirectional mount {} is inside {}",
                     inner.path.display(),

@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::{BREAKS, Check, is_misspelling};
 use crate::verify::Severity::{Advice, Must};
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::installation::Installation;
-use crate::verify::manifests::workload::Workload;
-use crate::verify::objects::{entries, label, name, text};
 use crate::verify::rules::checks;
+use csi_manifests::installation::Installation;
+use csi_manifests::objects::{entries, label, name, text};
+use csi_manifests::workload::Workload;
 
 /// The kinds that the rules read, by their current `apiVersion`.
 const KINDS: [(&str, &[&str]); 5] = [

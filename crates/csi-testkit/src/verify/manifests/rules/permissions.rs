@@ -7,15 +7,13 @@ use serde_json::json;
 use super::{BREAKS, Check};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::installation::Installation;
-use crate::verify::manifests::needs::{self, Harm, LEASES, Need, When};
-use crate::verify::manifests::rbac::{
-    Account, Scope, Verdict, is_built_in, role_allows, split_resource,
-};
-use crate::verify::manifests::sidecar::Job;
-use crate::verify::manifests::workload::Workload;
-use crate::verify::objects::{label, name, text};
 use crate::verify::rules::checks;
+use csi_manifests::installation::Installation;
+use csi_manifests::needs::{self, Harm, LEASES, Need, When};
+use csi_manifests::objects::{label, name, text};
+use csi_manifests::rbac::{Account, Scope, Verdict, is_built_in, role_allows, split_resource};
+use csi_manifests::sidecar::Job;
+use csi_manifests::workload::Workload;
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
@@ -32,7 +30,9 @@ pub(super) static RULES: &[Check] = checks![
                 if workload.sidecars().any(|(_, sidecar)| sidecar.is_controller()) {
                     match account(all, workload) {
                         Ok(_) => findings.pass(),
-                        Err(NoAccount::Wrong(seen)) => findings.fail(workload.account_case(), seen),
+                        Err(NoAccount::Wrong(seen)) => {
+                            findings.fail(Case::of_account(workload), seen)
+                        }
                         Err(NoAccount::Unknown(reason)) => findings.not_tested(reason),
                     }
                 }
@@ -191,7 +191,7 @@ fn case_with_fix(
     let account = workload.service_account();
     let role = Account::new(&all.objects, account, workload.namespace)
         .role_for(gaps[0].container, &scope.unwrap_or(Scope::Cluster));
-    let case = workload.account_case().part(resource);
+    let case = Case::of_account(workload).part(resource);
     match role {
         Some(role) => case.in_object(role).fix(format!("Add this rule to {}:", label(role)), rule),
         None => case.fix(

@@ -8,13 +8,13 @@ use serde_json::Value;
 use super::{BREAKS, Check, is_misspelling};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::flags::Setting;
-use crate::verify::manifests::index::may_be_equal;
-use crate::verify::manifests::installation::Installation;
-use crate::verify::manifests::rbac::{Account, is_built_in};
-use crate::verify::manifests::workload::Workload;
-use crate::verify::objects::{entries, label, name, namespace, text};
 use crate::verify::rules::checks;
+use csi_manifests::flags::Setting;
+use csi_manifests::index::may_be_equal;
+use csi_manifests::installation::Installation;
+use csi_manifests::objects::{entries, label, name, namespace, text};
+use csi_manifests::rbac::{Account, is_built_in};
+use csi_manifests::workload::Workload;
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
@@ -261,7 +261,10 @@ fn report_variables(workload: &Workload<'_>, findings: &mut Findings) {
                         "the container {} does not define the variable {variable}",
                         container.name
                     );
-                    findings.fail(workload.case(container).part(variable).at_key(flag), message);
+                    findings.fail(
+                        Case::of_container(workload, container).part(variable).at_key(flag),
+                        message,
+                    );
                 }
             }
         }

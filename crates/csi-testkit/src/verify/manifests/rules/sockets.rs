@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use super::{BREAKS, Check};
 use crate::verify::Problem;
 use crate::verify::manifests::findings::{Case, Findings};
-use crate::verify::manifests::flags::{HIDDEN, Setting};
-use crate::verify::manifests::installation::Installation;
-use crate::verify::manifests::paths::{
+use crate::verify::rules::checks;
+use csi_manifests::flags::{HIDDEN, Setting};
+use csi_manifests::installation::Installation;
+use csi_manifests::paths::{
     Place, clean, kubelet_directory, locate, mounts, registration_directory, socket_path,
 };
-use crate::verify::manifests::sidecar::{Job, Origin, Sidecar};
-use crate::verify::manifests::workload::{Container, Workload};
-use crate::verify::rules::checks;
+use csi_manifests::sidecar::{Job, Origin, Sidecar};
+use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
@@ -45,10 +45,12 @@ pub(super) static RULES: &[Check] = checks![
                     // CSI-ID-313 reports a difference in the kubelet's directory.
                     Ok((given, real)) => findings.fail_if(
                         below_kubelet(&given) != below_kubelet(&real),
-                        with_path(workload.case(container), container, &real),
+                        with_path(Case::of_container(workload, container), container, &real),
                         &wrong_path(&given, &real),
                     ),
-                    Err(Problem::Failed(seen)) => findings.fail(workload.case(container), seen),
+                    Err(Problem::Failed(seen)) => {
+                        findings.fail(Case::of_container(workload, container), seen)
+                    }
                     Err(Problem::NotTested(reason)) => findings.not_tested(reason),
                 }
             }
@@ -71,7 +73,7 @@ pub(super) static RULES: &[Check] = checks![
                     Place::Host(path) if path.iter().any(|part| part == "plugins_registry") => {
                         findings.pass();
                     }
-                    _ => findings.fail(workload.case(container), seen),
+                    _ => findings.fail(Case::of_container(workload, container), seen),
                 }
             }
         },
@@ -129,7 +131,10 @@ fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mu
         match reaches_driver(all, workload, container, sidecar) {
             Ok(()) => findings.pass(),
             Err(Problem::Failed(seen)) => {
-                failed.push((workload.case(container).at(container.argument("csi-address")), seen));
+                failed.push((
+                    Case::of_container(workload, container).at(container.argument("csi-address")),
+                    seen,
+                ));
             }
             Err(Problem::NotTested(reason)) => findings.not_tested(reason),
         }

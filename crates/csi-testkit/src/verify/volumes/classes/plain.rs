@@ -5,7 +5,7 @@ use std::io;
 
 use serde_json::Value;
 
-use crate::verify::objects::invalid;
+use csi_manifests::objects::invalid;
 
 pub(super) type Map = HashMap<String, String>;
 

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::plain::{Map, RPCS};
 use super::{Classes, Secret, field, strings};
-use crate::verify::objects::invalid;
-use crate::verify::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
+use csi_manifests::objects::invalid;
+use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 
 /// The fields of both kinds of classes.
 const FIELDS: [&str; 12] = [

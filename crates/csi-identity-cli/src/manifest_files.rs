@@ -1,0 +1,88 @@
+//! Reads the files with manifests, for `switch` and `verify --manifests`.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context, ensure};
+use csi_identity::read_limited;
+
+use crate::config::text::decode;
+
+/// The size limit of each file. The objects of a whole cluster can be large.
+const MAX_FILE_MIB: u32 = 64;
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+
+/// Passes the path and text of each file to `add`. A path can also be a directory, or `-` for the standard input.
+pub(crate) fn read_each(
+    paths: &[PathBuf],
+    mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
+) -> anyhow::Result<()> {
+    let mut add = |path: Option<&Path>, bytes| anyhow::Ok(add(path, &decode(bytes)?)?);
+    for path in paths {
+        if path == Path::new("-") {
+            read_pipe(io::stdin())
+                .and_then(|bytes| add(None, bytes))
+                .context("cannot use the standard input")?;
+            continue;
+        }
+        for file in files(path).with_context(|| format!("cannot use {}", path.display()))? {
+            let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
+            bytes
+                .and_then(|bytes| add(Some(&file), bytes))
+                .with_context(|| format!("cannot use {}", file.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Does not open /dev/stdin, which fails if the standard input is a socket.
+fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
+    let limit = u64::from(MAX_FILE_MIB) << 20;
+    let mut bytes = Vec::new();
+    io::copy(&mut input.take(limit + 1), &mut bytes)?;
+    ensure!(bytes.len() as u64 <= limit, "expected at most {MAX_FILE_MIB} MiB");
+    // If `helm template` fails, the other files alone must not pass.
+    ensure!(
+        !bytes.trim_ascii().is_empty(),
+        "expected a CSIDriver or other Kubernetes objects, got no input"
+    );
+    Ok(bytes)
+}
+
+/// Returns the file itself, or the files in a directory. Like `kubectl apply -f`, it does not enter
+/// subdirectories, which often hold other versions of the same objects.
+fn files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    ensure!(
+        !path.join("Chart.yaml").exists(),
+        "expected Kubernetes objects, got a Helm chart; render it with `helm template`"
+    );
+    ensure!(
+        !path.join("kustomization.yaml").exists(),
+        "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`"
+    );
+    let mut files = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let file = entry?.path();
+        if file.is_file() && EXTENSIONS.iter().any(|known| file.extension() == Some(known.as_ref()))
+        {
+            files.push(file);
+        }
+    }
+    ensure!(!files.is_empty(), "the directory has no .yaml, .yml or .json file");
+    files.sort();
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_pipe_is_an_error() {
+        assert!(read_pipe(&b"\n"[..]).unwrap_err().to_string().ends_with("got no input"));
+        assert_eq!(read_pipe(&b"kind: Role"[..]).unwrap(), b"kind: Role");
+    }
+}

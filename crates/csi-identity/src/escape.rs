@@ -1,0 +1,16 @@
+//! Makes untrusted text safe for a terminal.
+
+/// Escapes control characters, so that text from a driver stays in its line and cannot steer a
+/// terminal.
+pub fn printable(text: &str) -> String {
+    let escape = |c: char| {
+        let reorders = matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        let is_invalid_xml = matches!(c, '\u{fffe}' | '\u{ffff}');
+        if c.is_control() || reorders || is_invalid_xml {
+            c.escape_default().to_string()
+        } else {
+            c.into()
+        }
+    };
+    text.chars().map(escape).collect()
+}

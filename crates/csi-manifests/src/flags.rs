@@ -1,0 +1,204 @@
+//! Reads a container's command line as the kubelet and the sidecar read it.
+
+use std::collections::BTreeMap;
+
+use crate::sidecars::go::{self, Argument, Syntax, boolean};
+
+/// Replaces text that the manifests do not show, such as a value from a ConfigMap. No real argument
+/// can contain this character.
+pub const HIDDEN: &str = "\0";
+
+/// The value of a flag or an environment variable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting<'a> {
+    Absent,
+    Given(&'a str),
+    Hidden,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Flags {
+    pub values: Vec<Argument>,
+    /// Whether there may be more flags, as when a shell script starts the sidecar.
+    is_hidden: bool,
+}
+
+impl<'a> Setting<'a> {
+    pub fn new(value: &'a str) -> Self {
+        match value {
+            "" => Self::Absent,
+            _ if value.contains(HIDDEN) => Self::Hidden,
+            _ => Self::Given(value),
+        }
+    }
+
+    pub fn or(self, other: Self) -> Self {
+        if self == Self::Absent { other } else { self }
+    }
+
+    pub fn given(self) -> Option<&'a str> {
+        match self {
+            Self::Given(value) => Some(value),
+            Self::Absent | Self::Hidden => None,
+        }
+    }
+}
+
+impl Flags {
+    pub fn hidden() -> Self {
+        Self { values: Vec::new(), is_hidden: true }
+    }
+
+    pub fn parse(arguments: &[String], syntax: Syntax) -> Self {
+        let (values, words) = go::split(arguments, syntax);
+        let words = words.iter().filter_map(|word| word.split('=').next());
+        if values.iter().map(|flag| &*flag.name).chain(words).any(|name| name.contains(HIDDEN)) {
+            return Self::hidden();
+        }
+        Self { values, is_hidden: false }
+    }
+
+    pub fn is_hidden(&self) -> bool {
+        self.is_hidden
+    }
+
+    /// Returns the last value of a flag.
+    pub fn get(&self, name: &str) -> Setting<'_> {
+        if self.is_hidden {
+            return Setting::Hidden;
+        }
+        self.all(name).last().map_or(Setting::Absent, Setting::new)
+    }
+
+    pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
+        let values = self.values.iter().filter(move |flag| flag.name == name);
+        values.map(|flag| flag.value.as_deref().unwrap_or("true"))
+    }
+
+    /// Returns the name and value of each entry in `--feature-gates`.
+    pub fn gates(&self) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.all("feature-gates").flat_map(|gates| gates.split(','));
+        let pairs = entries.map(|entry| entry.split_once('=').unwrap_or((entry, "")));
+        pairs.map(|(gate, value)| (gate.trim(), value.trim())).filter(|pair| *pair != ("", ""))
+    }
+
+    /// Returns `None` if the manifests do not show whether the switch is on.
+    pub fn switch(&self, name: &str, default: bool) -> Option<bool> {
+        match self.get(name) {
+            Setting::Absent => Some(default),
+            Setting::Given(value) => boolean(value),
+            Setting::Hidden => None,
+        }
+    }
+
+    /// Returns `None` if the manifests do not show whether the feature gate is on.
+    pub fn gate(&self, name: &str, default: bool) -> Option<bool> {
+        let mut is_on = Some(default).filter(|_| !self.is_hidden);
+        for (gate, value) in self.gates() {
+            if gate == name {
+                is_on = boolean(value);
+            } else if gate.contains(HIDDEN) || gate.starts_with("All") {
+                // AllAlpha and AllBeta depend on the stage of each gate in each version.
+                is_on = None;
+            }
+        }
+        is_on
+    }
+}
+
+/// Replaces each `$(NAME)` as the kubelet does. An undefined reference stays, unless `envFrom` may
+/// define the variable.
+pub fn expand(text: &str, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
+    // Variables that each repeat the previous one would grow exponentially.
+    const MAX_BYTES: usize = 128 << 10;
+    let mut expanded = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded += before;
+        let reference = after.strip_prefix('(').and_then(|inner| inner.split_once(')'));
+        if let Some((name, after)) = reference {
+            match variables.get(name) {
+                Some(value) => expanded += value,
+                None if has_env_from => expanded += HIDDEN,
+                None => expanded += &format!("$({name})"),
+            }
+            rest = after;
+        } else {
+            expanded.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
+        }
+        if expanded.len() > MAX_BYTES {
+            return HIDDEN.to_owned();
+        }
+    }
+    expanded + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    fn parse(line: &str, syntax: Syntax) -> Flags {
+        Flags::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), syntax)
+    }
+
+    #[test]
+    fn a_switch_takes_no_separate_value() {
+        let line = "--leader-election false --csi-address=/csi/csi.sock";
+        assert_eq!(parse(line, Syntax::Go).switch("leader-election", false), Some(true));
+        assert_eq!(parse(line, Syntax::Go).get("csi-address"), Setting::Absent);
+        assert_eq!(parse(line, Syntax::Gnu).get("csi-address"), Setting::Given("/csi/csi.sock"));
+    }
+
+    #[test]
+    fn feature_gates_add_up() {
+        for (line, expected) in [
+            ("--v=2", Some(true)),
+            ("--feature-gates=Topology=false --feature-gates=Other=true", Some(false)),
+            ("-feature-gates Topology=0,Topology=True", Some(true)),
+            ("--feature-gates=\0", None),
+            ("--feature-gates=AllBeta=false", None),
+            ("\0", None),
+        ] {
+            assert_eq!(parse(line, Syntax::Go).gate("Topology", true), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn variables_are_expanded_as_by_the_kubelet() {
+        let variables = BTreeMap::from([("A", "x".to_owned())]);
+        for (text, expected) in
+            [("$(A)/$(A)", "x/x"), ("$$(A)", "$(A)"), ("$(B)", "$(B)"), ("$A $(A", "$A $(A")]
+        {
+            assert_eq!(expand(text, &variables, false), expected);
+        }
+        assert_eq!(expand("$(A)$(B)", &variables, true), format!("x{HIDDEN}"));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn the_last_value_wins_in_every_spelling(
+            flags in prop::collection::vec(("[abc]", "-[1-9]|[a-z/=é]{1,5}", "--?", "[= ]"), 1..8)
+        ) {
+            let words = flags.iter().map(|(name, value, dashes, separator)| {
+                format!("{dashes}{name}{separator}{value}")
+            });
+            let parsed = parse(&words.collect::<Vec<_>>().join(" "), Syntax::Go);
+            let last: BTreeMap<_, _> = flags.iter().map(|(name, value, ..)| (name, value)).collect();
+            for (name, value) in last {
+                prop_assert_eq!(parsed.get(name), Setting::Given(value));
+            }
+        }
+
+        #[test]
+        fn escaped_text_is_not_expanded(text in "[$()Aé]{0,12}") {
+            let variables = BTreeMap::from([("A", "x".to_owned())]);
+            prop_assert_eq!(expand(&text.replace('$', "$$"), &variables, true), text);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Reads the name and version in a reference to a container image.
+
+use crate::sidecars::{Job, Version};
+
+const SEPARATORS: [char; 3] = ['-', '_', '.'];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Image<'a> {
+    /// Everything before the tag and the digest.
+    pub repository: &'a str,
+    /// The last part of the repository.
+    pub name: &'a str,
+    pub tag: &'a str,
+}
+
+impl<'a> Image<'a> {
+    pub fn parse(reference: &'a str) -> Self {
+        let reference = reference.split('@').next().unwrap_or_default();
+        // A colon before a slash belongs to the port of the registry.
+        let tagged = reference.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+        let (repository, tag) = tagged.unwrap_or((reference, ""));
+        Self { repository, name: repository.rsplit('/').next().unwrap_or_default(), tag }
+    }
+
+    /// Returns the version of the sidecar. The tag of an OpenShift image is the version of OpenShift.
+    pub fn version(&self) -> Option<Version> {
+        let mut words = self.name.split(SEPARATORS);
+        let is_openshift = words.any(|word| ["ose", "origin"].contains(&word));
+        parse_version(self.tag).filter(|_| !is_openshift)
+    }
+
+    /// Finds a sidecar's name between the prefix of a mirror and the suffix of a platform.
+    pub fn renamed_job(&self) -> Option<Job> {
+        let platforms =
+            ["amd64", "arm", "aarch64", "ppc64", "s390x", "linux", "rhel", "ubi", "fips"];
+        let mut words: Vec<_> = self.name.split(SEPARATORS).collect();
+        while words.pop_if(|word| platforms.iter().any(|it| word.starts_with(it))).is_some() {}
+        (0..words.len()).find_map(|start| job_named(&words[start..].join("-")))
+    }
+
+    /// Whether the image of a sidecar contains csi-identity. Upstream tags start with `v`.
+    pub fn is_ours(&self) -> bool {
+        let has_upstream_tag = self.tag.starts_with('v') && self.version() >= Some((1, 0, 0));
+        self.name.ends_with("csi-identity")
+            || (self.repository.contains("csi-identity") && !has_upstream_tag)
+            || (job_named(self.name).is_some() && self.tag.starts_with("0."))
+    }
+}
+
+/// Reads tags such as `v5.2.0` and `v5.2.0-eksbuild.3`.
+pub fn parse_version(tag: &str) -> Option<Version> {
+    let numbers = tag.strip_prefix('v').unwrap_or(tag).split(['-', '_', '+']).next()?.split('.');
+    match numbers.map(|number| number.parse().ok()).collect::<Option<Vec<_>>>()?[..] {
+        [major, minor, patch] => Some((major, minor, patch)),
+        _ => None,
+    }
+}
+
+/// Finds the job of an upstream image or binary.
+pub fn job_named(name: &str) -> Option<Job> {
+    let name = name.strip_suffix(".exe").unwrap_or(name);
+    let prefixes = ["csi-external-", "csi-", "external-"];
+    let short = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
+    // "provisioner" alone is also the name of other software.
+    Job::all().find(|job| short == Some(job.name()) || (name == job.name() && !job.is_controller()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn some_tags_have_no_version() {
+        for tag in ["", ":latest", ":canary", ":v4.14", ":v1.2.3.4", ":v1.2.x", "@sha256:12"] {
+            let reference = format!("mirror:5000/csi-attacher{tag}");
+            let image = Image::parse(&reference);
+            assert_eq!((image.name, image.version()), ("csi-attacher", None), "{tag}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn mirrors_suffixes_and_digests_hide_nothing(
+            registry in "([a-z.]{1,9}(:[0-9]{2,4})?/([a-z]{1,5}/){0,2})?(mirrored-sig-storage-|google_containers_)?",
+            platform in "(-linux)?(-arm64|-rhel9)?",
+            version in (0..20u32, 0..20u32, 0..20u32),
+            suffix in "([-_][a-z0-9.-]{1,9})?(@sha256:[0-9a-f]{8})?",
+        ) {
+            let (major, minor, patch) = version;
+            let reference = format!("{registry}csi-resizer{platform}:v{major}.{minor}.{patch}{suffix}");
+            let image = Image::parse(&reference);
+            prop_assert_eq!((image.renamed_job(), image.version()), (Some(Job::Resizer), Some(version)));
+        }
+    }
+}

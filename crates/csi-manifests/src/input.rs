@@ -1,0 +1,243 @@
+//! The objects of the user's files, where each is written, and what is lost on the way.
+
+use std::collections::HashMap;
+use std::{io, ptr};
+
+use serde_json::Value;
+
+use crate::Location;
+use crate::objects::{self, entries, label, name, namespace};
+use crate::outline::{self, Node};
+
+#[derive(Clone, Default)]
+pub struct Input {
+    pub objects: Vec<Value>,
+    pub losses: Vec<Loss>,
+    /// One for each object.
+    sources: Vec<Source>,
+    documents: Vec<Document>,
+    /// The position of each object, by its label and namespace.
+    positions: HashMap<(String, Option<String>), usize>,
+}
+
+/// Text that has no effect.
+#[derive(Clone, Debug)]
+pub struct Loss {
+    pub case: String,
+    pub message: String,
+    pub location: Location,
+    /// Whether it can be an intended override.
+    pub is_override: bool,
+}
+
+#[derive(Clone)]
+struct Document {
+    file: Option<String>,
+    template: Option<String>,
+    lines_before: usize,
+    text: String,
+}
+
+#[derive(Clone)]
+struct Source {
+    document: usize,
+    /// There are several if `...` separates them.
+    root: usize,
+    /// Leads to an item of a list.
+    path: Vec<String>,
+    location: Location,
+}
+
+impl Input {
+    pub fn read(&mut self, file: Option<&str>, text: &str) -> io::Result<()> {
+        let mut parsed = Vec::new();
+        for (lines_before, part) in objects::split(text.trim_start_matches('\u{feff}')) {
+            let kinds = part.lines().filter(|line| line.starts_with("kind:"));
+            if objects::is_crd(&part) && kinds.count() == 1 {
+                continue;
+            }
+            let values = objects::parse(&part, lines_before);
+            objects::reject_template(&part, values.as_deref().ok())?;
+            let template =
+                part.lines().find_map(|line| line.strip_prefix("# Source: ")).map(str::to_owned);
+            parsed.push((
+                Document { file: file.map(str::to_owned), template, lines_before, text: part },
+                values?,
+            ));
+        }
+        for (document, values) in parsed {
+            self.add_document(&document, values);
+            self.documents.push(document);
+        }
+        Ok(())
+    }
+
+    /// Returns a function that finds the line of a value. It takes the address of an object, and those
+    /// of ever more exact places in that object, and uses the last place that the object has.
+    pub fn locator(&self) -> impl FnMut(&[*const Value], bool) -> Option<Location> {
+        let positions: HashMap<_, usize> =
+            self.objects.iter().map(ptr::from_ref).zip(0..).collect();
+        let mut outlines = HashMap::new();
+        move |places, shows_value| {
+            let position = *positions.get(places.first()?)?;
+            let path =
+                places.iter().rev().find_map(|place| path_to(&self.objects[position], *place))?;
+            let source = &self.sources[position];
+            let document = &self.documents[source.document];
+            let roots =
+                outlines.entry(source.document).or_insert_with(|| outline::read(&document.text));
+            let node = roots.get(source.root)?.find(&source.path).find(&path).title();
+            Some(document.locate(node, shows_value))
+        }
+    }
+
+    fn add_document(&mut self, document: &Document, values: Vec<Value>) {
+        let roots = outline::read(&document.text);
+        let unknown = Node::default();
+        for (root, mut value) in values.into_iter().filter(Value::is_object).enumerate() {
+            let top = roots.get(root).unwrap_or(&unknown);
+            let items: Vec<_> = objects::items(&mut value).iter_mut().map(Value::take).collect();
+            let is_list = !value.is_null();
+            if is_list {
+                self.note_repeats(document, "List", top, "");
+            }
+            for (index, mut object) in items.into_iter().enumerate() {
+                // The items of a list such as RoleList have no type of their own.
+                let kind = objects::text(&value["kind"]).trim_end_matches("List");
+                if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_empty()) {
+                    fields.entry("kind").or_insert(kind.into());
+                    fields.entry("apiVersion").or_insert(value["apiVersion"].clone());
+                }
+                let path =
+                    if is_list { vec!["items".to_owned(), index.to_string()] } else { Vec::new() };
+                let node = top.find(&path);
+                if object["kind"].is_string() {
+                    self.note_losses(document, &label(&object), node, "");
+                }
+                let location = document.locate(node.title(), true);
+                self.add(object, Source { document: self.documents.len(), root, path, location });
+            }
+        }
+    }
+
+    fn add(&mut self, object: Value, source: Source) {
+        let loss = |case, message, is_override| Loss {
+            case,
+            message,
+            location: source.location.clone(),
+            is_override,
+        };
+        let name = name(&object);
+        if !object["kind"].is_string() {
+            let message = format!("the object {name} has no kind");
+            return self
+                .losses
+                .extend((!name.is_empty()).then(|| loss(name.to_owned(), message, false)));
+        }
+        let key = (label(&object), namespace(&object).map(str::to_owned));
+        let position = *self.positions.entry(key).or_insert(self.objects.len());
+        if name.is_empty() || position == self.objects.len() {
+            self.objects.push(object);
+            return self.sources.push(source);
+        }
+        if has_images(&self.objects[position]) && !has_images(&object) {
+            let message =
+                format!("{} is only a patch here, which verify does not apply", label(&object));
+            return self.losses.push(loss(label(&object), message, true));
+        }
+        // Helm applies each hook at its own time.
+        if self.objects[position] != object
+            && object["metadata"]["annotations"]["helm.sh/hook"].is_null()
+        {
+            let earlier = &self.sources[position].location;
+            let message =
+                format!("{} replaces a different definition at {earlier}", label(&object));
+            self.losses.push(loss(label(&object), message, true));
+        }
+        self.objects[position] = object;
+        self.sources[position] = source;
+    }
+
+    /// `field` is the key of the node or of its list, and is empty for the object itself.
+    fn note_losses(&mut self, document: &Document, object: &str, node: &Node<'_>, field: &str) {
+        // Charts often repeat a label. In a malformed Secret, a key can be part of a value.
+        let is_secret = object.starts_with("Secret/") && !field.is_empty();
+        if is_secret || ["labels", "matchLabels", "selector", "annotations"].contains(&field) {
+            return;
+        }
+        self.note_repeats(document, object, node, field);
+        for child in node.children.iter().filter(|child| !child.children.is_empty()) {
+            self.note_losses(document, object, child, child.key.as_deref().unwrap_or(field));
+        }
+    }
+
+    fn note_repeats(&mut self, document: &Document, object: &str, node: &Node<'_>, field: &str) {
+        let mut add = |node: &Node<'_>, key: &str, message, is_override| {
+            let location = document.locate(node, false);
+            self.losses.push(Loss {
+                case: format!("{object}/{key}"),
+                message,
+                location,
+                is_override,
+            });
+        };
+        for (old, new) in node.replaced() {
+            let key = new.key.as_deref().unwrap_or_default();
+            let missing = match (field, key) {
+                ("", "apiVersion" | "kind" | "metadata" | "items") => " (a --- may be missing)",
+                ("rules" | "subjects", _) | (_, "name" | "mountPath" | "key")
+                    if node.key.is_none() =>
+                {
+                    " (a dash may be missing)"
+                }
+                _ => "",
+            };
+            let line = document.lines_before + old.line;
+            let message = format!(
+                "{object} repeats the key {key}, so the value in line {line} is lost{missing}"
+            );
+            add(new, key, message, missing.is_empty());
+            if !missing.is_empty() {
+                break;
+            }
+        }
+        let is_misread = |child: &&Node<'_>| {
+            child.key.as_ref().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
+        };
+        if let Some(child) = node.children.iter().find(is_misread) {
+            add(
+                child,
+                "indentation",
+                format!("{object} is indented with a no-break or full-width space"),
+                false,
+            );
+        }
+    }
+}
+
+impl Document {
+    fn locate(&self, node: &Node<'_>, shows_value: bool) -> Location {
+        Location {
+            file: self.file.clone(),
+            line: self.lines_before + node.line,
+            template: self.template.clone(),
+            snippet: node.snippet(shows_value),
+        }
+    }
+}
+
+fn has_images(workload: &Value) -> bool {
+    let containers = entries(&workload["spec"]["template"]["spec"]["containers"]);
+    !containers.is_empty() && containers.iter().all(|container| container["image"].is_string())
+}
+
+fn path_to(value: &Value, place: *const Value) -> Option<Vec<String>> {
+    let through = |step: &dyn ToString, child| {
+        path_to(child, place).map(|rest| [vec![step.to_string()], rest].concat())
+    };
+    match value {
+        _ if ptr::eq(value, place) => Some(Vec::new()),
+        Value::Object(fields) => fields.iter().find_map(|(key, child)| through(key, child)),
+        _ => entries(value).iter().enumerate().find_map(|(index, child)| through(&index, child)),
+    }
+}

@@ -1,0 +1,140 @@
+//! Reads Kubernetes objects from YAML or JSON, as people, Helm, kustomize and kubectl save them.
+
+use std::borrow::Cow;
+use std::io;
+
+use serde_json::Value;
+use serde_saphyr::{DuplicateKeyPolicy, Error};
+
+/// Returns the documents of a file, with each list replaced by its items. Empty documents are left out.
+pub fn read(text: &str) -> io::Result<Vec<Value>> {
+    let mut documents = parse(text, 0)?;
+    let objects = documents.iter_mut().flat_map(items).map(Value::take);
+    Ok(objects.filter(|object| !object.is_null()).collect())
+}
+
+/// Splits a file before each `---`. Returns the number of lines before each part, and its text.
+pub fn split(file: &str) -> Vec<(usize, String)> {
+    let lines: Vec<_> = file.split_inclusive('\n').collect();
+    let mut end = 0;
+    // A directive such as %YAML belongs to the document after it.
+    let parts = lines.chunk_by(|line, next| !is_marker(next) || line.starts_with('%'));
+    Vec::from_iter(parts.map(|lines| {
+        end += lines.len();
+        (end - lines.len(), lines.concat())
+    }))
+}
+
+pub fn is_marker(line: &str) -> bool {
+    let rest = line.strip_prefix("---");
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
+}
+
+/// Returns the items of a list, or else the document itself.
+pub fn items(document: &mut Value) -> &mut [Value] {
+    let is_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
+    if !is_list || !document["items"].is_array() {
+        return std::slice::from_mut(document);
+    }
+    document["items"].as_array_mut().map(Vec::as_mut_slice).unwrap_or_default()
+}
+
+/// Returns the documents in a part of a file, which has `lines_before` lines before that part.
+pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
+    let mut options = serde_saphyr::Options::default();
+    // Charts often repeat a label, and kubectl takes the last value.
+    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+    // Kubernetes reads `defaultMode: 0644` as octal.
+    options.legacy_octal_numbers = true;
+    // The default limits are too small for a cluster's CRDs. The limits on aliases stay.
+    if let Some(budget) = &mut options.budget {
+        budget.max_documents = usize::MAX;
+        budget.max_events = usize::MAX;
+        budget.max_nodes = usize::MAX;
+    }
+    let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
+    loop {
+        let error = match serde_saphyr::from_multiple_with_options(&text, options.clone()) {
+            Ok(documents) => return Ok(documents),
+            Err(error) => error,
+        };
+        let Some(offset) = overflowing_number(&text, &error) else {
+            // The parser's message would show the line, which may contain a secret.
+            let line = error.location().map(|place| place.line() as usize);
+            let line =
+                line.map(|line| format!(" in line {}{}", lines_before + line, cause(&text, line)));
+            return Err(invalid(format!("invalid YAML{}", line.unwrap_or_default())));
+        };
+        text.to_mut().insert_str(offset, "!!str ");
+    }
+}
+
+/// Finds a value such as the commit hash `1234e56789`, which Kubernetes reads as a string.
+fn overflowing_number(text: &str, error: &Error) -> Option<usize> {
+    let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
+    let (offset, first) = text.char_indices().nth(location.span().offset().try_into().ok()?)?;
+    first.is_ascii_digit().then_some(offset)
+}
+
+/// Names a character that is hard to see. The parser may notice it one line late.
+fn cause(text: &str, line: usize) -> &'static str {
+    let lines = text.lines().take(line).skip(line.saturating_sub(2));
+    let mut keys = lines.filter_map(|line| line.split('#').next()?.split(": ").next());
+    let cause = keys.find_map(|key| match key {
+        _ if key.contains('\t') => Some(": expected spaces, got a tab"),
+        _ if key.contains(['\u{a0}', '\u{3000}']) => {
+            Some(": expected spaces, got a no-break or full-width space")
+        }
+        _ if key.contains('\u{ff1a}') => Some(": expected a colon, got a full-width colon"),
+        _ => None,
+    });
+    cause.unwrap_or_default()
+}
+
+/// Whether a document is a CustomResourceDefinition. These are most of a large chart, and nothing reads them.
+pub fn is_crd(document: &str) -> bool {
+    document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
+}
+
+/// Fails if a text is a Helm template. `objects` is `None` if the text is not valid YAML.
+pub fn reject_template(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
+    let actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
+    let is_template = match objects {
+        Some(objects) => objects.iter().any(|object| name(object).contains("{{")),
+        None => actions.iter().any(|action| text.contains(action)),
+    };
+    let reason = "expected Kubernetes objects, got a Helm template; render it with `helm template`";
+    if is_template { Err(invalid(reason)) } else { Ok(()) }
+}
+
+pub fn invalid(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.into())
+}
+
+/// Returns the entries of a list. Anything else has none.
+pub fn entries(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns a string. Anything else is empty.
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub fn name(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}
+
+/// Returns `None` if the namespace is chosen when the object is applied, as after `helm template`.
+pub fn namespace(object: &Value) -> Option<&str> {
+    object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
+}
+
+/// Returns a label such as `Deployment/csi-controller`.
+pub fn label(object: &Value) -> String {
+    format!("{}/{}", text(&object["kind"]), name(object))
+}
+
+pub fn of_kind<'a>(objects: &'a [Value], kind: &str) -> impl Iterator<Item = &'a Value> {
+    objects.iter().filter(move |object| object["kind"] == kind)
+}

@@ -1,0 +1,158 @@
+//! Reads a command line and its values as Go does.
+
+use std::time::Duration;
+
+use super::Job;
+use super::table::Flag;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Syntax {
+    /// Go's package `flag`, which ignores everything from the first word that is not a flag.
+    Go,
+    /// pflag and clap, which continue after such a word.
+    Gnu,
+}
+
+#[derive(Clone, Debug)]
+pub struct Argument {
+    pub name: String,
+    pub value: Option<String>,
+    pub follows_word: bool,
+}
+
+impl Syntax {
+    pub fn of(job: Job) -> Self {
+        if job == Job::Provisioner { Self::Gnu } else { Self::Go }
+    }
+}
+
+/// Returns the flags, and the words that are not read as flags.
+pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>) {
+    let (mut flags, mut words) = (Vec::new(), Vec::new());
+    let mut rest = arguments.iter().map(String::as_str).peekable();
+    while let Some(word) = rest.next() {
+        let flag = word.strip_prefix("--").or(word.strip_prefix('-'));
+        let Some(flag) = flag.filter(|flag| !flag.is_empty()) else {
+            words.push(word);
+            if syntax == Syntax::Go || word == "--" {
+                words.extend(&mut rest);
+            }
+            continue;
+        };
+        let (name, value) = match (flag.split_once('='), Flag::named(flag).next()) {
+            (Some((name, value)), _) => (name, Some(value)),
+            // So `--leader-election false` turns leader election on.
+            (None, Some(known)) => (flag, rest.next_if(|_| known.kind != "bool")),
+            _ => (flag, rest.next_if(|next| !next.starts_with('-') || integer(next).is_some())),
+        };
+        let value = value.map(str::to_owned);
+        flags.push(Argument { name: name.to_owned(), value, follows_word: !words.is_empty() });
+    }
+    (flags, words)
+}
+
+/// Returns the start of an argument, up to the first character that no flag has in its name.
+pub fn leading_name(argument: &str) -> &str {
+    argument
+        .split(|letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter))
+        .next()
+        .unwrap_or_default()
+}
+
+/// Returns the one spelling that all equal values share, or `None` if Go rejects the value.
+pub fn normalize(kind: &str, text: &str) -> Option<String> {
+    Some(match kind {
+        "bool" | "gate" => boolean(text)?.to_string(),
+        "int" => integer(text)?.to_string(),
+        "port" => text.parse::<u16>().ok()?.to_string(),
+        "rate" => text.parse::<f64>().ok()?.to_string(),
+        "time" if text == "0" => "0s".to_owned(),
+        "time" => humantime::format_duration(duration(text)?).to_string().replace(' ', ""),
+        _ => text.to_owned(),
+    })
+}
+
+/// Parses a Boolean value as Go's `strconv.ParseBool` does.
+pub fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
+/// Such as `1h30m`, `.5s` or `+300µs`.
+pub(super) fn duration(text: &str) -> Option<Duration> {
+    let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
+    let (mut rest, mut sum) = (text.strip_prefix('+').unwrap_or(text), Duration::ZERO);
+    loop {
+        let (number, after) = rest.split_at(rest.find(|letter| !is_number(letter))?);
+        let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
+        let seconds = match unit {
+            "ns" => 1e-9,
+            "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            _ => return None,
+        };
+        sum = sum.checked_add(
+            Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?,
+        )?;
+        rest = after;
+        if rest.is_empty() {
+            return Some(sum);
+        }
+    }
+}
+
+/// Such as `1_000`, `0x10` or `010`, which is 8.
+fn integer(text: &str) -> Option<i64> {
+    let digits = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_lowercase();
+    let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
+    let (digits, radix) = prefixes.into_iter().find_map(|(prefix, radix)| {
+        Some((digits.strip_prefix(prefix).filter(|rest| !rest.is_empty())?, radix))
+    })?;
+    let number = i64::try_from(u64::from_str_radix(digits, radix).ok()?).ok()?;
+    Some(if text.starts_with('-') { -number } else { number })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn durations(h in 0..999_u64, m in 0..999_u64, ms in 0..999_u64) {
+            let expected = Some(Duration::from_millis(h * 3_600_000 + m * 60_000 + ms));
+            for rest in [format!("{ms}ms"), format!(".{ms:03}s"), format!("{ms}000.µs")] {
+                prop_assert_eq!(duration(&format!("+{h}h{m}m{rest}")), expected);
+            }
+        }
+
+        #[test]
+        fn the_agent_reads_a_normalized_duration(micros in 0..1_u64 << 32, hours in 0..9999_u64) {
+            let text = format!("{hours}h{micros}us");
+            let read = csi_identity::parse_duration(&normalize("time", &text).unwrap());
+            prop_assert_eq!(read.ok(), duration(&text));
+        }
+
+        #[test]
+        fn integers(n in 0..i64::MAX) {
+            for text in [format!("{n}"), format!("0X_{n:X}"), format!("0{n:o}"), format!("{n:#b}")] {
+                prop_assert_eq!([integer(&text), integer(&format!("-{text}"))], [Some(n), Some(-n)]);
+            }
+        }
+
+        #[test]
+        fn other_text_is_not_a_value(text in "[-+0-9.hmsµx_]{0,30}[ :zé][0-9hms]{0,4}") {
+            prop_assert_eq!((duration(&text), integer(&text)), (None, None));
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Turns the arguments of a sidecar into flags of `csi-identity agent`.
+
+use std::collections::BTreeMap;
+
+use super::go::{self, Argument, Syntax};
+use super::table::Flag;
+use super::{CONTROLLERS, Job};
+
+/// Returns the reason if `agent` rejects an argument such as `--timeout=1`.
+pub type Validate<'a> = &'a dyn Fn(&str) -> Result<(), String>;
+
+/// What an agent needs to do the work of sidecars.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Translation {
+    /// The sidecars whose work the agent does.
+    pub jobs: Vec<Job>,
+    /// The values, by the name of the agent's flag.
+    pub flags: BTreeMap<&'static str, String>,
+    /// The names of the flags that have no effect.
+    pub ignored: Vec<String>,
+    /// Messages about arguments that are wrong, but do not stop the sidecar.
+    pub warnings: Vec<String>,
+}
+
+impl Translation {
+    /// Reads the arguments of one sidecar. `variable` looks up its environment.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a flag is unknown or has an invalid value.
+    pub fn new(
+        job: Job,
+        arguments: &[String],
+        variable: &dyn Fn(&str) -> Option<String>,
+        validate: Validate<'_>,
+    ) -> Result<Self, String> {
+        let mut this = Self { jobs: vec![job], ..Self::default() };
+        let (arguments, words) = go::split(arguments, Syntax::of(job));
+        for argument in &arguments {
+            let rows = || Flag::named(&argument.name);
+            let is_lenient = argument.follows_word || rows().any(|flag| flag.is_lenient);
+            let is_of_other_controller = job.is_controller()
+                && rows().any(|flag| CONTROLLERS.iter().any(|other| flag.is_for(*other)));
+            match rows().find(|flag| flag.is_for(job)) {
+                Some(flag) if flag.agent != "-" => match this.set(flag, argument, validate) {
+                    Err(why) if is_lenient => this.warnings.push(why + "; using the default"),
+                    result => result?,
+                },
+                None if !is_lenient && !is_of_other_controller => {
+                    return Err(format!("unknown flag --{}", argument.name));
+                }
+                _ if this.ignored.contains(&argument.name) => {}
+                _ => this.ignored.push(argument.name.clone()),
+            }
+        }
+        if words.iter().any(|word| !["", "--"].contains(word)) {
+            this.warnings
+                .push(format!("ignoring arguments, as the upstream sidecar does: {words:?}"));
+        }
+        this.complete(job, variable);
+        Ok(this)
+    }
+
+    /// Returns the arguments of `csi-identity`.
+    pub fn arguments(&self) -> Vec<String> {
+        let mut arguments = vec!["agent".to_owned()];
+        let controllers: Vec<_> =
+            self.jobs.iter().filter(|job| job.is_controller()).map(|job| job.name()).collect();
+        if !controllers.is_empty() {
+            arguments.push(format!("--controllers={}", controllers.join(",")));
+            arguments.extend((!self.is_on("leader-election")).then(|| "--single-replica".into()));
+        }
+        let flags = self.flags.iter().filter(|(name, _)| **name != "mode");
+        arguments.extend(flags.map(|(name, value)| format!("--{name}={value}")));
+        arguments
+    }
+
+    /// Whether a Boolean flag of the agent is true.
+    pub fn is_on(&self, flag: &str) -> bool {
+        self.flags.get(flag).is_some_and(|value| value == "true")
+    }
+
+    fn set(&mut self, flag: &Flag, given: &Argument, validate: Validate<'_>) -> Result<(), String> {
+        let Flag { name, kind, agent, .. } = *flag;
+        let text = given.value.as_deref().or((kind == "bool").then_some("true"));
+        let text = text.ok_or_else(|| format!("--{name} needs a value"))?;
+        let value = go::normalize(kind, text).unwrap_or_else(|| text.to_owned());
+        let key = if agent == "*" { name } else { agent };
+        let is_zero = value == "0s" && ["timeout", "probe-timeout"].contains(&name);
+        if is_zero || (kind == "optional" && value.is_empty()) {
+            let warning = || format!("--{name} must be more than 0; using the default");
+            self.warnings.extend(is_zero.then(warning));
+            self.flags.remove(key);
+            return Ok(());
+        }
+        match agent {
+            "!" => Err("the feature is not supported".to_owned()),
+            "*" if kind != "port" || value.contains("$(") => Ok(()),
+            "*" => value.parse::<u16>().map(drop).map_err(|_| "expected a port".to_owned()),
+            _ => validate(&format!("--{agent}={value}")),
+        }
+        .map_err(|reason| format!("invalid value {text:?} for --{name}: {reason}"))?;
+        let earlier = self.flags.get(key).filter(|_| kind == "list").map(|list| format!("{list},"));
+        self.flags.insert(key, earlier.unwrap_or_default() + &value);
+        Ok(())
+    }
+
+    /// Adds what a sidecar does without a flag, and an agent only with a flag.
+    fn complete(&mut self, job: Job, variable: &dyn Fn(&str) -> Option<String>) {
+        let default = |name| Flag::of(job).find(|flag| flag.name == name)?.default.map(From::from);
+        self.or("endpoint", default("csi-address"));
+        let port = self.flags.remove("health-port").or(default("health-port"));
+        self.or("http-endpoint", port.filter(|port| port != "0").map(|port| format!(":{port}")));
+        self.or("kubeconfig", variable("KUBECONFIG").filter(|_| job == Job::Provisioner));
+        if self.is_on("enable-capacity") {
+            self.or("capacity-ownerref-level", default("capacity-ownerref-level"));
+            self.or("capacity-namespace", variable("NAMESPACE"));
+        }
+        for flag in ["resize-timeout", "modify-timeout"] {
+            if self.flags.contains_key("timeout") && self.flags.remove(flag).is_some() {
+                self.warnings.push(format!("--timeout overrides --{flag}"));
+            }
+        }
+        if job == Job::Registrar {
+            // node-driver-registrar does not call Probe, and pods need the driver to terminate.
+            self.or("register-when", Some("serving".to_owned()));
+            self.or("node-name", variable("NODE_NAME").or(variable("KUBE_NODE_NAME")));
+            // Here the timeout is for NodeGetInfo too, which takes longer in some clouds.
+            let is_short = |time: &str| go::duration(time).is_some_and(|time| time.as_secs() < 10);
+            self.flags.retain(|name, value| *name != "timeout" || !is_short(value));
+        }
+    }
+
+    fn or(&mut self, flag: &'static str, value: Option<String>) {
+        if let Some(value) = value {
+            self.flags.entry(flag).or_insert(value);
+        }
+    }
+}

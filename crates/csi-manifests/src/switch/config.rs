@@ -1,0 +1,98 @@
+//! Gives our containers the configuration file, through a ConfigMap.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::append;
+use super::pod::{CONTAINER_LISTS, is_switched};
+use crate::objects::{entries, name, text};
+use crate::paths::clean;
+use crate::sidecars::Job;
+use crate::workload::{Container, Workload};
+
+const DIRECTORY: &str = "/etc/csi-identity";
+const VOLUME: &str = "csi-identity-config";
+
+/// A valid configuration file.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Config {
+    /// The text of `config.yaml` and of the files next to it, by name.
+    pub files: BTreeMap<String, String>,
+    /// Whether the file sets `publish_identity`.
+    pub publishes_identity: bool,
+    /// Whether the file sets `startup_taint`.
+    pub removes_taint: bool,
+}
+
+impl Config {
+    pub(super) fn is_for_registrar(&self) -> bool {
+        self.publishes_identity || self.removes_taint
+    }
+
+    /// Changes the specification of a pod, and returns the ConfigMap.
+    pub(super) fn mount(
+        &self,
+        workload: &Workload<'_>,
+        pod: &mut Value,
+        notes: &mut Vec<String>,
+    ) -> Result<Value, String> {
+        for list in CONTAINER_LISTS {
+            let containers = pod.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+            for container in containers.filter(|container| is_switched(container)) {
+                self.mount_in(container)?;
+            }
+        }
+        let name = format!("{}-csi-identity", name(workload.object));
+        // A rollback deletes the ConfigMap, while a pod with the strategy OnDelete still uses it.
+        let volume = json!({"name": VOLUME, "configMap": {"name": name, "optional": true}});
+        match entries(&pod["volumes"]).iter().find(|volume| volume["name"] == VOLUME) {
+            None => append(&mut pod["volumes"], volume),
+            Some(volume) if volume["configMap"]["name"] == name => {}
+            Some(_) => {
+                return Err(format!("cannot add --config: the pod already has a volume {VOLUME}"));
+            }
+        }
+        notes.push(format!("ConfigMap/{name} has the configuration"));
+        let mut metadata = json!({"name": name});
+        if let Some(namespace) = workload.namespace {
+            metadata["namespace"] = namespace.into();
+        }
+        Ok(
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": self.files}),
+        )
+    }
+
+    fn mount_in(&self, spec: &mut Value) -> Result<(), String> {
+        let has_variable =
+            |spec: &Value, name: &str| entries(&spec["env"]).iter().any(|it| it["name"] == name);
+        let is_other = |mount: &Value| {
+            mount["name"] != VOLUME && clean(text(&mount["mountPath"])).starts_with(DIRECTORY)
+        };
+        if has_variable(spec, "CSI_IDENTITY_CONFIG")
+            || entries(&spec["volumeMounts"]).iter().any(is_other)
+        {
+            return Err(format!(
+                "cannot add --config: {} already has a configuration file",
+                text(&spec["name"])
+            ));
+        }
+        append(
+            &mut spec["volumeMounts"],
+            json!({"name": VOLUME, "mountPath": DIRECTORY, "readOnly": true}),
+        );
+        // Before Kubernetes 1.30, the registrar has no other way to learn these names.
+        let registers =
+            Container::new(spec, None).sidecar.is_some_and(|it| it.does(Job::Registrar));
+        for (name, field) in [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")] {
+            if registers && self.is_for_registrar() && !has_variable(spec, name) {
+                append(
+                    &mut spec["env"],
+                    json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}),
+                );
+            }
+        }
+        Ok(())
+    }
+}

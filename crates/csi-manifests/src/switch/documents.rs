@@ -1,0 +1,115 @@
+//! Keeps the text of each YAML document, so that only changed documents are written anew.
+
+use std::collections::HashMap;
+use std::{fmt, io};
+
+use serde_json::Value;
+
+use super::append;
+use crate::objects::{self, entries, invalid, is_marker, items, label, namespace};
+
+/// The documents of one or more files. `Display` writes them as one file.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Documents(Vec<Document>);
+
+struct Document {
+    /// Includes the `---` before the document.
+    text: String,
+    /// Empty for comments and CRDs. There are several if `...` separates them.
+    values: Vec<Value>,
+}
+
+impl Documents {
+    /// Adds the documents of one YAML or JSON file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered.
+    pub fn read(&mut self, file: &str) -> io::Result<()> {
+        for (lines_before, text) in objects::split(file) {
+            let values = if objects::is_crd(&text) {
+                Ok(Vec::new())
+            } else {
+                objects::parse(&text, lines_before)
+            };
+            objects::reject_template(&text, values.as_deref().ok())?;
+            self.0.push(Document { text, values: values? });
+        }
+        Ok(())
+    }
+
+    pub(super) fn objects(&mut self) -> Vec<Value> {
+        self.0.iter_mut().flat_map(Document::objects).map(|object| object.clone()).collect()
+    }
+
+    /// Takes a new value for each of [`Self::objects`], and further objects. If an earlier run has added
+    /// one of those, a ConfigMap gets the new data, and a role gets the new rules too.
+    pub(super) fn update(&mut self, objects: &[Value], added: Vec<Value>) -> io::Result<()> {
+        let key = |object: &Value| (label(object), namespace(object).map(str::to_owned));
+        let mut positions: HashMap<_, _> = objects.iter().map(key).zip(0..).collect();
+        let mut objects = objects.to_vec();
+        for object in added {
+            let position = *positions.entry(key(&object)).or_insert(objects.len());
+            match objects.get_mut(position) {
+                None => objects.push(object),
+                Some(old) if old["kind"] == "ConfigMap" => old["data"] = object["data"].clone(),
+                Some(old) => entries(&object["rules"])
+                    .iter()
+                    .for_each(|rule| append(&mut old["rules"], rule.clone())),
+            }
+        }
+        let mut objects = objects.into_iter();
+        for document in &mut self.0 {
+            let mut has_changed = false;
+            for (old, new) in document.objects().zip(&mut objects) {
+                has_changed |= *old != new;
+                *old = new;
+            }
+            if has_changed {
+                document.write()?;
+            }
+        }
+        for object in objects {
+            let mut document = Document { text: "---\n".to_owned(), values: vec![object] };
+            document.write()?;
+            self.0.push(document);
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Documents {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, Document { text, .. }) in self.0.iter().enumerate() {
+            let is_last = index + 1 == self.0.len();
+            // kubectl reads a whole file as JSON if the file starts with a brace.
+            let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
+            let marker = if needs_marker && !is_marker(text) { "---\n" } else { "" };
+            let end = if is_last || text.ends_with('\n') { "" } else { "\n" };
+            write!(f, "{marker}{text}{end}")?;
+        }
+        Ok(())
+    }
+}
+
+impl Document {
+    fn objects(&mut self) -> impl Iterator<Item = &mut Value> {
+        self.values.iter_mut().flat_map(items)
+    }
+
+    /// Keeps the comments above the object, such as Helm's `# Source:`.
+    fn write(&mut self) -> io::Result<()> {
+        let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
+        let header: String = self.text.split_inclusive('\n').take_while(is_header).collect();
+        let texts = self.values.iter().map(|value| {
+            let mut options = serde_saphyr::SerializerOptions::default();
+            // Folding would break long arguments into lines.
+            options.prefer_block_scalars = false;
+            serde_saphyr::to_string_with_options(value, options)
+                .map_err(|error| invalid(format!("cannot write {}: {error}", label(value))))
+        });
+        self.text = header + &texts.collect::<io::Result<Vec<_>>>()?.join("---\n");
+        Ok(())
+    }
+}

@@ -1,0 +1,35 @@
+//! Gives the rules for manifests the responses of a running driver.
+
+use csi_manifests::declared::RunningDriver;
+use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;
+use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
+use csi_proto::csi::v1::plugin_capability::service::Type as Service;
+
+use crate::Observation;
+
+impl RunningDriver for Observation {
+    fn name(&self) -> Option<&str> {
+        let info = self.plugin.info.first().ok()?;
+        Some(info.name.as_str()).filter(|name| !name.is_empty())
+    }
+
+    fn controller(&self, rpc: ControllerRpc) -> Option<bool> {
+        let answers = &self.controller.as_ref().unwrap_or(&self.plugin).controller;
+        let has_none = self.complete && answers.is_served() == Some(false);
+        answers.declares(rpc).ok().or(has_none.then_some(false))
+    }
+
+    fn node(&self, rpc: NodeRpc) -> Option<bool> {
+        self.plugin.node.declares(rpc).ok()
+    }
+
+    fn topology(&self) -> Option<bool> {
+        let socket = self.controller.as_ref().unwrap_or(&self.plugin);
+        socket.capabilities.declares(Service::VolumeAccessibilityConstraints).ok()
+    }
+
+    fn node_has_topology(&self) -> Option<bool> {
+        let topology = &self.plugin.node_info.first().ok()?.accessible_topology;
+        Some(topology.as_ref().is_some_and(|topology| !topology.segments.is_empty()))
+    }
+}
