@@ -59,15 +59,11 @@ fn files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
         !path.join("Chart.yaml").exists(),
         "expected Kubernetes objects, got a Helm chart; render it with `helm template`"
     );
-    ensure!(
-        !path.join("kustomization.yaml").exists(),
-        "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`"
-    );
     let mut files = Vec::new();
     for entry in fs::read_dir(path)? {
         let file = entry?.path();
-        if file.is_file() && EXTENSIONS.iter().any(|known| file.extension() == Some(known.as_ref()))
-        {
+        let has_extension = EXTENSIONS.iter().any(|known| file.extension() == Some(known.as_ref()));
+        if file.is_file() && (has_extension || file.ends_with("Kustomization")) {
             files.push(file);
         }
     }

@@ -38,6 +38,15 @@ impl<'a> Image<'a> {
         (0..words.len()).find_map(|start| job_named(&words[start..].join("-")))
     }
 
+    /// Whether the name has a prefix that is not typical of a mirror. The tag may then be the version of
+    /// the vendor's product.
+    pub fn has_vendor_name(&self) -> bool {
+        let upstream_starts = ["csi-", "external-", "node-", "liveness"];
+        let mirror_words = ["sig-storage", "k8s", "mirror", "google"];
+        !upstream_starts.iter().any(|start| self.name.starts_with(start))
+            && !mirror_words.iter().any(|word| self.name.contains(word))
+    }
+
     /// Whether the image of a sidecar contains csi-identity. Upstream tags start with `v`.
     pub fn is_ours(&self) -> bool {
         let has_upstream_tag = self.tag.starts_with('v') && self.version() >= Some((1, 0, 0));

@@ -1,10 +1,11 @@
 //! Finds objects by kind and name, so that large inputs stay fast.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::ptr;
 
 use serde_json::Value;
 
-use crate::objects::{entries, name, namespace, text};
+use crate::objects::{entries, is_exported, name, namespace, text};
 
 #[derive(Debug, Default)]
 pub struct Index<'a> {
@@ -14,6 +15,8 @@ pub struct Index<'a> {
     by_name: HashMap<&'a str, Vec<&'a Value>>,
     /// The bindings, by the names of their service accounts. Users and groups have the empty name.
     by_subject: HashMap<&'a str, Vec<&'a Value>>,
+    /// The roles to which no binding refers.
+    pub unbound_roles: Vec<&'a Value>,
 }
 
 impl<'a> Index<'a> {
@@ -30,6 +33,10 @@ impl<'a> Index<'a> {
                 index.by_subject.entry(account).or_default().push(binding);
             }
         }
+        let bound = index.bindings().flat_map(|binding| index.roles_of(binding));
+        let bound: HashSet<_> = bound.map(ptr::from_ref).collect();
+        let roles = index.of_kind("ClusterRole").chain(index.of_kind("Role"));
+        index.unbound_roles = roles.filter(|role| !bound.contains(&ptr::from_ref(*role))).collect();
         index
     }
 
@@ -39,6 +46,11 @@ impl<'a> Index<'a> {
 
     pub fn has(&self, kind: &str) -> bool {
         self.by_kind.contains_key(kind)
+    }
+
+    /// Whether the objects of a kind come from a cluster. An object that is missing then does not exist.
+    pub fn has_exported(&self, kind: &str) -> bool {
+        self.of_kind(kind).next().is_some_and(is_exported)
     }
 
     pub fn named(

@@ -57,7 +57,7 @@ impl Input {
                 continue;
             }
             let values = objects::parse(&part, lines_before);
-            objects::reject_template(&part, values.as_deref().ok())?;
+            objects::reject_unrendered(&part, values.as_deref().ok())?;
             let template =
                 part.lines().find_map(|line| line.strip_prefix("# Source: ")).map(str::to_owned);
             parsed.push((

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::declared::{Declared, RunningDriver};
 use crate::index::Index;
 use crate::input::Loss;
-use crate::objects::{entries, name, of_kind, text};
+use crate::objects::{entries, is_exported, name, of_kind, text};
 use crate::paths::Place;
 use crate::sidecar::{CONTROLLERS, Job, Sidecar};
 use crate::workload::{Container, Workload};
@@ -129,8 +129,7 @@ impl<'a> Installation<'a> {
 
     /// Returns the workloads with and without sidecars, except the other software in a cluster's export.
     pub fn own_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
-        let others =
-            self.other_workloads.iter().filter(|other| other.object["metadata"]["uid"].is_null());
+        let others = self.other_workloads.iter().filter(|other| !is_exported(other.object));
         self.workloads.iter().chain(others)
     }
 

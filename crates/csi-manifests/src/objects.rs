@@ -96,8 +96,13 @@ pub fn is_crd(document: &str) -> bool {
     document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
 }
 
-/// Fails if a text is a Helm template. `objects` is `None` if the text is not valid YAML.
-pub fn reject_template(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
+/// Fails if a text is a Helm template or a kustomization. `objects` is `None` if the text is not valid YAML.
+pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
+    if objects.unwrap_or_default().iter().any(is_kustomization) {
+        return Err(invalid(
+            "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`",
+        ));
+    }
     let actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
     let is_template = match objects {
         Some(objects) => objects.iter().any(|object| name(object).contains("{{")),
@@ -105,6 +110,17 @@ pub fn reject_template(text: &str, objects: Option<&[Value]>) -> io::Result<()> 
     };
     let reason = "expected Kubernetes objects, got a Helm template; render it with `helm template`";
     if is_template { Err(invalid(reason)) } else { Ok(()) }
+}
+
+/// Whether a document is an input of kustomize. Its `kind` is optional, and Flux has an object of the same kind.
+fn is_kustomization(document: &Value) -> bool {
+    let lists =
+        ["resources", "bases", "components", "helmCharts", "patches", "patchesStrategicMerge"];
+    let has_list = lists.iter().any(|field| document[field].is_array());
+    match document["apiVersion"].as_str() {
+        Some(version) => version.starts_with("kustomize.config.k8s.io/"),
+        None => has_list && name(document).is_empty(),
+    }
 }
 
 pub fn invalid(reason: impl Into<String>) -> io::Error {
@@ -128,6 +144,11 @@ pub fn name(object: &Value) -> &str {
 /// Returns `None` if the namespace is chosen when the object is applied, as after `helm template`.
 pub fn namespace(object: &Value) -> Option<&str> {
     object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
+}
+
+/// Whether an object comes from a cluster, as in the output of `kubectl get`.
+pub fn is_exported(object: &Value) -> bool {
+    object["metadata"]["uid"].is_string()
 }
 
 /// Returns a label such as `Deployment/csi-controller`.

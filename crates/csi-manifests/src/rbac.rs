@@ -101,9 +101,7 @@ impl<'a> Account<'a> {
         let mut verdict = match roles.first() {
             None if wanted == "cluster-admin" => return Verdict::Allowed,
             None if IRRELEVANT.iter().any(|known| wanted.starts_with(known)) => Verdict::Denied,
-            None => {
-                Verdict::Unknown(format!("{kind}/{wanted} is bound, but is not in the manifests"))
-            }
+            None => self.through_missing_role(kind, wanted, verb, resource),
             // In a cluster, a controller has filled in the rules.
             Some(role)
                 if role["aggregationRule"].is_object() && entries(&role["rules"]).is_empty() =>
@@ -131,6 +129,19 @@ impl<'a> Account<'a> {
             }
         }
         verdict
+    }
+
+    /// Judges a bound role that is not in the input. The role grants nothing if the cluster lacks it, or
+    /// if the input has the permission in a role that nothing binds. Otherwise it may exist elsewhere.
+    fn through_missing_role(&self, kind: &str, role: &str, verb: &str, resource: &str) -> Verdict {
+        let has_permission =
+            |unbound: &&Value| !is_built_in(name(unbound)) && role_allows(unbound, verb, resource);
+        let is_absent = self.objects.has_exported(kind)
+            || self.objects.unbound_roles.iter().any(has_permission);
+        if is_absent && !is_built_in(role) {
+            return Verdict::Denied;
+        }
+        Verdict::Unknown(format!("{kind}/{role} is bound, but is not in the manifests"))
     }
 }
 

@@ -143,7 +143,7 @@ impl<'a> Workload<'a> {
         })
     }
 
-    fn host_paths(&self) -> impl Iterator<Item = &'a str> {
+    pub fn host_paths(&self) -> impl Iterator<Item = &'a str> {
         entries(&self.pod["volumes"])
             .iter()
             .filter_map(|volume| volume["hostPath"]["path"].as_str())

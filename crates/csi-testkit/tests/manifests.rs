@@ -1,6 +1,7 @@
 //! Manifests with and without mistakes.
 
 mod input;
+mod missing_sidecars;
 mod objects;
 mod permissions;
 mod reports;
@@ -144,13 +145,19 @@ fn sockets_and_mounts() {
                 &[Replace("mountPath: /registration", "mountPath: /registry")],
                 "312 DaemonSet/node/registrar",
             ),
-            (&[Replace("path=/var/lib/kubelet", "path=/data/kubelet")], "313 DaemonSet/node"),
+            (
+                &[Replace("path=/var/lib/kubelet", "path=/data/kubelet")],
+                "313 DaemonSet/node/registrar/registration",
+            ),
             (
                 &[Replace("mountPath: /var/lib/kubelet", "mountPath: /kubelet")],
-                "313 DaemonSet/node",
+                "313 DaemonSet/node/driver/mount",
             ),
             (&[Replace("/var/lib/kubelet", "/data/k0s")], ""),
-            (&[Replace("/var/lib/kubelet/plugins", "/k0s/plugins")], "313 DaemonSet/node"),
+            (
+                &[Replace("/var/lib/kubelet/plugins", "/k0s/plugins")],
+                "313 DaemonSet/node/driver/mount",
+            ),
             (
                 &[Replace(
                     "volumeMounts:\n",
@@ -164,7 +171,6 @@ fn sockets_and_mounts() {
                 &[NO_PROPAGATION, Replace("    spec:\n", "    spec:\n      hostPID: true\n")],
                 "316 DaemonSet/node/driver",
             ),
-            (&[Remove("privileged")], "317 DaemonSet/node/driver"),
         ],
     );
 }
@@ -393,18 +399,6 @@ fn csi_driver() {
     expect(
         None,
         &[
-            (
-                &[Replace("Policy: File", "Policy: file")],
-                "330 CSIDriver/disk.acme.io/fsGroupPolicy",
-            ),
-            (
-                &[Replace("Required: true", "Required: 'true'")],
-                "330 CSIDriver/disk.acme.io/attachRequired",
-            ),
-            (
-                &[Replace("parameters:", "parameters:\n  replicas: 3")],
-                "330 StorageClass/fast/replicas",
-            ),
             (&[NO_ATTACHER], "331 CSIDriver/disk.acme.io"),
             (&[NO_ATTACHER, Replace("attachRequired: true, ", "")], "331 CSIDriver/disk.acme.io"),
             (&[NO_ATTACHER, Replace("Required: true", "Required: false")], ""),
@@ -420,12 +414,6 @@ fn csi_driver() {
                 &[no_policy, Without("StorageClass"), devices[0], devices[1]],
                 "335 CSIDriver/disk.acme.io",
             ),
-            (&[Replace("disk.acme", "my_disk.acme")], "330 CSIDriver/my_disk.acme.io/name"),
-            (
-                &[Replace("disk.acme", "my_disk.acme"), Without("CSIDriver")],
-                "330 CSIDriver/my_disk.acme.io/name",
-            ),
-            (&[Replace("disk.acme", "Disk.acme")], "330 CSIDriver/Disk.acme.io/name"),
             (&[DEFAULT_POLICY], ""),
             (&[DEFAULT_POLICY, Remove("fstype")], "335 CSIDriver/disk.acme.io"),
             (

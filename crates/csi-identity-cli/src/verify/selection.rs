@@ -3,6 +3,9 @@
 use anyhow::bail;
 use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
 
+/// The IDs of removed rules, which scripts may still name.
+const RETIRED: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI-ID-363"];
+
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None)]
 pub(super) struct Selection {
@@ -49,6 +52,10 @@ impl Selection {
     ) -> anyhow::Result<()> {
         for selector in &self.only {
             let id = selector.split(':').next().unwrap_or_default();
+            if RETIRED.contains(&id) {
+                tracing::warn!("--only: the rule {id} is retired, and is not tested");
+                continue;
+            }
             let is_it = |rule: &Rule| rule.id == id;
             let (is_given, flag) = if plain_rules().any(is_it) {
                 (has_driver, "--endpoint or --command")
@@ -70,10 +77,16 @@ impl Selection {
 
 /// Finds a rule by its ID, or by the number in its ID.
 pub(crate) fn rule(id: &str) -> Result<&'static Rule, &'static str> {
-    let is_meant = |rule: &Rule| {
-        rule.id.eq_ignore_ascii_case(id) || rule.id.strip_prefix("CSI-ID-") == Some(id)
-    };
-    Listing::new(is_meant).rules().next().ok_or("no such rule; `verify --list` shows all")
+    if RETIRED.iter().any(|retired| names_rule(id, retired)) {
+        return Err("this rule is retired");
+    }
+    let listing = Listing::new(|rule| names_rule(id, rule.id));
+    listing.rules().next().ok_or("no such rule; `verify --list` shows all")
+}
+
+/// Whether the user's text is this ID, or the number in this ID.
+fn names_rule(text: &str, id: &str) -> bool {
+    id.eq_ignore_ascii_case(text) || id.strip_prefix("CSI-ID-") == Some(text)
 }
 
 fn plain_rules() -> impl Iterator<Item = &'static Rule> {
@@ -86,6 +99,9 @@ fn selector(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     let (id, case) = text.split_once(':').map_or((text, None), |(id, case)| (id, Some(case)));
+    if let Some(retired) = RETIRED.iter().find(|retired| names_rule(id, retired)) {
+        return Ok((*retired).to_owned());
+    }
     let id = rule(id)?.id;
     let Some(case) = case else { return Ok(id.to_owned()) };
     // The cases of a rule about manifests are the user's objects.

@@ -33,7 +33,7 @@ impl Documents {
             } else {
                 objects::parse(&text, lines_before)
             };
-            objects::reject_template(&text, values.as_deref().ok())?;
+            objects::reject_unrendered(&text, values.as_deref().ok())?;
             self.0.push(Document { text, values: values? });
         }
         Ok(())

@@ -256,7 +256,6 @@ const FAULTS: &[(&str, AddFault)] = &[
     ("CSI-ID-142", |seen| set(&mut seen.plugin.probe_after_lost_client, lost())),
     ("CSI-ID-144", |seen| set(&mut seen.plugin.probe_during_open_call, lost())),
     ("CSI-ID-145", |seen| set(&mut seen.plugin.probe_at_once, lost())),
-    ("CSI-ID-160", |seen| seen.plugin.path = "/run/csi/csi".into()),
     ("CSI-ID-161", |seen| seen.plugin.mode = Some(0o666)),
     ("CSI-ID-163", |seen| seen.plugin.directory_mode = Some(0o777)),
     ("CSI-ID-170", |seen| seen.process = Some(Err("exit status: 3".into()))),

@@ -8,13 +8,14 @@ const CONTROLLER: Edit =
 const NODE: Edit = Add("{kind: ServiceAccount, metadata: {name: node, namespace: acme}}");
 const USES_NODE: Edit =
     Replace("      volumes:\n", "      serviceAccountName: node\n      volumes:\n");
+const EXPORTED: Edit = Replace("metadata: {", "metadata: {uid: a, ");
 const ROLE: Edit = Add("{kind: ClusterRole, metadata: {name: acme-node-role}}");
 const BINDING: Edit = Add(
     "{kind: ClusterRoleBinding, metadata: {name: node}, roleRef: {name: acme-node-role, kind: ClusterRole}, subjects: [{name: node, kind: ServiceAccount, namespace: acme}]}",
 );
 
 #[test]
-fn a_missing_object_fails_only_if_its_counterpart_is_unused() {
+fn a_missing_object_fails_only_if_an_unused_object_does_its_job() {
     let good = [CONTROLLER, NODE, USES_NODE, ROLE, BINDING];
     let with = |edit| [&good[..], &[edit]].concat();
     expect(
@@ -26,7 +27,7 @@ fn a_missing_object_fails_only_if_its_counterpart_is_unused() {
             (&with(Replace("Name: node", "Name: old")), "303 DaemonSet/node/old"),
             (
                 &with(Replace("Ref: {name: acme-", "Ref: {name: old-")),
-                "303 ClusterRoleBinding/node/old-node-role",
+                "304 ClusterRoleBinding/node/old-node-role",
             ),
             (
                 &with(Replace("Ref: {name: acme-node-role", "Ref: {name: policy")),
@@ -60,7 +61,7 @@ fn settings_that_refer_to_nothing() {
             (&[uses, map], ""),
             (
                 &[uses, map, Replace("disk-config}", "acme-disk-config}")],
-                "303 DaemonSet/node/disk-config",
+                "304 DaemonSet/node/disk-config",
             ),
             (&[uses, map, other_key], "304 DaemonSet/node/disk-config/a"),
             (&[uses, map, other_key, Replace("key: a", "key: a, optional: true")], ""),
@@ -73,19 +74,52 @@ fn settings_that_refer_to_nothing() {
 }
 
 #[test]
-fn similar_names() {
-    let secret = [
-        Replace("volumes:\n", "volumes:\n        - {name: a, secret: {secretName: disk-cred}}\n"),
-        Add("{kind: Secret, metadata: {name: disk-creds}}"),
-    ];
-    let unrelated = [
-        Replace(
-            "volumes:\n",
-            "volumes:\n        - {name: a, configMap: {name: ceph-csi-config}}\n",
+fn a_similar_name_does_not_change_the_severity() {
+    let mounts = Replace(
+        "volumes:\n",
+        "volumes:\n        - {name: a, configMap: {name: trusted-ca-bundle}}\n",
+    );
+    let finding = "304 DaemonSet/node/trusted-ca-bundle";
+    expect(
+        None,
+        &[
+            (&[mounts, Add("{kind: ConfigMap, metadata: {name: disk-ca-bundle}}")], finding),
+            (&[mounts, Add("{kind: ConfigMap, metadata: {name: dashboards}}")], finding),
+            (
+                &[
+                    mounts,
+                    Add("{kind: ConfigMap, metadata: {name: trusted-ca-bundle, namespace: other}}"),
+                ],
+                "303 DaemonSet/node/trusted-ca-bundle",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn a_missing_role_grants_nothing_if_the_permission_is_in_an_unbound_role_or_the_input_is_an_export()
+{
+    let binds_missing_role = [
+        Edit::Remove("[pods]"),
+        Add(
+            "{kind: ClusterRoleBinding, metadata: {name: pods}, roleRef: {kind: ClusterRole, name: a-role}, subjects: [{kind: ServiceAccount, name: controller, namespace: acme}]}",
         ),
-        Add("{kind: ConfigMap, metadata: {name: grafana-csi-config}}"),
     ];
-    expect(None, &[(&secret, "304 DaemonSet/node/disk-cred"), (&unrelated, "")]);
+    let with = |edit| [&binds_missing_role[..], &[edit]].concat();
+    let unbound = Add(
+        "{kind: ClusterRole, metadata: {name: a-binding}, rules: [{apiGroups: [''], resources: [pods], verbs: ['*']}]}",
+    );
+    let dangling = "304 ClusterRoleBinding/pods/a-role";
+    let both = format!("301 Deployment/controller/pods, {dangling}");
+    expect(
+        None,
+        &[(&binds_missing_role, dangling), (&with(unbound), &both), (&with(EXPORTED), &both)],
+    );
+}
+
+#[test]
+fn a_service_account_that_the_cluster_lacks_fails() {
+    expect(None, &[(&[USES_NODE, CONTROLLER, EXPORTED], "303 DaemonSet/node/node")]);
 }
 
 #[test]
@@ -105,7 +139,6 @@ fn partial_objects() {
                 &[Add("{kind: Secret, metadata: {name: a}, stringData: null, b: c}")],
                 "360 Secret/a/stringData",
             ),
-            (&[Add("{kind: Secret, metadata: {name: null}}")], "362 Secret//metadata"),
         ],
     );
 }
@@ -160,7 +193,7 @@ fn lost_text() {
 }
 
 #[test]
-fn objects_that_the_api_server_rejects() {
+fn an_api_version_that_never_existed_fails() {
     expect(
         None,
         &[
@@ -168,26 +201,8 @@ fn objects_that_the_api_server_rejects() {
                 &[Replace("v1\nkind: CSID", "betav1\nkind: CSID")],
                 "362 CSIDriver/disk.acme.io/apiVersion",
             ),
-            (
-                &[Replace("v1\nkind: CSID", "v1beta1\nkind: CSID")],
-                "363 CSIDriver/disk.acme.io/apiVersion",
-            ),
+            (&[Replace("v1\nkind: CSID", "v1beta1\nkind: CSID")], ""),
             (&[Replace("apps/v1\nkind: Daemon", "apps.kruise.io/v1alpha1\nkind: Daemon")], ""),
-            (&[Replace("DaemonSet", "Daemonset")], "362 Daemonset/node/kind"),
-            (
-                &[Replace("replicas: 2", "selector: {matchLabels: {app: a}}")],
-                "362 Deployment/controller/selector",
-            ),
-            (&[Replace("registry, hostPath", "other, hostPath")], "362 DaemonSet/node/registry"),
-            (&[Replace("name: resizer", "name: attacher")], "362 Deployment/controller/containers"),
-            (
-                &[Replace("{name: CSI", "{name: A, value: 1}, {name: CSI")],
-                "362 DaemonSet/node/driver/A",
-            ),
-            (
-                &[Replace("controller, namespace: acme}]", "controller}]")],
-                "362 ClusterRoleBinding/acme/subjects",
-            ),
         ],
     );
 }

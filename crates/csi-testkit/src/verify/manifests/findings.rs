@@ -19,8 +19,12 @@ pub(super) struct Case {
     places: Vec<*const Value>,
     location: Option<Location>,
     hides_value: bool,
-    /// What to do, and the YAML to paste.
-    fix: Option<(String, String)>,
+    /// The name in earlier releases, which `--skip` still takes.
+    former_name: Option<String>,
+    /// What to do, if it is not the rule's fix.
+    advice: Option<String>,
+    /// The YAML that the advice refers to.
+    paste: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -79,7 +83,15 @@ impl Case {
     }
 
     pub(super) fn fix(self, advice: impl Into<String>, paste: impl Into<String>) -> Self {
-        Self { fix: Some((advice.into(), paste.into())), ..self }
+        Self { paste: Some(paste.into()), ..self.advise(advice) }
+    }
+
+    pub(super) fn advise(self, advice: impl Into<String>) -> Self {
+        Self { advice: Some(advice.into()), ..self }
+    }
+
+    pub(super) fn formerly(self, name: &str) -> Self {
+        Self { former_name: Some(name.to_owned()), ..self }
     }
 }
 
@@ -121,16 +133,17 @@ impl Findings {
         let mut findings = Vec::new();
         for (case, message) in self.failed {
             let name = case.to_string();
-            unused.retain(|other| *other != name);
-            if accepted.contains(&name.as_str()) {
+            let names_case =
+                |entry: &&str| *entry == name || case.former_name.as_deref() == Some(entry);
+            unused.retain(|entry| !names_case(entry));
+            if accepted.iter().any(names_case) {
                 self.gaps.insert(format!("the finding {name} is accepted"));
             } else if seen.insert((name.clone(), message.clone(), case.places.first().copied())) {
-                let (fix, paste) = case.fix.unzip();
                 findings.push(Finding {
                     case: format!("{}:{name}", rule.id),
                     location: case.location.or_else(|| locate(&case.places, !case.hides_value)),
-                    fix: fix.unwrap_or_else(|| rule.fix.to_owned()),
-                    paste,
+                    fix: case.advice.unwrap_or_else(|| rule.fix.to_owned()),
+                    paste: case.paste,
                     ..Finding::new(rule, message)
                 });
             }

@@ -39,8 +39,3 @@ pub(super) fn all() -> impl Iterator<Item = &'static Check> {
     all.sort_by_key(|check| check.rule.id);
     all.into_iter()
 }
-
-fn is_misspelling(word: &str, of: &str) -> bool {
-    word != of
-        && strsim::osa_distance(&word.to_lowercase(), &of.to_lowercase()) <= (of.len() / 6).min(2)
-}

@@ -73,8 +73,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Use the constants that are generated from csi.proto.",
         test: Socket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
-            let unknown = |name: &String| name.starts_with("UNKNOWN") && name != "UNKNOWN(0)";
-            let found = capabilities.iter().map(name).find(unknown);
+            let found = capabilities.iter().find(|capability| is_undefined(capability)).map(name);
             fails_if!(found.is_some(), "the driver declares {}", found.unwrap_or_default())
         }),
     },
@@ -229,8 +228,8 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "csi.proto, NodeGetInfoResponse.accessible_topology",
         reason: "Volumes get no node affinity, so pods start on nodes that cannot reach them.",
-        fix: "Return VOLUME_ACCESSIBILITY_CONSTRAINTS from GetPluginCapabilities, or no topology \
-            from NodeGetInfo.",
+        fix: "Return VOLUME_ACCESSIBILITY_CONSTRAINTS from GetPluginCapabilities. If no PV \
+            uses the topology, NodeGetInfo may return no topology instead.",
         test: Socket(|plugin| {
             let declared = plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
             let topology = &plugin.node_info.first()?.accessible_topology;
@@ -367,6 +366,15 @@ fn name(capability: &PluginCapability) -> String {
         None => ("UNKNOWN", 0),
     };
     if name == "UNKNOWN" { format!("UNKNOWN({number})") } else { name.to_owned() }
+}
+
+/// Whether the specification does not define the number of a capability.
+fn is_undefined(capability: &PluginCapability) -> bool {
+    match &capability.r#type {
+        Some(Type::Service(service)) => Service::try_from(service.r#type).is_err(),
+        Some(Type::VolumeExpansion(expansion)) => Expansion::try_from(expansion.r#type).is_err(),
+        None => false,
+    }
 }
 
 /// All capabilities, in an order that does not depend on the driver.

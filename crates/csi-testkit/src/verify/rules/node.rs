@@ -89,7 +89,9 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "csi.proto, Topology",
         reason: "Orchestrators recognise a driver's keys by their prefix.",
-        fix: "Use one prefix for all keys, such as topology.example.com/zone.",
+        fix: "In a new driver, use one prefix for all keys, such as topology.example.com/zone. \
+              If PVs already exist, keep the keys and accept this finding, because \
+              the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
             let prefix =
                 |key: &String| key.rsplit_once('/').map_or("", |(prefix, _)| prefix).to_owned();
@@ -103,7 +105,9 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "csi.proto, Topology",
         reason: "Keys are case-insensitive, so the same key has two values.",
-        fix: "Use one spelling for each key.",
+        fix: "In a new driver, use one spelling for each key. \
+              If PVs already exist, keep the keys and accept this finding, because \
+              the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
             let different: BTreeSet<_> = keys(node).map(|key| key.to_lowercase()).collect();
             fails_if!(
@@ -119,7 +123,9 @@ pub(super) static RULES: &[Rule] = &[
         severity: Must,
         source: "csi.proto, Topology",
         reason: "Orchestrators may reject a longer prefix, although Kubernetes accepts it.",
-        fix: "Use a shorter domain, such as topology.example.com/zone.",
+        fix: "In a new driver, use a shorter domain, such as topology.example.com/zone. \
+              If PVs already exist, keep the keys and accept this finding, because \
+              the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
             let long = keys(node).find(|key| key.rfind('/').is_some_and(|len| len > 63));
             long.map_or(Ok(()), |key| {
@@ -134,7 +140,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, Topology",
         reason: "Orchestrators may treat an empty value as missing, although Kubernetes accepts \
                  it.",
-        fix: "Leave the key out, or return a value such as none.",
+        fix: "In a new driver, leave the key out, or return a value such as none. \
+              If PVs already exist, keep the topology and accept this finding, because \
+              the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
             let mut segments = node.accessible_topology.iter().flat_map(|it| &it.segments);
             let empty = segments.find(|(_, value)| value.is_empty());
@@ -148,8 +156,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "Kubernetes, validation of labels",
         reason: "The kubelet adds the topology to its Node as labels. If the API server rejects a \
                  label, the driver is not registered.",
-        fix: "Use your domain as the prefix. Use only letters, digits, dashes, underscores and \
-              dots.",
+        fix: "Correct the rejected key or value, with only letters, digits, dashes, underscores and \
+              dots. Keep the other keys, because PVs may use them.",
         test: NodeInfo(|node| {
             let segments = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
             let refused =
@@ -164,7 +172,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "Kubernetes, admission plugin NodeRestriction",
         reason: "A kubelet may not add such a label to its Node. The driver is registered only on \
                  nodes that an administrator has labelled.",
-        fix: "Use your domain as prefix, or label each node before the driver starts on it.",
+        fix: "Label each node before the driver starts on it. Only a new driver, which has no PVs \
+              yet, can use its own domain as the prefix instead.",
         test: NodeInfo(|node| {
             let labels = reserved_labels(node);
             fails_if!(!labels.is_empty(), "the Node needs the labels {}", labels.join(" "))

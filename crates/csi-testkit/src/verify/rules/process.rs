@@ -10,21 +10,6 @@ use crate::verify::Profile::{Kubernetes, Nomad};
 
 pub(super) static RULES: &[Rule] = &[
     Rule {
-        id: "CSI-ID-160",
-        title: "The socket's path ends in .sock",
-        severity: Must,
-        source: "CSI specification, Configuration and Operation",
-        reason: "Tools find sockets by this extension.",
-        fix: "Set CSI_ENDPOINT to a path such as unix:///csi/csi.sock.",
-        test: Socket(|plugin| {
-            fails_if!(
-                !plugin.path.ends_with(".sock"),
-                "the path {} does not end in .sock",
-                plugin.path
-            )
-        }),
-    },
-    Rule {
         id: "CSI-ID-161",
         title: "Not every user can connect to the socket",
         severity: Advice,

@@ -304,11 +304,18 @@ impl Driver {
         let name = rpc.rsplit('/').next().unwrap_or_default();
         call_once(socket, limit, rpc, &request).map_err(|failure| {
             let Failure::Error { code, message, .. } = failure else {
-                return Stop::Call { code: None, text: format!("{name}: {failure}") };
+                let text = format!("{name}: {failure}");
+                return Stop::Call {
+                    rpc: name.to_owned(),
+                    code: None,
+                    message: String::new(),
+                    text,
+                };
             };
             self.errors.lock().push_str(&message);
-            let text = format!("{name} returns {}: {}", code_name(code), self.shown(&message));
-            Stop::Call { code: Some(code), text }
+            let message = self.shown(&message);
+            let text = format!("{name} returns {}: {message}", code_name(code));
+            Stop::Call { rpc: name.to_owned(), code: Some(code), message, text }
         })
     }
 

@@ -121,7 +121,7 @@ impl Journal {
 
     fn why_cut_short(&self) -> Option<String> {
         let exhausted = self.evidence.iter().find_map(|case| match &case.result {
-            Err(stop) if stop.is_lack_of_capacity() => Some(format!("{}: {stop}", case.selector())),
+            Err(stop @ Stop::NoCapacity(_)) => Some(format!("{}: {stop}", case.selector())),
             _ => None,
         });
         exhausted.or_else(|| self.unchecked.clone())
@@ -129,10 +129,7 @@ impl Journal {
 
     /// A run that has tested no volume says nothing about the driver.
     fn why_untested(&self) -> Option<String> {
-        let reason = |case: &Evidence| match &case.result {
-            Err(Stop::NotTested(reason)) => Some(reason.clone()),
-            _ => None,
-        };
+        let reason = |case: &Evidence| case.result.as_ref().err()?.why_not_tested();
         // Inline volumes do not make up for the volumes that the driver declares.
         let base = self.evidence.iter().find(|case| case.rule.id == BASE).and_then(reason);
         let selected =

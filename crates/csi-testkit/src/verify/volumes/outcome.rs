@@ -1,21 +1,22 @@
 //! Why a step of a rule has ended early.
 
+use std::panic::Location;
 use std::{fmt, io};
 
 use tonic::Code;
-
-const NO_CAPACITY: &str = "the storage has no capacity left";
 
 pub(super) type Step<T = ()> = Result<T, Stop>;
 
 #[derive(Clone, Debug)]
 pub(super) enum Stop {
     /// A call has failed, and can be retried. Without a code, there was no response.
-    Call { code: Option<Code>, text: String },
+    Call { rpc: String, code: Option<Code>, message: String, text: String },
     /// The driver breaks the rule.
     Failed(Violation),
     /// The driver or the machine does not let the rule get as far as its question.
     NotTested(String),
+    /// The storage is full, so the rule cannot be tested. The text is the driver's error.
+    NoCapacity(String),
     /// The user wants the run to end.
     Interrupted,
 }
@@ -24,22 +25,44 @@ pub(super) enum Stop {
 pub(super) struct Violation {
     /// When it happened: empty, or words that end in a colon and a space.
     situation: String,
-    cause: String,
+    /// What happened, for the user.
+    text: String,
+    cause: Cause,
+    /// The RPC whose response is wrong.
+    rpc: Option<String>,
     /// Lost data fails the run, whatever the severity of the rule is.
     pub(super) is_data_loss: bool,
 }
 
+/// Identifies a bug, so that the report has it once although several rules run into it.
+#[derive(Clone, Debug, PartialEq)]
+enum Cause {
+    /// A call has failed. The words are those of the driver's message, without IDs and numbers.
+    Call { rpc: String, code: Option<Code>, words: Vec<String> },
+    /// A pod has got an error from its volume.
+    Io(io::ErrorKind),
+    /// The check at this place of our code has failed.
+    Check(&'static Location<'static>),
+}
+
 impl Stop {
-    pub(super) fn failed(cause: impl Into<String>) -> Self {
-        Self::Failed(Violation {
-            situation: String::new(),
-            cause: cause.into(),
-            is_data_loss: false,
-        })
+    #[track_caller]
+    pub(super) fn failed(text: impl Into<String>) -> Self {
+        Self::Failed(Violation::new(text.into(), Cause::Check(Location::caller())))
     }
 
-    pub(super) fn lost_data(cause: String) -> Self {
-        Self::Failed(Violation { situation: String::new(), cause, is_data_loss: true })
+    /// Like [`failed`](Self::failed), for an RPC that returns OK although it has not done its work.
+    #[track_caller]
+    pub(super) fn wrong_response(rpc: &str, response: &str) -> Self {
+        let cause = Cause::Check(Location::caller());
+        let violation = Violation::new(format!("{rpc} returns {response}"), cause);
+        Self::Failed(Violation { rpc: Some(rpc.to_owned()), ..violation })
+    }
+
+    #[track_caller]
+    pub(super) fn lost_data(text: String) -> Self {
+        let violation = Violation::new(text, Cause::Check(Location::caller()));
+        Self::Failed(Violation { is_data_loss: true, ..violation })
     }
 
     pub(super) fn code(&self) -> Option<Code> {
@@ -69,8 +92,9 @@ impl Stop {
         if let Self::Interrupted = self { Err(self) } else { Ok(()) }
     }
 
-    pub(super) fn is_lack_of_capacity(&self) -> bool {
-        matches!(self, Self::NotTested(reason) if reason.starts_with(NO_CAPACITY))
+    /// Returns the reason if the rule could not be tested.
+    pub(super) fn why_not_tested(&self) -> Option<String> {
+        matches!(self, Self::NotTested(_) | Self::NoCapacity(_)).then(|| self.to_string())
     }
 
     /// Says in which situation the driver has failed.
@@ -87,29 +111,35 @@ impl Stop {
     /// Turns a failed call, which nobody will retry, into the result of its rule.
     pub(super) fn settled(self) -> Self {
         match self {
-            Self::Call { code: Some(Code::ResourceExhausted), text } => {
-                Self::NotTested(format!("{NO_CAPACITY}: {text}"))
+            Self::Call { code: Some(Code::ResourceExhausted), text, .. } => Self::NoCapacity(text),
+            Self::Call { rpc, code, message, text } => {
+                let words = message.split_whitespace();
+                let words = words.filter(|word| !word.contains(char::is_numeric));
+                let words = words.map(str::to_owned).collect();
+                let responder = code.map(|_| rpc.clone());
+                let violation = Violation::new(text, Cause::Call { rpc, code, words });
+                Self::Failed(Violation { rpc: responder, ..violation })
             }
-            Self::Call { text, .. } => Self::failed(text),
             other => other,
         }
     }
 }
 
 impl Violation {
-    /// The RPC whose response is the cause.
-    pub(super) fn rpc(&self) -> Option<&str> {
-        self.cause.split_once(" returns ").map(|(rpc, _)| rpc).filter(|rpc| !rpc.contains(' '))
+    fn new(text: String, cause: Cause) -> Self {
+        Self { situation: String::new(), text, cause, rpc: None, is_data_loss: false }
     }
 
-    /// Whether both have one cause, apart from names and numbers. Data can be lost for many
-    /// reasons, and looks the same afterwards.
+    pub(super) fn rpc(&self) -> Option<&str> {
+        self.rpc.as_deref()
+    }
+
+    /// Whether both come from one bug. Data can be lost for many reasons, and looks the same afterwards.
     pub(super) fn has_cause_of(&self, other: &Self) -> bool {
-        let words = |finding: &Self| -> Vec<String> {
-            let words = finding.cause.split_whitespace();
-            words.filter(|word| !word.contains(char::is_numeric)).map(str::to_owned).collect()
-        };
-        !self.is_data_loss && !other.is_data_loss && words(self) == words(other)
+        !self.is_data_loss
+            && !other.is_data_loss
+            && self.cause == other.cause
+            && self.rpc == other.rpc
     }
 }
 
@@ -117,7 +147,8 @@ impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Call { text, .. } | Self::NotTested(text) => text.fmt(f),
-            Self::Failed(Violation { situation, cause, .. }) => write!(f, "{situation}{cause}"),
+            Self::NoCapacity(text) => write!(f, "the storage has no capacity left: {text}"),
+            Self::Failed(Violation { situation, text, .. }) => write!(f, "{situation}{text}"),
             Self::Interrupted => "the run was stopped".fmt(f),
         }
     }
@@ -129,7 +160,7 @@ impl From<io::Error> for Stop {
         let text = format!("a pod gets this error from its volume: {error}");
         match error.kind() {
             io::ErrorKind::StorageFull => Self::NotTested(text),
-            _ => Self::failed(text),
+            kind => Self::Failed(Violation::new(text, Cause::Io(kind))),
         }
     }
 }

@@ -83,7 +83,7 @@ fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
     let has_block = evidence.iter().any(|case| case.case.is_block() && case.result.is_ok());
     let cases = cases.filter(|case| result.is_ok() && (has_block || !case.case.is_block()));
     let gaps = cases.filter_map(|case| match &case.result {
-        Err(Stop::NotTested(reason)) => Some(format!("{}: {reason}", case.selector())),
+        Err(stop) => Some(format!("{}: {}", case.selector(), stop.why_not_tested()?)),
         _ => {
             case.duplicate_of.map(|other| format!("{}: {other} has to pass first", case.selector()))
         }

@@ -106,7 +106,7 @@ fn try_case(planned: &Planned, search: &mut LeakSearch) -> Evidence {
         }
         log = driver.log_lines(log_start);
         result = match (tested, testbed.clean_up()) {
-            (Ok(()) | Err(Stop::NotTested(_)), Err(error)) => {
+            (Ok(()) | Err(Stop::NotTested(_) | Stop::NoCapacity(_)), Err(error)) => {
                 log = driver.log_lines(log_start);
                 Err(error.when("during the cleanup"))
             }
@@ -148,8 +148,10 @@ fn obstacle(testbed: &Testbed, planned: &Planned, earlier: &[Evidence]) -> Step 
                     evidence.duplicate_of.map_or_else(|| evidence.selector(), str::to_owned);
                 return not_tested(format!("{cause} has to pass first"));
             }
-            Err(Stop::NotTested(reason)) if (id, evidence.case) == (BASE, Case::Files) => {
-                return not_tested(reason);
+            Err(stop @ (Stop::NotTested(_) | Stop::NoCapacity(_)))
+                if (id, evidence.case) == (BASE, Case::Files) =>
+            {
+                return Err(stop.clone());
             }
             _ => {}
         }

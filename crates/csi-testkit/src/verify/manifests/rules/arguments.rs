@@ -1,11 +1,11 @@
 //! Whether each sidecar accepts its command line, and works in a current cluster.
 
-use super::{BREAKS, Check, is_misspelling};
+use super::{BREAKS, Check};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::rules::checks;
 use csi_manifests::flags::{HIDDEN, Setting};
-use csi_manifests::image::{Image, parse_version};
+use csi_manifests::image::parse_version;
 use csi_manifests::installation::Parser;
 use csi_manifests::objects::text;
 use csi_manifests::sidecar::{Job, Origin, REPLACES, Sidecar};
@@ -74,7 +74,7 @@ pub(super) static RULES: &[Check] = checks![
                         findings.fail_if(
                             sidecar.origin == Origin::Other
                                 && !sidecar.flags.is_hidden()
-                                && !is_vendors(container.image),
+                                && !container.image.has_vendor_name(),
                             Case::of_container(workload, container).at(&container.spec["image"]),
                             &format!("the {} {} uses {api}", job.name(), container.image.tag),
                         );
@@ -85,10 +85,10 @@ pub(super) static RULES: &[Check] = checks![
     },
 ];
 
-/// Whether the name has a prefix that is not typical of a mirror. The tag may then be a product's version.
-fn is_vendors(image: Image<'_>) -> bool {
-    !["csi-", "external-", "node-", "liveness"].iter().any(|start| image.name.starts_with(start))
-        && !["sig-storage", "k8s", "mirror", "google"].iter().any(|word| image.name.contains(word))
+/// Whether the name of a flag differs from a known flag only by a typing error.
+fn is_misspelling(word: &str, of: &str) -> bool {
+    word != of
+        && strsim::osa_distance(&word.to_lowercase(), &of.to_lowercase()) <= (of.len() / 6).min(2)
 }
 
 fn report_ours(
@@ -144,7 +144,7 @@ fn report_upstream(
     findings: &mut Findings,
 ) {
     findings.pass();
-    let has_version = sidecar.origin != Origin::Unversioned && !is_vendors(container.image);
+    let has_version = sidecar.origin != Origin::Unversioned && !container.image.has_vendor_name();
     let exists = |flag: &Flag| match sidecar.origin {
         Origin::Upstream(version) if has_version => flag.exists_upstream(job, version),
         _ => true,

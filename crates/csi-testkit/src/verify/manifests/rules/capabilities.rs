@@ -151,7 +151,12 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
     let offers_expansion =
         driver.classes("StorageClass").any(|class| class["allowVolumeExpansion"] == true);
     for (job, capability, is_declared, is_offered) in [
-        (Job::Provisioner, "CREATE_DELETE_VOLUME", declares(Rpc::CreateDeleteVolume), false),
+        (
+            Job::Provisioner,
+            "CREATE_DELETE_VOLUME",
+            declares(Rpc::CreateDeleteVolume),
+            driver.has_class("StorageClass"),
+        ),
         (Job::Resizer, "EXPAND_VOLUME", driver.declared.expansion(), offers_expansion),
         (
             Job::Snapshotter,

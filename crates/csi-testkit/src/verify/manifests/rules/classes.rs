@@ -73,28 +73,13 @@ pub(super) static RULES: &[Check] = checks![
     },
     Rule {
         id: "CSI-ID-343",
-        title: "A driver with a VolumeSnapshotClass has a snapshotter",
+        title: "A StorageClass has a provisioner, and a VolumeSnapshotClass has a snapshotter",
         severity: BREAKS,
-        source: "Kubernetes API, VolumeSnapshotClass",
-        reason: "The VolumeSnapshots of the class never become ready.",
-        fix: "Add csi-snapshotter next to the driver, or remove the class. The snapshot-controller \
-            does not call the driver.",
-        test: |all, findings| {
-            for driver in all.drivers() {
-                for class in driver.classes("VolumeSnapshotClass") {
-                    match driver.has(Job::Snapshotter) {
-                        Ok(has) => {
-                            findings.fail_if(
-                                !has,
-                                Case::of(class),
-                                "no container runs a snapshotter",
-                            );
-                        }
-                        Err(reason) => findings.not_tested(reason),
-                    }
-                }
-            }
-        },
+        source: "Kubernetes API, StorageClass and VolumeSnapshotClass",
+        reason: "The PVCs of the class stay Pending, or its VolumeSnapshots never become ready.",
+        fix: "Add csi-provisioner or csi-snapshotter next to the driver, or remove the class. The \
+            snapshot-controller does not call the driver. If you create all PVs by hand, accept the finding.",
+        test: |all, findings| for_each_class(all, findings, report_missing_sidecar),
     },
     Rule {
         id: "CSI-ID-344",
@@ -149,6 +134,16 @@ fn for_each_class(
                 report(driver, kind, class, findings);
             }
         }
+    }
+}
+
+fn report_missing_sidecar(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
+    match driver.has(kind.job) {
+        Ok(has_sidecar) => {
+            let message = format!("no container runs a {}", kind.job.name());
+            findings.fail_if(!has_sidecar, Case::of(class), &message);
+        }
+        Err(reason) => findings.not_tested(reason),
     }
 }
 

@@ -1,13 +1,11 @@
 //! Whether the CSIDriver object fits the rest of the manifests.
 
-use csi_identity::PluginName;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
-use serde_json::Value;
 
 use super::{BREAKS, Check};
-use crate::verify::Severity::{Advice, Must};
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::Severity::Advice;
+use crate::verify::manifests::findings::Case;
 use crate::verify::rules::checks;
 use csi_manifests::flags::Setting;
 use csi_manifests::installation::{Driver, Installation};
@@ -15,23 +13,11 @@ use csi_manifests::objects::{entries, label, name, text};
 use csi_manifests::paths::{Place, mounts};
 use csi_manifests::sidecar::{Job, Origin};
 
-const SWITCHES: [&str; 5] =
-    ["attachRequired", "podInfoOnMount", "storageCapacity", "requiresRepublish", "seLinuxMount"];
 const DEFAULT_POLICY: &str = "ReadWriteOnceWithFSType";
 const SHARED_FILESYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "smb", "lustre", "glusterfs"];
 
 pub(super) static RULES: &[Check] = checks![
     "--manifests",
-    Rule {
-        id: "CSI-ID-330",
-        title: "The CSIDriver and the StorageClasses have valid values",
-        severity: Must,
-        source: "Kubernetes API, CSIDriver and StorageClass",
-        reason: "The API server rejects the object.",
-        fix: "Correct the value. Quote the parameters of a StorageClass, but not true and false in \
-            a CSIDriver.",
-        test: |all, findings| all.drivers().for_each(|driver| report_values(driver, findings)),
-    },
     Rule {
         id: "CSI-ID-331",
         title: "A driver whose CSIDriver requires attaching has an attacher",
@@ -176,64 +162,6 @@ pub(super) static RULES: &[Check] = checks![
         },
     },
 ];
-
-fn report_values(driver: Driver<'_>, findings: &mut Findings) {
-    let wrong_name =
-        driver.name.parse::<PluginName>().err().map(|error| error.to_string()).or_else(|| {
-            let has_capitals = driver.object.is_some() && driver.name.contains(char::is_uppercase);
-            has_capitals.then(|| format!("the driver name {:?} has capital letters", driver.name))
-        });
-    if let Some(message) = wrong_name {
-        findings.fail(Case::of_driver(driver).part("name"), message);
-    }
-    let mut expect =
-        |object: &Value, field: &str, value: &Value, is_valid: bool, expected: &str| {
-            // A parameter may be a password.
-            let is_parameter = object["parameters"].get(field).is_some();
-            let got = if is_parameter { "another type".to_owned() } else { value.to_string() };
-            let seen = format!("expected {expected} for {field}, got {got}");
-            let case = Case::of(object).part(field);
-            findings.fail_if(
-                !is_valid && !value.is_null(),
-                if is_parameter { case.at_key(value) } else { case.at(value) },
-                &seen,
-            );
-        };
-    let mut one_of = Vec::new();
-    if let Some(object) = driver.object {
-        for field in SWITCHES {
-            let value = driver.spec(field);
-            expect(object, field, value, value.is_boolean(), "true or false");
-        }
-        one_of.push((
-            object,
-            "fsGroupPolicy",
-            driver.spec("fsGroupPolicy"),
-            &["File", "None", DEFAULT_POLICY][..],
-        ));
-        for mode in entries(driver.spec("volumeLifecycleModes")) {
-            one_of.push((object, "volumeLifecycleModes", mode, &["Persistent", "Ephemeral"]));
-        }
-    }
-    for class in driver.classes("StorageClass") {
-        one_of.push((
-            class,
-            "volumeBindingMode",
-            &class["volumeBindingMode"],
-            &["Immediate", "WaitForFirstConsumer"],
-        ));
-        // An empty reclaimPolicy is accepted.
-        if class["reclaimPolicy"] != "" {
-            one_of.push((class, "reclaimPolicy", &class["reclaimPolicy"], &["Delete", "Retain"]));
-        }
-        for (key, value) in class["parameters"].as_object().into_iter().flatten() {
-            expect(class, key, value, value.is_string(), "a quoted string");
-        }
-    }
-    for (object, field, value, valid) in one_of {
-        expect(object, field, value, valid.contains(&text(value)), &valid.join(" or "));
-    }
-}
 
 /// Returns `None` if the manifests have no provisioner, or hide its flags.
 fn publishes_capacity(driver: Driver<'_>) -> Option<bool> {

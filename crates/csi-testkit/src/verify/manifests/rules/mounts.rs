@@ -5,7 +5,7 @@ use std::path::Path;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 
 use super::{BREAKS, Check};
-use crate::verify::Severity::{Advice, Must};
+use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
@@ -72,28 +72,6 @@ pub(super) static RULES: &[Check] = checks![
                     _ => {}
                 }
             });
-        },
-    },
-    Rule {
-        id: "CSI-ID-317",
-        title: "Only privileged containers use Bidirectional propagation",
-        severity: Must,
-        source: "Kubernetes API, VolumeMount",
-        reason: "The API server rejects the object.",
-        fix: "Set securityContext.privileged: true in the driver. Sidecars need no propagation.",
-        test: |all, findings| {
-            for workload in &all.workloads {
-                for container in &workload.containers {
-                    if mounts(workload, container).iter().any(|mount| mount.is_bidirectional()) {
-                        let seen = "the container has a Bidirectional mount, but is not privileged";
-                        findings.fail_if(
-                            !is_privileged(container),
-                            Case::of_container(workload, container),
-                            seen,
-                        );
-                    }
-                }
-            }
         },
     },
     Rule {

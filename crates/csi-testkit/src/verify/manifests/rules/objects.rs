@@ -1,15 +1,13 @@
 //! Whether the objects and their fields reach the cluster. This does not validate their schemas.
 
-use std::collections::HashSet;
-
 use serde_json::Value;
 
-use super::{BREAKS, Check, is_misspelling};
+use super::{BREAKS, Check};
 use crate::verify::Severity::{Advice, Must};
 use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
-use csi_manifests::objects::{entries, label, name, text};
+use csi_manifests::objects::{entries, label, text};
 use csi_manifests::workload::Workload;
 
 /// The kinds that the rules read, by their current `apiVersion`.
@@ -75,38 +73,16 @@ pub(super) static RULES: &[Check] = checks![
     },
     Rule {
         id: "CSI-ID-362",
-        title: "Each object has a valid kind and apiVersion, and its parts fit together",
+        title: "Each object has an apiVersion that exists for its kind",
         severity: Must,
         source: "Kubernetes API",
         reason: "The API server rejects the object.",
-        fix: "Correct the field.",
+        fix: "Correct the apiVersion.",
         test: |all, findings| {
-            all.objects.all.iter().for_each(|object| report_type(object, findings, false));
-            all.own_workloads().for_each(|workload| report_pod(workload, findings));
-            for binding in all.objects.of_kind("ClusterRoleBinding") {
-                for subject in entries(&binding["subjects"]) {
-                    findings.fail_if(
-                        subject["kind"] == "ServiceAccount"
-                            && text(&subject["namespace"]).is_empty(),
-                        Case::of(binding).part("subjects").at(subject),
-                        "the subject of a ClusterRoleBinding has no namespace",
-                    );
-                }
+            for object in all.objects.all {
+                report_api_version(object, findings);
             }
         },
-    },
-    Rule {
-        id: "CSI-ID-363",
-        title: "The objects use APIs that current clusters have",
-        severity: Advice,
-        source: "Kubernetes, deprecated API migration guide",
-        reason: "Only old clusters accept the object.",
-        fix: "Use the stable API. If a chart chooses the API, render it with --kube-version and --api-versions.",
-        test: |all, findings| all
-            .objects
-            .all
-            .iter()
-            .for_each(|object| report_type(object, findings, true)),
     },
 ];
 
@@ -156,93 +132,20 @@ fn report_stray_keys(object: &Value, findings: &mut Findings) {
     }
 }
 
-fn report_type(object: &Value, findings: &mut Findings, wants_removed: bool) {
+fn report_api_version(object: &Value, findings: &mut Findings) {
     let kind = text(&object["kind"]);
+    let Some((current, _)) = KINDS.iter().find(|(_, kinds)| kinds.contains(&kind)) else { return };
+    let own_group = current.strip_suffix("/v1").unwrap_or_default();
     let given = text(&object["apiVersion"]);
     let (group, version) = given.rsplit_once('/').unwrap_or(("", given));
-    for (current, kinds) in KINDS {
-        let own = current.strip_suffix("/v1").unwrap_or_default();
-        // A custom resource can have any kind.
-        let is_custom = group.contains('.')
-            && !group.ends_with("storage.k8s.io")
-            && group != own
-            && !is_misspelling(group, own);
-        let is_removed = [own, "extensions"].contains(&group)
-            && ["v1alpha1", "v1beta1", "v1beta2"].contains(&version);
-        let case = |field| Case::of(object).part(field).at(&object[field]);
-        if given == current {
-            findings.pass();
-            let has_name =
-                !name(object).is_empty() || object["metadata"]["generateName"].is_string();
-            if !wants_removed && !has_name && kinds.contains(&kind) {
-                findings.fail(case("metadata"), format!("the {kind} has no name"));
-            }
-            let is_unknown = !wants_removed && !kinds.contains(&kind);
-            if let Some(meant) =
-                kinds.iter().find(|known| is_unknown && is_misspelling(kind, known))
-            {
-                findings.fail(
-                    case("kind").fix("Use this kind:", format!("kind: {meant}")),
-                    format!("{given} has no kind {kind}"),
-                );
-            }
-        } else if kinds.contains(&kind) && !is_custom && is_removed == wants_removed {
-            let case = if is_removed {
-                case("apiVersion")
-            } else {
-                case("apiVersion").fix("Use this version:", format!("apiVersion: {current}"))
-            };
-            findings.fail(
-                case,
-                format!("expected the apiVersion {current} for {}, got {given:?}", label(object)),
-            );
-        }
-    }
-}
-
-fn report_pod(workload: &Workload<'_>, findings: &mut Findings) {
-    let case = |part: &str| Case::of(workload.object).part(part);
-    let spec = &workload.object["spec"];
-    for (key, value) in spec["selector"]["matchLabels"].as_object().into_iter().flatten() {
-        if spec["template"]["metadata"]["labels"][key] != *value {
-            findings.fail(
-                case("selector").at(value),
-                format!("the selector needs the label {key}: {value}, which the pods lack"),
-            );
-        }
-    }
-    let volumes = entries(&workload.pod["volumes"]);
-    let mut known: HashSet<_> = volumes.iter().map(|volume| text(&volume["name"])).collect();
-    known.extend(entries(&spec["volumeClaimTemplates"]).iter().map(name));
-    let mut lists = vec![
-        ("volumes", "name", Vec::from_iter(volumes)),
-        ("containers", "name", workload.container_specs().collect()),
-    ];
-    for container in workload.container_specs() {
-        let mounts = entries(&container["volumeMounts"]);
-        lists.push(("volumeMounts", "mountPath", mounts.iter().collect()));
-        for volume in
-            mounts.iter().map(|mount| &mount["name"]).filter(|name| !known.contains(text(name)))
-        {
-            findings.fail(
-                case(text(volume)).at(volume),
-                format!("the pod has no volume named {volume}"),
-            );
-        }
-        let variables =
-            entries(&container["env"]).iter().map(|entry| (text(&entry["name"]), &entry["value"]));
-        let values = variables.chain(entries(&container["args"]).iter().map(|word| ("args", word)));
-        for (field, value) in values.filter(|(_, value)| !value.is_string() && !value.is_null()) {
-            let case = case(text(&container["name"])).part(field).at_key(value);
-            findings.fail(case, format!("expected a quoted string in {field}, got another type"));
-        }
-    }
-    for (list, field, entries) in lists {
-        let mut seen = HashSet::new();
-        for value in
-            entries.iter().map(|entry| &entry[field]).filter(|value| !seen.insert(text(value)))
-        {
-            findings.fail(case(list).at(value), format!("two {list} have the {field} {value}"));
-        }
-    }
+    // A custom resource can have any kind.
+    let is_custom = group.contains('.') && group != own_group && !group.ends_with("storage.k8s.io");
+    let is_earlier = [own_group, "extensions"].contains(&group)
+        && ["v1alpha1", "v1beta1", "v1beta2"].contains(&version);
+    let case = Case::of(object).part("apiVersion").at(&object["apiVersion"]);
+    findings.fail_if(
+        given != *current && !is_custom && !is_earlier,
+        case.fix("Use this version:", format!("apiVersion: {current}")),
+        &format!("expected the apiVersion {current} for {}, got {given:?}", label(object)),
+    );
 }

@@ -5,14 +5,14 @@ use std::ptr;
 
 use serde_json::Value;
 
-use super::{BREAKS, Check, is_misspelling};
+use super::{BREAKS, Check};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{Case, Findings};
 use crate::verify::rules::checks;
 use csi_manifests::flags::Setting;
 use csi_manifests::index::may_be_equal;
 use csi_manifests::installation::Installation;
-use csi_manifests::objects::{entries, label, name, namespace, text};
+use csi_manifests::objects::{entries, is_exported, label, name, namespace, text};
 use csi_manifests::rbac::{Account, is_built_in};
 use csi_manifests::workload::Workload;
 
@@ -51,7 +51,17 @@ struct Reference<'a> {
     is_optional: bool,
 }
 
-/// A missing object may be created elsewhere. The mistake is sure if its counterpart is left unused.
+/// What the input shows about a reference that leads to no object.
+enum Absence<'a> {
+    /// The input is an export of a cluster, so the object does not exist.
+    NotInCluster,
+    /// The input has this unused object, which does the job of the missing object.
+    Replaced(&'a Value),
+    /// The object may be created elsewhere.
+    Unproven,
+}
+
+/// Reports the references that surely break something, or else all others.
 fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
     findings.pass();
     let mut references = Vec::new();
@@ -70,49 +80,39 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
     let mut unused: Vec<_> = unused
         .filter(|object| !used.contains(&ptr::from_ref(*object)) && !is_exported(object))
         .collect();
-    let pods: HashSet<_> =
-        all.own_workloads().map(|workload| ptr::from_ref(workload.object)).collect();
+    let referrers = objects_of_drivers(all);
     let mut explained = HashSet::new();
-    for reference in references.iter().filter(|reference| !reference.is_optional) {
-        let Reference { from, kind, key, .. } = *reference;
-        if !pods.contains(&ptr::from_ref(from)) && (!kind.ends_with("Role") || is_exported(from)) {
+    for reference in &references {
+        let Reference { from, kind, .. } = *reference;
+        if reference.is_optional || !referrers.contains(&ptr::from_ref(from)) {
             continue;
         }
         let wanted = text(reference.name);
         let case = Case::of(from).part(wanted).at(reference.name);
         if let Some(target) = targets(reference).first() {
-            let maps = ["data", "stringData", "binaryData"].map(|field| &target[field]);
-            let lacks_key = key.is_string() && maps.iter().all(|map| map.get(text(key)).is_none());
-            if !wants_sure && lacks_key && maps.iter().any(|map| map.is_object()) {
-                findings.fail(
-                    case.part(text(key)).at(key),
-                    format!("{} has no key {}", label(target), text(key)),
-                );
+            if !wants_sure {
+                report_missing_key(case, target, reference.key, findings);
             }
             continue;
         }
-        let message =
+        let mut message =
             format!("{} refers to the {kind} {wanted}, which is not in the manifests", label(from));
-        let candidates = unused.iter().filter(|object| is_meant(all, reference, object));
-        let counterpart =
-            candidates.min_by_key(|object| strsim::osa_distance(wanted, name(object)));
-        explained.extend(counterpart.map(|object| ptr::from_ref(*object)));
-        match counterpart {
-            // Classes and drivers use Secrets too, so a Secret may only seem unused.
-            Some(object) if wants_sure != (kind == "Secret") => {
-                let place =
-                    namespace(object).map(|place| format!(" in {place}")).unwrap_or_default();
-                findings
-                    .fail(case, format!("{message}, while nothing uses {}{place}", label(object)));
+        let is_sure = match absence(all, reference, &unused) {
+            // CSI-ID-301 reports the effect of a missing role.
+            Absence::NotInCluster => !kind.ends_with("Role"),
+            Absence::Replaced(object) => {
+                explained.insert(ptr::from_ref(object));
+                let place = namespace(object).map(|place| format!(" in {place}"));
+                message += &format!(", while nothing uses {}", label(object));
+                message += &place.unwrap_or_default();
+                // Classes and drivers use Secrets too, so a Secret may only seem unused.
+                kind != "Secret"
             }
-            // Users often create the ConfigMaps and Secrets themselves.
-            None if !wants_sure
-                && all.objects.has(kind)
-                && !["ConfigMap", "Secret"].contains(&kind) =>
-            {
-                findings.fail(case, message);
-            }
-            _ => {}
+            Absence::Unproven if is_expected_in_input(all, kind, &unused) => false,
+            Absence::Unproven => continue,
+        };
+        if is_sure == wants_sure {
+            findings.fail(case, message);
         }
     }
     if !wants_sure {
@@ -120,6 +120,45 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
         report_unbound(all, &unused, findings);
         report_subjects(all, findings);
         all.workloads.iter().for_each(|workload| report_variables(workload, findings));
+    }
+}
+
+/// Returns the addresses of the workloads and bindings, without the other software in a cluster's export.
+fn objects_of_drivers(all: &Installation<'_>) -> HashSet<*const Value> {
+    let workloads = all.own_workloads().map(|workload| workload.object);
+    let rendered = all.objects.bindings().filter(|binding| !is_exported(binding));
+    let exported = all.workloads.iter().flat_map(|workload| {
+        Account::new(&all.objects, workload.service_account(), workload.namespace).bindings
+    });
+    workloads.chain(rendered).chain(exported).map(ptr::from_ref).collect()
+}
+
+fn report_missing_key(case: Case, target: &Value, key: &Value, findings: &mut Findings) {
+    let maps = ["data", "stringData", "binaryData"].map(|field| &target[field]);
+    let lacks_key = key.is_string() && maps.iter().all(|map| map.get(text(key)).is_none());
+    if lacks_key && maps.iter().any(|map| map.is_object()) {
+        let message = format!("{} has no key {}", label(target), text(key));
+        findings.fail(case.part(text(key)).at(key), message);
+    }
+}
+
+fn absence<'a>(
+    all: &Installation<'_>,
+    missing: &Reference<'_>,
+    unused: &[&'a Value],
+) -> Absence<'a> {
+    if is_exported(missing.from) && all.objects.has_exported(missing.kind) {
+        return Absence::NotInCluster;
+    }
+    let replacement = unused.iter().find(|object| does_job_of(all, missing, object));
+    replacement.map_or(Absence::Unproven, |object| Absence::Replaced(object))
+}
+
+/// Whether a missing object of this kind is suspicious. Users often create ConfigMaps and Secrets themselves.
+fn is_expected_in_input(all: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
+    match kind {
+        "ConfigMap" | "Secret" => unused.iter().any(|object| object["kind"] == kind),
+        _ => all.objects.has(kind),
     }
 }
 
@@ -148,46 +187,23 @@ fn collect<'a>(from: &'a Value, field: &str, value: &'a Value, found: &mut Vec<R
     }
 }
 
-/// Whether a reference to a missing object was meant for this unused object.
-fn is_meant(all: &Installation<'_>, reference: &Reference<'_>, unused: &Value) -> bool {
-    let wanted = text(reference.name);
-    let is_same_kind = unused["kind"] == reference.kind;
+/// Whether an unused object has the name of the missing object, but another namespace or kind of role, or is
+/// the service account that has the pod's permissions.
+fn does_job_of(all: &Installation<'_>, missing: &Reference<'_>, unused: &Value) -> bool {
+    let wanted = text(missing.name);
+    let is_same_kind = unused["kind"] == missing.kind;
     if name(unused) == wanted {
         return is_same_kind
-            || (reference.kind.ends_with("Role") && text(&unused["kind"]).ends_with("Role"));
+            || (missing.kind.ends_with("Role") && text(&unused["kind"]).ends_with("Role"));
     }
-    if !is_same_kind || !may_be_equal(namespace(unused), reference.namespace) {
-        return false;
-    }
-    // Charts put the name of the release before a name.
-    let has_same_end = ending(wanted) == ending(name(unused));
-    let is_similar = has_same_end || is_misspelling(wanted, name(unused));
     // A chart that is told to use an existing account binds that account.
     let is_bound =
-        |account| !Account::new(&all.objects, account, reference.namespace).bindings.is_empty();
-    is_similar
-        || (reference.kind == "ServiceAccount" && is_bound(name(unused)) && !is_bound(wanted))
-}
-
-/// Returns the last words of a name: at least two, and at least one that says what the object is for.
-fn ending(name: &str) -> Vec<&str> {
-    let generic = [
-        "account",
-        "cluster",
-        "clusterrole",
-        "config",
-        "configmap",
-        "csi",
-        "driver",
-        "map",
-        "role",
-        "runner",
-        "sa",
-        "secret",
-        "service",
-    ];
-    let count = name.rsplit('-').take_while(|word| generic.contains(word)).count();
-    name.rsplit('-').take(count.max(1) + 1).collect()
+        |account| !Account::new(&all.objects, account, missing.namespace).bindings.is_empty();
+    is_same_kind
+        && missing.kind == "ServiceAccount"
+        && may_be_equal(namespace(unused), missing.namespace)
+        && is_bound(name(unused))
+        && !is_bound(wanted)
 }
 
 /// Charts also offer ClusterRoles to their users, so these count only if a pod of the driver has none.
@@ -269,8 +285,4 @@ fn report_variables(workload: &Workload<'_>, findings: &mut Findings) {
             }
         }
     }
-}
-
-fn is_exported(object: &Value) -> bool {
-    object["metadata"]["uid"].is_string()
 }

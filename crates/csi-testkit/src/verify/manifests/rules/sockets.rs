@@ -58,13 +58,14 @@ pub(super) static RULES: &[Check] = checks![
     },
     Rule {
         id: "CSI-ID-312",
-        title: "The registration socket is in the kubelet's directory plugins_registry",
+        title: "A registrar creates its socket in the kubelet's directory plugins_registry",
         severity: BREAKS,
         source: "node-driver-registrar; the kubelet's plugin watcher",
         reason: "The kubelet never notices the driver, so no volume is mounted on the node.",
         fix: "Mount the hostPath /var/lib/kubelet/plugins_registry at /registration, or at the \
             value of --plugin-registration-path.",
         test: |all, findings| {
+            report_missing_registrars(all, findings);
             for (workload, container, sidecar) in registrars(all) {
                 let place = registration_directory(workload, container, sidecar);
                 let seen = format!("the directory for the registration socket is {place}");
@@ -90,9 +91,11 @@ pub(super) static RULES: &[Check] = checks![
         test: |all, findings| {
             for (workload, container, sidecar) in registrars(all) {
                 if let Ok((given, real)) = registered_path(all, workload, container, sidecar) {
+                    let case = Case::of_container(workload, container).part("registration");
+                    let case = case.formerly(&workload.label);
                     findings.fail_if(
                         given != real && below_kubelet(&given) == below_kubelet(&real),
-                        with_path(Case::of(workload.object), container, &real),
+                        with_path(case, container, &real),
                         &wrong_path(&given, &real),
                     );
                 }
@@ -113,6 +116,74 @@ fn registrars<'a>(
             .doing(Job::Registrar)
             .map(move |(container, sidecar)| (workload, container, sidecar))
     })
+}
+
+/// Reports the node pods that nothing registers, and notes each driver whose node pod is not in the input.
+fn report_missing_registrars(all: &Installation<'_>, findings: &mut Findings) {
+    let mut names: Vec<_> = all.drivers().map(|driver| Some(driver.name)).collect();
+    if names.is_empty() {
+        names.push(None);
+    }
+    for name in &names {
+        // A pod whose driver is unknown may belong to each driver.
+        let may_belong = |workload: &Workload<'_>| {
+            let owner = all.driver_of(workload).name;
+            owner.is_empty() || Some(owner) == *name
+        };
+        let is_registered = |is_for_windows| {
+            registrars(all).any(|(workload, ..)| {
+                workload.is_for_windows() == is_for_windows && may_belong(workload)
+            })
+        };
+        let surely_belongs = |workload: &Workload<'_>| {
+            names.len() == 1 || name.is_some_and(|name| workload.mentioned().contains(name))
+        };
+        let mut has_node_pod = is_registered(false) || is_registered(true);
+        for workload in all.workloads.iter().chain(&all.other_workloads) {
+            if !surely_belongs(workload) || !is_node_plugin(workload) {
+                continue;
+            }
+            has_node_pod = true;
+            if !is_registered(workload.is_for_windows()) {
+                report_unregistered(workload, findings);
+            }
+        }
+        if !has_node_pod {
+            let driver = name.unwrap_or("the driver");
+            findings.not_tested(format!("the manifests have no node pod of {driver}"));
+        }
+    }
+}
+
+/// Whether a workload runs on every node, and has a directory below the kubelet's `plugins`.
+fn is_node_plugin(workload: &Workload<'_>) -> bool {
+    let has_socket_directory = workload.host_paths().any(|path| {
+        let mut parts = path.split(['/', '\\']).filter(|part| !part.is_empty());
+        parts.any(|part| ["plugins", "csi-plugins"].contains(&part)) && parts.next().is_some()
+    });
+    let is_of_csi = workload.sidecars().next().is_some()
+        || workload.containers.iter().any(|container| {
+            mounts(workload, container).iter().any(|mount| mount.is_bidirectional())
+        });
+    workload.object["kind"] == "DaemonSet" && has_socket_directory && is_of_csi
+}
+
+fn report_unregistered(workload: &Workload<'_>, findings: &mut Findings) {
+    let may_register = workload.drivers().any(|driver| {
+        let has_registry = mounts(workload, driver).iter().any(|mount| match &mount.source {
+            Place::Host(path) => path.to_string_lossy().contains("plugins_registry"),
+            _ => false,
+        });
+        has_registry || driver.mentions("plugins_registry")
+    });
+    if may_register {
+        let label = &workload.label;
+        return findings.not_tested(format!("the driver in {label} may register itself"));
+    }
+    let case = Case::of(workload.object).part("registrar");
+    let advice =
+        "Add node-driver-registrar to the pod. If the driver registers itself, accept the finding.";
+    findings.fail(case.advise(advice), "no container of the node pod runs a registrar");
 }
 
 fn hidden(workload: &Workload<'_>) -> String {
@@ -348,7 +419,8 @@ fn report_kubelet_mounts(workload: &Workload<'_>, kubelet: &Path, findings: &mut
                 driver.name,
                 locate(workload, driver, &directory)
             );
-            return findings.fail(Case::of(workload.object).at(&mount.spec["mountPath"]), message);
+            let case = Case::of_container(workload, driver).part("mount");
+            return findings.fail(case.at(&mount.spec["mountPath"]), message);
         }
     }
 }

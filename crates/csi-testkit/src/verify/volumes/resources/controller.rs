@@ -235,7 +235,9 @@ impl Resource<'_> {
         let response: CreateVolumeResponse =
             driver.call_within(limit, "Controller/CreateVolume", request)?;
         let volume = response.volume.unwrap_or_default();
-        ensure!(!volume.volume_id.is_empty(), "CreateVolume returns OK without an ID");
+        if volume.volume_id.is_empty() {
+            return Err(Stop::wrong_response("CreateVolume", "OK without an ID"));
+        }
         let mut state = object.state.lock();
         state.ids.insert(volume.volume_id.clone());
         state.volume = volume;
@@ -261,12 +263,21 @@ impl Resource<'_> {
             *last = Some(response.clone().map(drop));
         }
         let snapshot = response?.snapshot.unwrap_or_default();
-        ensure!(!snapshot.snapshot_id.is_empty(), "CreateSnapshot returns OK without an ID");
+        if snapshot.snapshot_id.is_empty() {
+            return Err(Stop::wrong_response("CreateSnapshot", "OK without an ID"));
+        }
         let (mut state, is_ready) = (self.object.state.lock(), snapshot.ready_to_use);
         state.ids.insert(snapshot.snapshot_id.clone());
         state.snapshot = snapshot;
+        if is_ready {
+            return Ok(());
+        }
         // The snapshotter repeats the call until then, as after ABORTED.
-        let text = "the snapshot does not become ready".to_owned();
-        if is_ready { Ok(()) } else { Err(Stop::Call { code: Some(Code::Aborted), text }) }
+        Err(Stop::Call {
+            rpc: "CreateSnapshot".to_owned(),
+            code: Some(Code::Aborted),
+            message: String::new(),
+            text: "the snapshot does not become ready".to_owned(),
+        })
     }
 }

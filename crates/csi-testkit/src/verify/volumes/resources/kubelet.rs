@@ -9,7 +9,7 @@ use csi_proto::csi::v1::*;
 
 use super::Resource;
 use crate::verify::volumes::data::{Data, foreign_content, is_device};
-use crate::verify::volumes::outcome::{Step, ensure, not_tested};
+use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
 
 const PLUGINS: &str = "plugins/kubernetes.io/csi";
 
@@ -247,10 +247,9 @@ impl Resource<'_> {
     }
 
     fn expect_no_mount(&self, path: &Path, call: &str) -> Step {
-        ensure!(
-            self.testbed.machine.mounts(path).is_empty(),
-            "{call} returns OK, but leaves a mount"
-        );
+        if !self.testbed.machine.mounts(path).is_empty() {
+            return Err(Stop::wrong_response(call, "OK, but leaves a mount"));
+        }
         Ok(())
     }
 

@@ -46,10 +46,10 @@ fn detaches(testbed: &Testbed, _: Case) -> Step {
     let is_detached = match (was_listed, disk) {
         (true, _) => {
             let is_unlisted = driver.eventually(|| Ok(!is_listed()?))?;
-            ensure!(
-                is_unlisted,
-                "ControllerUnpublishVolume returns OK, but ListVolumes still has the node"
-            );
+            if !is_unlisted {
+                let response = "OK, but ListVolumes still has the node";
+                return Err(Stop::wrong_response("ControllerUnpublishVolume", response));
+            }
             true
         }
         // The device may also stay for a good reason: many volumes can share it.

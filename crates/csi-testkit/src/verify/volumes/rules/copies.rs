@@ -79,11 +79,10 @@ fn has_data(testbed: &Testbed, case: Case) -> Step {
     if !case.is_clone() {
         make_from(&volume, &copy)?;
     }
-    let has_source = copy.volume().content_source.is_some();
-    ensure!(
-        has_source,
-        "CreateVolume returns no content_source, so external-provisioner deletes the volume"
-    );
+    if copy.volume().content_source.is_none() {
+        let response = "no content_source, so external-provisioner deletes the volume";
+        return Err(Stop::wrong_response("CreateVolume", response));
+    }
     copy.mount(0)?;
     copy.expect_data(0, &data, "in the copy")?;
     copy.write(0)?;

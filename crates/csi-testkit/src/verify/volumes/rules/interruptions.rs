@@ -196,7 +196,9 @@ fn with_twin(testbed: &Testbed, case: Case, steps: fn(&Testbed, Case, bool) -> S
     match run(true) {
         Err(failure @ Stop::Failed(_)) => match run(false).map_err(undisturbed) {
             Err(twin) if twin.is_data_loss() => Err(twin),
-            Err(twin @ Stop::NotTested(_)) if !failure.is_data_loss() => Err(twin),
+            Err(twin @ (Stop::NotTested(_) | Stop::NoCapacity(_))) if !failure.is_data_loss() => {
+                Err(twin)
+            }
             _ => Err(failure),
         },
         result => result,

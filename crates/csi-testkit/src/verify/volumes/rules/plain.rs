@@ -110,7 +110,9 @@ pub(super) static RULES: &[Check] = checks![
     },
 ];
 
-const TARGET_IS_LEFT: &str = "NodeUnpublishVolume returns OK, but the target path still exists";
+fn target_is_left() -> Stop {
+    Stop::wrong_response("NodeUnpublishVolume", "OK, but the target path still exists")
+}
 
 fn keeps_data(testbed: &Testbed, case: Case) -> Step {
     if !case.is_block() {
@@ -140,7 +142,9 @@ fn is_empty(testbed: &Testbed, _: Case) -> Step {
 fn removes_target(testbed: &Testbed, case: Case) -> Step {
     let volume = testbed.mounted(case.is_block())?;
     volume.unmount()?;
-    ensure!(volume.target(0).symlink_metadata().is_err(), "{TARGET_IS_LEFT}");
+    if volume.target(0).symlink_metadata().is_ok() {
+        return Err(target_is_left());
+    }
     Ok(())
 }
 
@@ -326,6 +330,8 @@ fn is_inline(testbed: &Testbed, _: Case) -> Step {
     volume.mount_again(0, true).map_err(|stop| stop.when("on a retry"))?;
     ensure!(mounts() == before, "a retry of NodePublishVolume adds a mount");
     volume.unmount()?;
-    ensure!(!target.exists(), "{TARGET_IS_LEFT}");
+    if target.exists() {
+        return Err(target_is_left());
+    }
     testbed.driver.retried(|| volume.unpublish(0)).map_err(|stop| stop.when("on a retry"))
 }

@@ -1,0 +1,79 @@
+//! Sidecars and pods that the manifests lack.
+
+use csi_testkit::verify::manifests::{Manifests, Options, check};
+
+use super::Edit::{self, Remove, Replace, Without};
+use super::{edited, expect, expect_not_tested, findings};
+
+/// Turns the registrar into an unrelated container.
+const NO_REGISTRAR: [Edit; 4] = [
+    Replace("name: registrar", "name: logger"),
+    Replace("csi-node-driver-registrar", "logger"),
+    Remove("--kubelet-registration-path"),
+    Replace(", {name: registry, mountPath: /registration}", ""),
+];
+
+#[test]
+fn a_node_pod_without_a_registrar_fails() {
+    let with = |edit| [&NO_REGISTRAR[..], &[edit]].concat();
+    let finding = "312 DaemonSet/node/registrar";
+    expect(
+        None,
+        &[
+            (&NO_REGISTRAR, finding),
+            (&[&with(Remove("livenessprobe"))[..], &[Remove("livenessProbe")]].concat(), finding),
+            (&with(Without("CSIDriver")), finding),
+        ],
+    );
+}
+
+#[test]
+fn a_driver_that_mounts_the_registry_may_register_itself() {
+    expect_not_tested(&NO_REGISTRAR[..3], "CSI-ID-312", "may register itself");
+}
+
+#[test]
+fn an_input_without_a_node_pod_reports_the_gap() {
+    expect_not_tested(&[Without("DaemonSet")], "CSI-ID-312", "no node pod of disk.acme.io");
+}
+
+#[test]
+fn a_storage_class_without_a_provisioner_fails_only_if_the_controller_pod_is_there() {
+    expect(None, &[(&[Remove("csi-provisioner")], "343 StorageClass/fast")]);
+    expect_not_tested(&[Without("Deployment")], "CSI-ID-343", "no controller of disk.acme.io");
+}
+
+#[test]
+fn accepting_a_registration_path_does_not_accept_a_wrong_mount() {
+    let mut manifests = Manifests::default();
+    let text = edited(&[
+        Replace("path=/var/lib/kubelet", "path=/data/kubelet"),
+        Replace("mountPath: /var/lib/kubelet", "mountPath: /kubelet"),
+    ]);
+    manifests.read(&text).unwrap();
+    // Earlier releases used the second case.
+    for case in ["DaemonSet/node/registrar/registration", "DaemonSet/node"] {
+        let mut options = Options::default();
+        options.skip.push(format!("CSI-ID-313:{case}"));
+        let report = check(&manifests, None, &options).unwrap();
+        assert_eq!(findings(&report), "313 DaemonSet/node/driver/mount");
+    }
+}
+
+#[test]
+fn a_kustomization_is_refused_but_the_flux_object_of_that_kind_is_read() {
+    for (text, is_refused) in [
+        ("{apiVersion: kustomize.config.k8s.io/v1beta1, kind: Kustomization}", true),
+        ("{apiVersion: kustomize.config.k8s.io/v1alpha1, kind: Component}", true),
+        ("namespace: acme\nresources: [driver.yaml]", true),
+        ("{apiVersion: kustomize.toolkit.fluxcd.io/v1, kind: Kustomization}", false),
+        ("resources: {limits: {cpu: 1}}", false),
+    ] {
+        let error = Manifests::default().read(text).err().map(|error| error.to_string());
+        assert_eq!(
+            error.is_some_and(|error| error.contains("kubectl kustomize")),
+            is_refused,
+            "{text}"
+        );
+    }
+}
