@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use csi_identity::printable;
 use csi_identity::{Check, read_limited};
 use csi_manifests::sidecars::{Job, Version};
-use csi_manifests::switch::{Config, Documents, Options, sidecar_version, switch};
+use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
 
 use crate::config::{File, text};
 use crate::manifest_files::read_each;
@@ -19,7 +19,8 @@ use crate::sidecars::validator;
 
 /// Replace the upstream sidecars in a driver's manifests with csi-identity
 ///
-/// The new manifests go to standard output, and a summary goes to standard error. The command never
+/// Each sidecar keeps its container and its arguments, and gets our image. The new manifests go to
+/// standard output, and a summary goes to standard error. The command never
 /// contacts a cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -27,7 +28,8 @@ Examples:
   helm get manifest RELEASE | csi-identity switch --image IMAGE >/dev/null    # preview
   helm upgrade RELEASE CHART --version VERSION --reuse-values --post-renderer csi-identity \\
     --post-renderer-args switch --post-renderer-args --image=IMAGE
-  kubectl kustomize DIR | csi-identity switch --image IMAGE | kubectl apply -f -")]
+  kubectl kustomize DIR | csi-identity switch --image IMAGE | kubectl apply -f -
+  helm template RELEASE CHART | csi-identity switch --image IMAGE --format kustomize    # Flux, Argo CD")]
 pub(crate) struct Switch {
     /// Read the manifests from these files or directories; - is standard input
     #[arg(value_name = "FILE", default_value = "-")]
@@ -44,7 +46,7 @@ pub(crate) struct Switch {
     /// Assume this namespace for objects that have none [default: the namespace in the role bindings]
     #[arg(short, long, value_name = "NAME", value_parser = namespace)]
     namespace: Option<String>,
-    /// Assume this version for a sidecar whose image shows none, such as csi-provisioner=v5.2.0
+    /// Assume this upstream version of a sidecar, such as csi-provisioner=v5.2.0 [default: its image's tag]
     #[arg(long, value_name = "NAME=VERSION", value_delimiter = ',', value_parser = sidecar_version)]
     sidecar_version: Vec<(Job, Version)>,
     /// Leave the sidecar with this container name unchanged
@@ -53,6 +55,21 @@ pub(crate) struct Switch {
     /// Confirm that the cluster has no in-tree volumes of Azure File, Cinder, Portworx or vSphere
     #[arg(long)]
     no_in_tree_volumes: bool,
+    /// Assume this version of Kubernetes, to replace sidecars that can use an older API
+    #[arg(long, value_name = "VERSION", value_parser = kube_version)]
+    kube_version: Option<Version>,
+    /// Print the result in this format
+    #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
+    format: Format,
+}
+
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+enum Format {
+    /// All objects, with their changes
+    #[default]
+    Manifests,
+    /// Only the changes: kustomize patches, followed by the added objects
+    Kustomize,
 }
 
 impl Switch {
@@ -84,7 +101,12 @@ impl Switch {
         options.versions = self.sidecar_version.into_iter().collect();
         options.keep = self.keep;
         options.no_in_tree_volumes = self.no_in_tree_volumes;
-        Ok([switch(documents, &options, &validator())?, notes].concat())
+        options.kube_version = self.kube_version;
+        options.format = match self.format {
+            Format::Manifests => switch::Format::Manifests,
+            Format::Kustomize => switch::Format::Kustomize,
+        };
+        Ok([notes, switch::switch(documents, &options, &validator())?].concat())
     }
 }
 

@@ -213,6 +213,9 @@ fn verify() {
     let start = output.stdout.find("CSI-ID-").unwrap();
     let rule = &output.stdout[start..start + "CSI-ID-000".len()];
     assert!(!run(&format!("{verify} --skip {rule}")).stdout.contains(rule));
+    // Scripts may still name the rules of earlier releases.
+    run(&format!("{verify} --skip CSI-ID-160,317,CSI-ID-330:CSIDriver/a/name"))
+        .expect(1, &["Probe"]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::sidecars::Flag;
 use crate::sidecars::go::{self, Argument, Syntax, boolean};
 
 /// Replaces text that the manifests do not show, such as a value from a ConfigMap. No real argument
@@ -80,6 +81,11 @@ impl Flags {
         let entries = self.all("feature-gates").flat_map(|gates| gates.split(','));
         let pairs = entries.map(|entry| entry.split_once('=').unwrap_or((entry, "")));
         pairs.map(|(gate, value)| (gate.trim(), value.trim())).filter(|pair| *pair != ("", ""))
+    }
+
+    /// Whether the arguments give a value to a flag or feature gate.
+    pub fn sets(&self, flag: &Flag) -> bool {
+        self.all(flag.name).next().is_some() || self.gates().any(|(gate, _)| gate == flag.name)
     }
 
     /// Returns `None` if the manifests do not show whether the switch is on.

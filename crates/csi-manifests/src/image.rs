@@ -47,12 +47,21 @@ impl<'a> Image<'a> {
             && !mirror_words.iter().any(|word| self.name.contains(word))
     }
 
-    /// Whether the image of a sidecar contains csi-identity. Upstream tags start with `v`.
+    /// Whether the image has the name and the tag of an upstream sidecar.
+    pub fn is_upstream_release(&self) -> bool {
+        job_named(self.name).is_some() && self.has_upstream_tag()
+    }
+
+    /// Whether the image of a sidecar contains csi-identity.
     pub fn is_ours(&self) -> bool {
-        let has_upstream_tag = self.tag.starts_with('v') && self.version() >= Some((1, 0, 0));
         self.name.ends_with("csi-identity")
-            || (self.repository.contains("csi-identity") && !has_upstream_tag)
+            || (self.repository.contains("csi-identity") && !self.has_upstream_tag())
             || (job_named(self.name).is_some() && self.tag.starts_with("0."))
+    }
+
+    /// Whether the tag starts with `v`, as upstream tags do and ours do not.
+    fn has_upstream_tag(&self) -> bool {
+        self.tag.starts_with('v') && self.version() >= Some((1, 0, 0))
     }
 }
 

@@ -3,18 +3,26 @@
 use std::borrow::Cow;
 use std::io;
 
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_saphyr::{DuplicateKeyPolicy, Error};
 
 /// Returns the documents of a file, with each list replaced by its items. Empty documents are left out.
 pub fn read(text: &str) -> io::Result<Vec<Value>> {
-    let mut documents = parse(text, 0)?;
+    let mut documents = Vec::new();
+    for (lines_before, part) in split(text) {
+        documents.extend(parse(&part, lines_before)?);
+    }
     let objects = documents.iter_mut().flat_map(items).map(Value::take);
     Ok(objects.filter(|object| !object.is_null()).collect())
 }
 
-/// Splits a file before each `---`. Returns the number of lines before each part, and its text.
+/// Splits a file before each `---`, or between JSON objects. Returns the number of lines before each part, and
+/// its text.
 pub fn split(file: &str) -> Vec<(usize, String)> {
+    if let Some(objects) = split_json_stream(file) {
+        return objects;
+    }
     let lines: Vec<_> = file.split_inclusive('\n').collect();
     let mut end = 0;
     // A directive such as %YAML belongs to the document after it.
@@ -23,6 +31,25 @@ pub fn split(file: &str) -> Vec<(usize, String)> {
         end += lines.len();
         (end - lines.len(), lines.concat())
     }))
+}
+
+/// Splits several JSON objects in a row, as `jq` prints them. Returns `None` for any other text.
+fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
+    let file = file.trim_start_matches('\u{feff}');
+    let mut stream = serde_json::Deserializer::from_str(file).into_iter::<IgnoredAny>();
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut lines_before = 0;
+    while let Some(value) = stream.next() {
+        let part = &file[start..stream.byte_offset()];
+        if value.is_err() || !part.trim_start().starts_with('{') {
+            return None;
+        }
+        parts.push((lines_before, part.to_owned()));
+        lines_before += part.matches('\n').count();
+        start = stream.byte_offset();
+    }
+    (parts.len() > 1).then_some(parts)
 }
 
 pub fn is_marker(line: &str) -> bool {

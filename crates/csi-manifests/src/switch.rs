@@ -1,12 +1,20 @@
 //! Replaces the upstream sidecars in manifests with csi-identity, for `csi-identity switch`.
+//!
+//! Each sidecar keeps its container, and gets our image and a `command`. Kubernetes merges containers by
+//! name, so no way of applying the result can leave an old sidecar running next to its replacement.
+//! If the input leaves a doubt whether a sidecar can be replaced, the sidecar stays or [`switch`] fails.
 
-mod agent;
+mod apis;
 mod config;
 mod documents;
-mod merged_flags;
+mod in_tree;
+mod kustomize;
 mod permissions;
+mod platform;
 mod pod;
 mod replacement;
+mod summary;
+mod version;
 
 use std::collections::{BTreeMap, HashMap};
 use std::{io, ptr};
@@ -15,12 +23,18 @@ use serde_json::Value;
 
 pub use self::config::Config;
 pub use self::documents::Documents;
+use self::pod::Pod;
+use self::summary::{Notes, Summary};
 use crate::image::{job_named, parse_version};
 use crate::installation::Installation;
-use crate::objects::invalid;
-use crate::sidecar::Origin;
+use crate::objects::{invalid, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
+
+const NO_SIDECARS: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
+    creates the pods, preview them with `kubectl get -n NAMESPACE -o yaml \
+    deploy,ds,sts,sa,role,rolebinding,clusterrole,clusterrolebinding,csidriver,sc | csi-identity switch \
+    --nodes --image=IMAGE >/dev/null`, and then set our sidecar images in the operator's settings";
 
 /// The flags of `csi-identity switch`.
 #[derive(Clone, Debug, Default)]
@@ -34,12 +48,27 @@ pub struct Options {
     pub config: Option<Config>,
     /// The namespace of the objects that have none.
     pub namespace: Option<String>,
-    /// The versions of the upstream sidecars.
+    /// The versions of the upstream sidecars. They override the tags of the images.
     pub versions: BTreeMap<Job, Version>,
     /// The names of the containers to leave unchanged.
     pub keep: Vec<String>,
     /// Whether the user confirms that the cluster has no unsupported in-tree volumes.
     pub no_in_tree_volumes: bool,
+    /// The version of the cluster, which decides whether the cluster has the APIs that we use.
+    pub kube_version: Option<Version>,
+    /// What the documents contain afterwards.
+    pub format: Format,
+}
+
+/// The form of the result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Format {
+    /// All objects of the input with their changes, and the added objects.
+    #[default]
+    Manifests,
+    /// A kustomize Component with patches, and the added objects.
+    Kustomize,
 }
 
 /// Changes the documents, and returns the lines of a summary.
@@ -56,44 +85,44 @@ pub fn switch(
     if !before.iter().any(|object| object["kind"].is_string()) {
         return Err(invalid("expected Kubernetes objects, got none"));
     }
-    let mut workloads = Workload::all(&before);
-    workloads.retain(|workload| workload.sidecars().any(|(_, sidecar)| !sidecar.jobs.is_empty()));
-    let unused = unused_options(&workloads, options).map_err(invalid)?;
-    let positions: HashMap<_, _> = before.iter().map(ptr::from_ref).zip(0..).collect();
+    let installation = Installation::new(&before, None);
+    let mut summary = Summary::default();
+    summary.general = check_options(&installation, options).map_err(invalid)?;
 
-    let (mut after, mut added, mut summaries) = (before.clone(), Vec::new(), Vec::new());
-    for workload in &workloads {
-        let position: usize = positions[&ptr::from_ref(workload.object)];
-        let mut notes = Vec::new();
-        let pod = pod::switch(workload, options, validate, &mut notes).map_err(about(workload))?;
-        if let Some(mut pod) = pod {
-            if let Some(config) = &options.config {
-                added.push(config.mount(workload, &mut pod, &mut notes).map_err(about(workload))?);
-            }
-            match &mut after[position] {
-                object if object["kind"] == "Pod" => object["spec"] = pod,
-                object => object["spec"]["template"]["spec"] = pod,
-            }
-        }
-        summaries.push((position, notes));
+    let positions: HashMap<_, usize> = before.iter().map(ptr::from_ref).zip(0..).collect();
+    let mut after = before.clone();
+    let mut added = Vec::new();
+    let mut notes_by_position = Vec::new();
+    for workload in &installation.workloads {
+        let position = positions[&ptr::from_ref(workload.object)];
+        let pod = Pod { installation: &installation, workload, options, validate };
+        let mut notes = Notes::default();
+        let config_map = pod.switch(&mut after[position], &mut notes).map_err(about(workload))?;
+        added.extend(config_map);
+        notes_by_position.push((position, notes));
     }
 
+    // The permissions depend on the new containers.
     let rbac = permissions::lasting(&after);
-    let installation = Installation::new(&after, None);
-    let mut summary = Vec::new();
-    for (position, mut notes) in summaries {
+    let switched = Installation::new(&after, None);
+    for (position, mut notes) in notes_by_position {
         let workload = Workload::new(&after[position]);
-        if !pod::is_left_out(&workload, options) {
-            let driver = installation.driver_of(&workload);
+        if pod::why_left_out(&workload, options).is_none() {
+            let driver = switched.driver_of(&workload);
             let roles = permissions::missing(&rbac, driver, &workload, options, &mut notes);
             added.extend(roles.map_err(about(&workload))?);
         }
-        summary.push(title(&workload));
-        summary.extend(notes.iter().map(|note| format!("  {note}")));
+        summary.workloads.push((title(&workload), notes));
     }
-    summary.extend(unused);
-    documents.update(&after, added)?;
-    Ok(summary)
+
+    match options.format {
+        Format::Manifests => documents.update(&after, added)?,
+        Format::Kustomize => {
+            let component = kustomize::component(&before, &after, !added.is_empty())?;
+            documents.replace(component, added)?;
+        }
+    }
+    Ok(summary.lines())
 }
 
 /// Reads a value such as `csi-provisioner=v5.2.0`.
@@ -106,32 +135,52 @@ pub fn sidecar_version(text: &str) -> Result<(Job, Version), String> {
     let job = job_named(name).or(job_named(&format!("csi-{name}"))).ok_or_else(|| {
         format!("expected one of {}", Job::all().map(Job::binary).collect::<Vec<_>>().join(", "))
     })?;
-    // The defaults do not depend on the patch version.
-    let version = parse_version(version).or(parse_version(&format!("{version}.0")));
-    Ok((job, version.ok_or(format!("expected a version, as in {name}=v4.0.1"))?))
+    let version =
+        parse_release(version).ok_or(format!("expected a version, as in {name}=v4.0.1"))?;
+    Ok((job, version))
+}
+
+/// Reads a version of Kubernetes, such as `1.34` or `v1.34.2-eks-1`.
+///
+/// # Errors
+///
+/// Fails if the text is not such a version.
+pub fn kube_version(text: &str) -> Result<Version, String> {
+    let version = parse_release(text).filter(|(major, ..)| *major == 1);
+    version.ok_or("expected a version such as 1.34".to_owned())
+}
+
+/// Reads a version whose patch number is optional, because no default depends on that number.
+fn parse_release(text: &str) -> Option<Version> {
+    parse_version(text).or(parse_version(&format!("{text}.0")))
 }
 
 /// Returns a note for each option without an effect. A misspelled `--keep` is an error, because the
 /// sidecar would be replaced.
-fn unused_options(workloads: &[Workload<'_>], options: &Options) -> Result<Vec<String>, String> {
+fn check_options(
+    installation: &Installation<'_>,
+    options: &Options,
+) -> Result<Vec<String>, String> {
+    let workloads = &installation.workloads;
     if workloads.is_empty() {
-        return Ok(vec!["nothing changed: the manifests have no pod with CSI sidecars".to_owned()]);
+        return Ok(vec![NO_SIDECARS.to_owned()]);
     }
     let sidecars = || workloads.iter().flat_map(Workload::sidecars);
-    if let Some(name) = options.keep.iter().find(|name| !sidecars().any(|(it, _)| it.name == *name))
-    {
-        return Err(format!("--keep: expected the name of a sidecar's container, got {name:?}"));
-    }
-    let mut notes = Vec::new();
-    for job in options.versions.keys() {
-        if !sidecars().any(|(_, it)| it.does(*job) && it.origin == Origin::Unversioned) {
-            notes.push(format!(
-                "--sidecar-version has no effect on {}: no such image hides its version",
-                job.binary()
+    for name in &options.keep {
+        if !sidecars().any(|(container, _)| container.name == name) {
+            return Err(format!(
+                "--keep: expected the name of a sidecar's container, got {name:?}"
             ));
         }
     }
-    if options.no_in_tree_volumes && !workloads.iter().any(replacement::may_have_in_tree_volumes) {
+    let mut notes = Vec::new();
+    for job in options.versions.keys() {
+        if !sidecars().any(|(_, sidecar)| sidecar.does(*job)) {
+            notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));
+        }
+    }
+    let has_risk = |workload| in_tree::risk(installation, workload).is_some();
+    if options.no_in_tree_volumes && !workloads.iter().any(has_risk) {
         notes.push("--no-in-tree-volumes has no effect on this driver".to_owned());
     }
     if !options.nodes && options.config.as_ref().is_some_and(Config::is_for_registrar) {
@@ -140,12 +189,16 @@ fn unused_options(workloads: &[Workload<'_>], options: &Options) -> Result<Vec<S
     Ok(notes)
 }
 
-/// Names a workload, with its template if Helm 4 has recorded that.
+/// Names a workload, with its template if Helm 4 has recorded that, or its namespace in a cluster.
 fn title(workload: &Workload<'_>) -> String {
+    let label = &workload.label;
     let annotations = &workload.object["metadata"]["annotations"];
-    match annotations["postrenderer.helm.sh/postrender-filename"].as_str() {
-        Some(template) => format!("{} ({template})", workload.label),
-        None => workload.label.clone(),
+    if let Some(template) = annotations["postrenderer.helm.sh/postrender-filename"].as_str() {
+        return format!("{label} ({template})");
+    }
+    match workload.namespace {
+        Some(namespace) if is_exported(workload.object) => format!("{label} in {namespace}"),
+        _ => label.clone(),
     }
 }
 
@@ -153,11 +206,12 @@ fn about(workload: &Workload<'_>) -> impl Fn(String) -> io::Error {
     |reason| invalid(format!("{}: {reason}", title(workload)))
 }
 
-/// Appends to a list that may not exist yet, unless the list has that entry.
-fn append(list: &mut Value, entry: Value) {
+/// Adds an entry to a list that may not exist yet, unless the list has that entry. The entry comes first,
+/// because that is where a kustomize patch puts it.
+fn prepend(list: &mut Value, entry: Value) {
     match list {
         Value::Array(entries) if entries.contains(&entry) => {}
-        Value::Array(entries) => entries.push(entry),
+        Value::Array(entries) => entries.insert(0, entry),
         _ => *list = vec![entry].into(),
     }
 }

@@ -37,6 +37,8 @@ pub struct Container<'a> {
     variables: BTreeMap<&'a str, String>,
     has_env_from: bool,
     pub sidecar: Option<Sidecar>,
+    /// Whether `switch` has given this container our image.
+    pub is_switched: bool,
 }
 
 impl<'a> Workload<'a> {
@@ -174,14 +176,18 @@ impl<'a> Container<'a> {
         let (binary, arguments) = words.split_at(command.len().min(1));
         let name = text(&spec["name"]);
         let image = Image::parse(text(&spec["image"]));
+        // A tool that restores the upstream image may leave our variable in the container.
+        let is_switched = variables
+            .get(REPLACES)
+            .is_some_and(|replaced| *replaced != spec["image"] && !image.is_upstream_release());
         let sidecar = Sidecar::recognize(
             name,
             image,
             binary.first().map(String::as_str),
             arguments,
-            variables.contains_key(REPLACES),
+            is_switched,
         );
-        Self { spec, name, image, words, variables, has_env_from, sidecar }
+        Self { spec, name, image, words, variables, has_env_from, sidecar, is_switched }
     }
 
     pub fn variable(&self, name: &str) -> Setting<'_> {

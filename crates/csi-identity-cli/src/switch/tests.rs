@@ -1,7 +1,9 @@
-//! These are unit tests, because they compare what the parsers of `agent` and of the sidecars read.
+//! These are unit tests, because they check the result with the parser of our sidecar images.
+
+mod doubts;
+mod kustomize;
 
 use clap::Parser;
-use csi_controllers::Controller::{self, Attacher, Provisioner, Resizer, Snapshotter};
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use proptest::test_runner::RngSeed;
@@ -32,6 +34,8 @@ roleRef: {kind: ClusterRole, name: acme}
 subjects: [{kind: ServiceAccount, name: acme, namespace: storage}]
 ---
 ";
+
+const CSI_DRIVER: &str = "kind: CSIDriver\nmetadata: {name: disk.acme.io}\n---\n";
 
 struct Output {
     text: String,
@@ -85,7 +89,7 @@ fn chart(sidecars: &[impl AsRef<str>]) -> String {
         container
     });
     format!(
-        "{RBAC}kind: Deployment\nmetadata: {{name: acme}}\nspec:\n template:\n  spec:\n   serviceAccountName: acme\n   \
+        "{RBAC}{CSI_DRIVER}kind: Deployment\nmetadata: {{name: acme}}\nspec:\n template:\n  spec:\n   serviceAccountName: acme\n   \
          volumes: [{{name: socket, emptyDir: {{}}}}]\n   containers: {}\n",
         Value::from_iter(containers)
     )
@@ -96,84 +100,106 @@ fn yaml(text: &str) -> Value {
 }
 
 fn words(container: &Value) -> Vec<&str> {
-    let words =
-        ["command", "args"].into_iter().flat_map(|field| container[field].as_array().unwrap());
+    let words = ["command", "args"]
+        .into_iter()
+        .flat_map(|field| container[field].as_array().into_iter().flatten());
     words.map(|word| word.as_str().unwrap()).collect()
 }
 
 #[test]
-fn one_agent_gets_what_its_sidecars_had() {
+fn each_sidecar_keeps_its_container_and_gets_only_an_image_a_command_and_a_marker() {
     let input = chart(&[
         format!(
-            "{LIVENESS} --csi-address=/run/csi.sock --http-endpoint=$(IP):9808 | ports: [{{containerPort: 9808}}], \
-            env: [{{name: IP, valueFrom: {{}}}}], volumeMounts: [{{name: socket, mountPath: /run}}], resources: {{limits: {{memory: 1Gi}}}}"
+            "{LIVENESS} --http-endpoint=$(IP):9808 | ports: [{{containerPort: 9808}}], env: [{{name: IP, valueFrom: {{}}}}]"
         ),
         format!(
-            "{PROVISIONER} --timeout=6h --kube-api-qps=5 -v 2 | securityContext: {{runAsUser: 7}}, \
-            resources: {{limits: {{memory: 900Mi, cpu: 1}}}}"
+            "{PROVISIONER} --timeout=6h | securityContext: {{runAsUser: 7}}, resources: {{limits: {{cpu: 1}}}}"
         ),
         format!(
-            "{ATTACHER} --kube-api-qps=20 --v=10 --logtostderr | securityContext: {{runAsUser: 7}}, \
-            resources: {{limits: {{memory: 1G}}}}, readinessProbe: {{tcpSocket: {{port: 9808}}}}"
+            "{ATTACHER} --logtostderr | command: [csi-attacher, --v=2], readinessProbe: {{tcpSocket: {{port: 9808}}}}"
         ),
     ]);
     let output = switch(&input, "");
-    let [agent] = output.containers() else { panic!("{}", output.summary) };
-    assert_eq!(
-        words(agent).join(" "),
-        "/csi-identity agent --controllers=provisioner,attacher --single-replica --attach-timeout=15s \
-         --endpoint=/csi/csi.sock --http-endpoint=$(IP):9808 --kube-api-burst=20 --kube-api-qps=25 \
-         --provision-timeout=6h --timeout=1m --v=10"
-    );
-    for (field, expected) in [
-        ("/image", IMAGE),
-        ("/env/0/name", "IP"),
-        ("/ports/0/containerPort", "9808"),
-        ("/readinessProbe/tcpSocket/port", "9808"),
-        ("/securityContext/runAsUser", "7"),
-        ("/resources", "{limits: {memory: 1Gi}, requests: {memory: 1Gi, cpu: 1}}"),
-    ] {
-        assert_eq!(agent.pointer(field), Some(&yaml(expected)), "{field}");
+    let mut expected = switch(&input, "--keep=c0,c1,c2").containers().to_vec();
+    let commands = ["[/livenessprobe]", "[/csi-provisioner]", "[/csi-attacher, --v=2]"];
+    for (container, command) in expected.iter_mut().zip(commands) {
+        let mut variables =
+            vec![json!({"name": "CSI_IDENTITY_REPLACES", "value": container["image"]})];
+        variables.extend(container["env"].as_array().cloned().unwrap_or_default());
+        container["env"] = variables.into();
+        container["image"] = IMAGE.into();
+        container["command"] = yaml(command);
     }
+    assert_eq!(output.containers(), expected);
     output.says("without Leases");
     output.says("c2 has flags without an effect: --logtostderr");
     assert!(output.text.starts_with(RBAC));
 }
 
 #[test]
-fn sidecars_that_differ_are_replaced_one_by_one() {
-    for (provisioner, attacher, reason) in [
-        ("--leader-election", "", "--leader-election differs"),
-        ("--default-fstype=xfs", "", "--default-fstype differs"),
-        ("--kube-api-qps=5", "", "--kube-api-qps differs"),
-        ("--http-endpoint=:1", "--metrics-address=:2", "its own HTTP port"),
-        ("--node-deployment", "", "c0 has --node-deployment"),
-        ("", "--csi-address=/csi/other.sock", "socket differs"),
-        ("", "--timeout=$(T) | env: [{name: T, valueFrom: {}}]", "do not show"),
-        ("", "| env: [{name: POD_NAMESPACE, value: other}]", "POD_NAMESPACE differs"),
-        ("| env: [{name: KUBECONFIG, value: /file}]", "", "--kubeconfig differs"),
-        ("| env: [{name: A, value: a}]", "| env: [{name: A, value: b}]", "env differs"),
-        ("| securityContext: {privileged: true}", "", "securityContext differs"),
-        (
-            "| env: [{name: A, valueFrom: {resourceFieldRef: {containerName: c1}}}]",
-            "",
-            "c1 is named",
-        ),
-    ] {
-        let output = switch(
-            &chart(&[format!("{PROVISIONER} {provisioner}"), format!("{ATTACHER} {attacher}")]),
-            "",
-        );
-        let binaries: Vec<_> = output.containers().iter().map(|it| words(it)[0]).collect();
-        assert_eq!(binaries, ["/csi-provisioner", "/csi-attacher"], "{reason}");
-        output.says(reason);
-    }
+fn the_arguments_of_the_chart_override_the_old_defaults_in_the_command() {
+    let output = switch(&chart(&["csi-attacher:v3.5.0 --default-fstype=xfs"]), "");
+    let attacher = &output.containers()[0];
+    assert_eq!(attacher["command"][1], "--default-fstype=ext4");
+    assert!(!output.summary.contains("ext4"), "{}", output.summary);
+    let cli = crate::sidecars::parse(words(attacher).into_iter().map(Into::into)).unwrap();
+    let Command::Agent(agent) = cli.command else { unreachable!() };
+    assert_eq!(agent.controllers.for_mode().unwrap().1.default_fstype, "xfs");
+}
+
+/// The container into which release fb71e54 merged a provisioner and an attacher.
+const MERGED: &str = "old/tools:1 | name: csi-identity, command: [/csi-identity], \
+    args: [agent, '--controllers=provisioner,attacher', --single-replica, --endpoint=/csi/csi.sock], \
+    env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
+
+#[test]
+fn a_merged_container_of_an_earlier_release_only_gets_the_new_image() {
+    let output = switch(&chart(&[MERGED]), "");
+    let [agent] = output.containers() else { panic!("{}", output.text) };
+    assert_eq!(
+        (&agent["image"], &words(agent)[..2]),
+        (&json!(IMAGE), &["/csi-identity", "agent"][..])
+    );
+    assert!(!output.summary.contains("Needs action"), "{}", output.summary);
+    switch(&chart(&[MERGED, ATTACHER]), "").says("remove the container csi-identity");
 }
 
 #[test]
-fn several_replicas_are_not_called_a_single_replica() {
-    switch(&(chart(&[PROVISIONER, ATTACHER]) + " replicas: 2"), "")
-        .says("several pods without Leases");
+fn a_sidecar_whose_image_was_restored_is_switched_again() {
+    let first = switch(&chart(&["csi-provisioner:v4.0.0"]), "");
+    let restored = first.text.replace(IMAGE, "csi-provisioner:v4.0.0");
+    let second = switch(&restored, "");
+    second.says("c0 gets the new image");
+    assert_eq!(second.containers(), first.containers());
+}
+
+#[test]
+fn the_summary_starts_with_what_needs_action_and_what_stays() {
+    let input = chart(&["csi-provisioner:v4.0.0", "csi-attacher:v2.2.0"]).replace(RBAC, "");
+    let summary = switch(&input, "").summary;
+    let positions = ["RBAC permissions yourself", "c1 stays", "c0 keeps the defaults"]
+        .map(|text| summary.find(text).unwrap());
+    assert!(positions.is_sorted(), "{summary}");
+}
+
+#[test]
+fn an_input_without_sidecars_points_to_the_pods_of_an_operator() {
+    let output = switch(&chart(&["disk-operator:1.0.0"]), "");
+    output.says("If an operator creates the pods, preview them with `kubectl get");
+}
+
+#[test]
+fn the_preview_of_an_export_names_what_the_sidecar_images_need() {
+    let input = chart(&["csi-provisioner:v4.0.0 | command: [/usr/bin/csi-provisioner]"]);
+    let output = switch(&input.replace("{name: acme}", "{name: acme, uid: a}"), "");
+    for text in [
+        "do not apply",
+        "Topology=false",
+        "adds list on events",
+        "command /usr/bin/csi-provisioner",
+    ] {
+        output.says(text);
+    }
 }
 
 #[test]
@@ -242,8 +268,12 @@ fn a_sidecar_keeps_the_defaults_of_its_version() {
         ("csi-provisioner:v4.0", "--sidecar-version=csi-provisioner=v4.0", before_5),
         ("ose-csi-external-provisioner-rhel9:v5.18.0", given, before_5),
         ("release@sha256:12 | name: csi-provisioner", given, before_5),
-        ("csi-provisioner:v5.0.0", given, "--feature-gates=VolumeAttributesClass=false"),
-        ("csi-provisioner:v9.0.0", "", "--csi-address=/csi/csi.sock"),
+        ("csi-provisioner:v5.0.0", "", "--feature-gates=VolumeAttributesClass=false"),
+        ("csi-provisioner:v5.0.0", given, before_5),
+        ("csi-provisioner:24.10.1", given, before_5),
+        ("csi-provisioner:1.2.0", given, before_5),
+        ("csi-provisioner:0.1.0", given, before_5),
+        ("csi-provisioner:v6.99.0", "", "--csi-address=/csi/csi.sock"),
         ("csi-provisioner:0.2.0", "", "--csi-address=/csi/csi.sock"),
         ("csi-attacher:v3.4.0", "", "--default-fstype=ext4"),
         ("csi-snapshotter:v8.1.0", "", "--enable-volume-group-snapshots=false"),
@@ -284,10 +314,10 @@ fn only_missing_permissions_are_added() {
         output.object("ClusterRole")["rules"],
         yaml("[{apiGroups: [''], resources: [events], verbs: [list]}]")
     );
-    assert_eq!(output.objects[4]["subjects"], output.objects[1]["subjects"]);
-    assert_eq!(switch(&input.replace("[create, patch]", "['*']"), "").objects.len(), 3);
+    assert_eq!(output.objects[5]["subjects"], output.objects[1]["subjects"]);
+    assert_eq!(switch(&input.replace("[create, patch]", "['*']"), "").objects.len(), 4);
     let without_roles = switch(&input.replace(RBAC, ""), "");
-    assert_eq!(without_roles.objects.len(), 1);
+    assert_eq!(without_roles.objects.len(), 2);
     without_roles.says("check the RBAC permissions yourself");
 }
 
@@ -303,9 +333,9 @@ fn a_node_pod_gets_the_configuration_and_its_permissions() {
     {
         std::fs::write(&file, text).unwrap();
         let output = switch(&input, &flags);
-        assert_eq!((output.objects.len(), output.containers().len()), (4, 1));
+        assert_eq!((output.objects.len(), output.containers().len()), (5, 2));
         assert_eq!(output.object("ConfigMap")["data"]["config.yaml"], text);
-        assert_eq!(output.containers()[0]["volumeMounts"][1]["mountPath"], "/etc/csi-identity");
+        assert_eq!(output.containers()[0]["volumeMounts"][0]["mountPath"], "/etc/csi-identity");
         assert!(
             output.text.contains(&format!("- {resource}\n")) && !output.text.contains("preStop")
         );
@@ -342,72 +372,21 @@ fn values_mean_what_they_mean_to_kubernetes() {
 fn a_list_in_json_is_switched() {
     let items: Vec<Value> = serde_saphyr::from_multiple(&chart(&[PROVISIONER])).unwrap();
     let output = switch(&json!({"kind": "List", "items": items}).to_string(), "");
-    assert!(output.object("List")["items"][2].to_string().contains(IMAGE));
+    assert!(output.object("List")["items"][3].to_string().contains(IMAGE));
 }
 
-/// What one controller reads from the command line of its container. This does not use the table.
-fn settings_of(controller: Controller, containers: &[Value]) -> Value {
-    let mut found = containers.iter().filter_map(|container| {
-        let cli = crate::sidecars::parse(words(container).into_iter().map(Into::into));
-        let Command::Agent(agent) = cli.unwrap_or_else(|| crate::parse(words(container))).command
-        else {
-            unreachable!()
-        };
-        Some(agent.controllers.for_mode().unwrap())
-            .filter(|(it, _)| it.controllers.contains(&controller))
-    });
-    let (options, all) = found.next().unwrap();
-    assert!(found.next().is_none(), "two containers run the {controller:?}");
-    let cluster = options.cluster.unwrap();
-    let gate = |name: &str| {
-        let value = all.feature_gates.iter().rev().find_map(|gate| gate.strip_prefix(name));
-        !matches!(value, Some("=false" | "=0"))
-    };
-    let limits = |timeout: Option<std::time::Duration>, seconds, workers: Option<_>, count| {
-        (
-            timeout.or(all.timeout).map_or(seconds, |it| it.as_secs()),
-            workers.or(all.worker_threads).map_or(count, usize::from),
-        )
-    };
-    let own = match controller {
-        Provisioner => json!([
-            limits(all.provision_timeout, 10, all.provision_workers, 100),
-            (["Topology", "HonorPVReclaimPolicy", "VolumeAttributesClass"].map(gate)),
-            [all.extra_create_metadata, all.prevent_volume_mode_conversion],
-            [cluster.strict_topology, cluster.enable_capacity, all.capacity_ownerref_level],
-            all.default_fstype,
-        ]),
-        Attacher => json!([
-            limits(all.attach_timeout, 15, all.attach_workers, 10),
-            gate("MutableCSINodeAllocatableCount"),
-            [all.default_fstype, cluster.reconcile_sync],
-        ]),
-        Resizer => json!([
-            limits(all.resize_timeout, 10, all.resize_workers, 10),
-            limits(all.modify_timeout, 10, all.resize_workers, 10),
-            [
-                gate("AnnotateFsResize"),
-                gate("VolumeAttributesClass"),
-                all.handle_volume_inuse_error
-            ],
-        ]),
-        Snapshotter => json!([
-            limits(all.snapshot_timeout, 60, all.snapshot_workers, 10),
-            [gate("CSIVolumeGroupSnapshot"), all.enable_volume_group_snapshots],
-            [all.extra_create_metadata, all.snapshot_name_prefix],
-        ]),
-    };
-    let election = (cluster.leader_election, cluster.leader_election_namespace);
-    json!([
-        own,
-        election,
-        all.retry_interval_max,
-        all.resync_period,
-        gate("ReleaseLeaderElectionOnExit")
-    ])
+#[test]
+fn json_objects_in_a_row_give_the_same_containers_as_yaml() {
+    let input = chart(&[PROVISIONER]);
+    let objects: Vec<Value> = serde_saphyr::from_multiple(&input).unwrap();
+    for separator in ["", "\n", "\r\n\n"] {
+        let stream =
+            Vec::from_iter(objects.iter().map(|object| format!("{object:#}"))).join(separator);
+        assert_eq!(switch(&stream, "").containers(), switch(&input, "").containers());
+    }
 }
 
-/// The four controllers. They mostly agree on the flags that an agent has only once.
+/// The four controllers, with random versions and flags.
 fn controllers() -> impl Strategy<Value = Vec<String>> {
     let some = |flags: &'static str, most| {
         subsequence(Vec::from_iter(flags.split(' ')), 0..=most).prop_map(|flags| flags.join(" "))
@@ -447,18 +426,19 @@ fn controllers() -> impl Strategy<Value = Vec<String>> {
         )
     });
     (sidecars, some(shared, 3))
-        .prop_map(|(lines, shared)| lines.map(|it| it.replace("SHARED", &shared)).to_vec())
+        .prop_map(|(lines, shared)| lines.map(|line| line.replace("SHARED", &shared)).to_vec())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 24, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn merged_flags_give_the_settings_of_the_separate_sidecars(sidecars in controllers()) {
-        let merged = run(&chart(&sidecars), "").unwrap();
-        for (sidecar, controller) in sidecars.iter().zip([Provisioner, Attacher, Resizer, Snapshotter]) {
-            let separate = run(&chart(&[sidecar]), "").unwrap();
-            prop_assert_eq!(settings_of(controller, merged.containers()), settings_of(controller, separate.containers()));
+    fn our_images_accept_each_new_command_line(sidecars in controllers()) {
+        let output = run(&chart(&sidecars), "--kube-version=1.34").unwrap();
+        for container in output.containers() {
+            let cli = crate::sidecars::parse(words(container).into_iter().map(Into::into)).unwrap();
+            let Command::Agent(agent) = cli.command else { unreachable!() };
+            prop_assert!(agent.controllers.for_mode().is_ok(), "{container}");
         }
     }
 

@@ -14,8 +14,6 @@ pub struct Flag {
     pub default: Option<&'static str>,
     /// The equivalent flag of `agent`, or one of the signs `-`, `*` and `!`.
     pub agent: &'static str,
-    /// The flags of `agent` that set the value for one controller, with commas between them.
-    pub(crate) own: &'static str,
     pub(crate) is_lenient: bool,
     /// A value, and the range of versions that have it as their default.
     pub(crate) earlier: Option<(&'static str, &'static str)>,
@@ -28,13 +26,11 @@ static TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| {
         let columns: Vec<_> = row.split_whitespace().collect();
         let [names, kind, sidecars, default, earlier, agent] =
             columns.try_into().expect("each row has six columns");
-        let (agent, own) = agent.split_once(',').unwrap_or((agent, ""));
         flags.extend(names.split('|').map(|name| Flag {
             name,
             kind: kind.trim_end_matches('?'),
             default: Some(default).filter(|default| *default != "-"),
             agent: if agent == "=" { name } else { agent },
-            own,
             is_lenient: kind.ends_with('?'),
             earlier: earlier.split_once('@'),
             sidecars,

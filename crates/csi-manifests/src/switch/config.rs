@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::append;
-use super::pod::{CONTAINER_LISTS, is_switched};
+use super::pod::containers_mut;
+use super::summary::Notes;
+use super::{Format, Options, prepend};
 use crate::objects::{entries, name, text};
 use crate::paths::clean;
 use crate::sidecars::Job;
@@ -35,12 +36,12 @@ impl Config {
     pub(super) fn mount(
         &self,
         workload: &Workload<'_>,
+        options: &Options,
         pod: &mut Value,
-        notes: &mut Vec<String>,
+        notes: &mut Notes,
     ) -> Result<Value, String> {
-        for list in CONTAINER_LISTS {
-            let containers = pod.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-            for container in containers.filter(|container| is_switched(container)) {
+        for container in containers_mut(pod) {
+            if Container::new(container, None).is_switched {
                 self.mount_in(container)?;
             }
         }
@@ -48,16 +49,22 @@ impl Config {
         // A rollback deletes the ConfigMap, while a pod with the strategy OnDelete still uses it.
         let volume = json!({"name": VOLUME, "configMap": {"name": name, "optional": true}});
         match entries(&pod["volumes"]).iter().find(|volume| volume["name"] == VOLUME) {
-            None => append(&mut pod["volumes"], volume),
+            None => prepend(&mut pod["volumes"], volume),
             Some(volume) if volume["configMap"]["name"] == name => {}
             Some(_) => {
                 return Err(format!("cannot add --config: the pod already has a volume {VOLUME}"));
             }
         }
-        notes.push(format!("ConfigMap/{name} has the configuration"));
+        notes.changes.push(format!("ConfigMap/{name} has the configuration"));
         let mut metadata = json!({"name": name});
-        if let Some(namespace) = workload.namespace {
+        if let Some(namespace) = workload.namespace.or(options.namespace.as_deref()) {
             metadata["namespace"] = namespace.into();
+        } else if options.format == Format::Kustomize {
+            // The pod would start without its optional ConfigMap.
+            return Err(
+                "the manifests do not show the namespace for the ConfigMap; add --namespace"
+                    .to_owned(),
+            );
         }
         Ok(
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": self.files}),
@@ -65,8 +72,9 @@ impl Config {
     }
 
     fn mount_in(&self, spec: &mut Value) -> Result<(), String> {
-        let has_variable =
-            |spec: &Value, name: &str| entries(&spec["env"]).iter().any(|it| it["name"] == name);
+        let has_variable = |spec: &Value, name: &str| {
+            entries(&spec["env"]).iter().any(|variable| variable["name"] == name)
+        };
         let is_other = |mount: &Value| {
             mount["name"] != VOLUME && clean(text(&mount["mountPath"])).starts_with(DIRECTORY)
         };
@@ -78,16 +86,16 @@ impl Config {
                 text(&spec["name"])
             ));
         }
-        append(
+        prepend(
             &mut spec["volumeMounts"],
             json!({"name": VOLUME, "mountPath": DIRECTORY, "readOnly": true}),
         );
         // Before Kubernetes 1.30, the registrar has no other way to learn these names.
         let registers =
-            Container::new(spec, None).sidecar.is_some_and(|it| it.does(Job::Registrar));
+            Container::new(spec, None).sidecar.is_some_and(|sidecar| sidecar.does(Job::Registrar));
         for (name, field) in [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")] {
             if registers && self.is_for_registrar() && !has_variable(spec, name) {
-                append(
+                prepend(
                     &mut spec["env"],
                     json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}),
                 );

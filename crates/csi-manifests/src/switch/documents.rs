@@ -5,7 +5,6 @@ use std::{fmt, io};
 
 use serde_json::Value;
 
-use super::append;
 use crate::objects::{self, entries, invalid, is_marker, items, label, namespace};
 
 /// The documents of one or more files. `Display` writes them as one file.
@@ -54,9 +53,7 @@ impl Documents {
             match objects.get_mut(position) {
                 None => objects.push(object),
                 Some(old) if old["kind"] == "ConfigMap" => old["data"] = object["data"].clone(),
-                Some(old) => entries(&object["rules"])
-                    .iter()
-                    .for_each(|rule| append(&mut old["rules"], rule.clone())),
+                Some(old) => add_rules(old, &object),
             }
         }
         let mut objects = objects.into_iter();
@@ -70,6 +67,16 @@ impl Documents {
                 document.write()?;
             }
         }
+        self.append(objects)
+    }
+
+    /// Replaces all documents with a text and some objects.
+    pub(super) fn replace(&mut self, text: String, objects: Vec<Value>) -> io::Result<()> {
+        self.0 = vec![Document { text, values: Vec::new() }];
+        self.append(objects)
+    }
+
+    fn append(&mut self, objects: impl IntoIterator<Item = Value>) -> io::Result<()> {
         for object in objects {
             let mut document = Document { text: "---\n".to_owned(), values: vec![object] };
             document.write()?;
@@ -102,14 +109,27 @@ impl Document {
     fn write(&mut self) -> io::Result<()> {
         let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
         let header: String = self.text.split_inclusive('\n').take_while(is_header).collect();
-        let texts = self.values.iter().map(|value| {
-            let mut options = serde_saphyr::SerializerOptions::default();
-            // Folding would break long arguments into lines.
-            options.prefer_block_scalars = false;
-            serde_saphyr::to_string_with_options(value, options)
-                .map_err(|error| invalid(format!("cannot write {}: {error}", label(value))))
-        });
-        self.text = header + &texts.collect::<io::Result<Vec<_>>>()?.join("---\n");
+        let texts: Vec<_> = self.values.iter().map(to_yaml).collect::<io::Result<_>>()?;
+        self.text = header + &texts.join("---\n");
         Ok(())
+    }
+}
+
+pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
+    let mut options = serde_saphyr::SerializerOptions::default();
+    // Folding would break long arguments into lines.
+    options.prefer_block_scalars = false;
+    serde_saphyr::to_string_with_options(value, options)
+        .map_err(|error| invalid(format!("cannot write {}: {error}", label(value))))
+}
+
+/// Adds the rules of a new role that an existing role lacks.
+fn add_rules(existing: &mut Value, new: &Value) {
+    let mut rules = entries(&existing["rules"]).to_vec();
+    for rule in entries(&new["rules"]) {
+        if !rules.contains(rule) {
+            rules.push(rule.clone());
+            existing["rules"] = rules.clone().into();
+        }
     }
 }

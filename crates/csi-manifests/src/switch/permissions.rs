@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::Options;
-use super::pod::is_switched;
+use super::summary::Notes;
 use crate::index::Index;
 use crate::installation::Driver;
 use crate::needs::{self, LEASES, Need, When};
@@ -34,7 +34,7 @@ pub(super) fn missing(
     driver: Driver<'_>,
     workload: &Workload<'_>,
     options: &Options,
-    notes: &mut Vec<String>,
+    notes: &mut Notes,
 ) -> Result<Vec<Value>, String> {
     let known_home = workload.namespace.or(options.namespace.as_deref());
     let account = Account::new(objects, workload.service_account(), known_home);
@@ -43,7 +43,7 @@ pub(super) fn missing(
         .as_ref()
         .map_or((false, false), |it| (it.publishes_identity, it.removes_taint));
     let (mut all_needs, mut doubts) = (Vec::new(), BTreeSet::new());
-    for (container, sidecar) in workload.sidecars().filter(|(it, _)| is_switched(it.spec)) {
+    for (container, sidecar) in workload.sidecars().filter(|(container, _)| container.is_switched) {
         let mut needs = needs::of(driver, workload, container, sidecar).unwrap_or_default();
         needs.extend(needs::beyond_manifests(sidecar, publishes, untaints));
         if container.has_kubeconfig(sidecar) {
@@ -85,16 +85,16 @@ pub(super) fn missing(
             roles.entry(place).or_default().entry(need.resource).or_default().insert(verb);
         }
     }
-    notes.extend(
-        doubts.iter().map(|doubt| format!("warning: check the RBAC permissions yourself: {doubt}")),
-    );
+    notes
+        .actions
+        .extend(doubts.iter().map(|doubt| format!("check the RBAC permissions yourself: {doubt}")));
     let mut added = Vec::new();
     for (place, rules) in roles {
         let [role, binding] = role_and_binding(workload, home()?, place, &rules);
         let rules = rules
             .into_iter()
             .map(|(resource, verbs)| format!("{} on {resource}", Vec::from_iter(verbs).join(", ")));
-        notes.push(format!("{} adds {}", label(&role), Vec::from_iter(rules).join("; ")));
+        notes.changes.push(format!("{} adds {}", label(&role), Vec::from_iter(rules).join("; ")));
         added.extend([role, binding]);
     }
     Ok(added)

@@ -1,170 +1,257 @@
-//! Decides which sidecars of a pod stay, which share an agent, and which are replaced one by one.
+//! Replaces the sidecars of one pod, and notes what the user has to know about that pod.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
 use super::replacement::{Obstacle, Replacement};
-use super::{Options, agent};
-use crate::objects::{entries, text};
-use crate::sidecar::{Origin, REPLACES};
+use super::summary::Notes;
+use super::{Format, Options, apis, in_tree, platform, version};
+use crate::installation::Installation;
+use crate::objects::{entries, is_exported};
+use crate::sidecar::{Origin, Sidecar};
 use crate::sidecars::{Job, Validate};
-use crate::workload::Workload;
+use crate::workload::{Container, Workload};
 
 pub(super) const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// Returns the new specification of the pod, or `None` if the pod gets no csi-identity container.
-pub(super) fn switch(
-    workload: &Workload<'_>,
-    options: &Options,
-    validate: Validate<'_>,
-    notes: &mut Vec<String>,
-) -> Result<Option<Value>, String> {
-    if is_left_out(workload, options) {
-        notes.push(match workload.is_for_windows() {
-            true => "stays: csi-identity does not run on Windows".to_owned(),
-            false => "stays: node pods change only with --nodes".to_owned(),
-        });
-        return Ok(None);
+/// The pod template of one workload, with everything that decides how it changes.
+#[derive(Clone, Copy)]
+pub(super) struct Pod<'a> {
+    pub(super) installation: &'a Installation<'a>,
+    pub(super) workload: &'a Workload<'a>,
+    pub(super) options: &'a Options,
+    pub(super) validate: Validate<'a>,
+}
+
+impl<'a> Pod<'a> {
+    /// Changes `object`, which is a copy of the workload. Returns the ConfigMap that the pod now needs.
+    pub(super) fn switch(
+        self,
+        object: &mut Value,
+        notes: &mut Notes,
+    ) -> Result<Option<Value>, String> {
+        let Self { workload, options, .. } = self;
+        if let Some(reason) = why_left_out(workload, options) {
+            notes.unchanged.push(format!("stays: {reason}"));
+            return Ok(None);
+        }
+        let replacements = self.replacements(notes)?;
+        let mut new_containers = self.update_switched(notes)?;
+        if replacements.is_empty() && new_containers.is_empty() {
+            if options.config.is_some() {
+                notes.unchanged.push("--config has no effect on this pod".to_owned());
+            }
+            return Ok(None);
+        }
+        self.describe(&replacements, notes);
+        new_containers.extend(replacements.into_iter().map(|replacement| replacement.spec));
+
+        let pod = match object["kind"] == "Pod" {
+            true => &mut object["spec"],
+            false => &mut object["spec"]["template"]["spec"],
+        };
+        for container in containers_mut(pod) {
+            if let Some(new) = new_containers.iter().find(|new| new["name"] == container["name"]) {
+                container.clone_from(new);
+            }
+        }
+        let config = options.config.as_ref();
+        config.map(|config| config.mount(workload, options, pod, notes)).transpose()
     }
-    // By the name of the old container. `None` removes the container.
-    let mut changes = BTreeMap::new();
-    let (mut replacements, mut questions) = (Vec::new(), Vec::new());
-    for (container, sidecar) in workload.sidecars() {
-        let name = container.name;
-        if options.keep.iter().any(|kept| kept == name) {
-            notes.push(format!("{name} stays: --keep names it"));
-        } else if is_switched(container.spec) {
-            let mut spec = container.spec.clone();
-            spec["image"] = options.image.as_str().into();
-            changes.insert(name, Some(spec));
-            notes.push(format!("{name} is already switched, and uses {}", options.image));
-        } else if matches!(sidecar.origin, Origin::Agent | Origin::BuiltIn) {
-            notes.push(format!("{name} stays: it already runs csi-identity"));
-        } else {
-            match Replacement::new(workload, container.spec, options, validate) {
+
+    /// Returns the upstream sidecars that can be replaced, and notes why the others stay.
+    fn replacements(self, notes: &mut Notes) -> Result<Vec<Replacement<'a>>, String> {
+        let mut replacements = Vec::new();
+        let mut missing_versions = BTreeSet::new();
+        for (container, sidecar) in self.workload.sidecars() {
+            if container.is_switched && !self.is_kept(container) {
+                continue;
+            }
+            match self.replace(container, sidecar) {
                 Ok(replacement) => replacements.push(replacement),
-                Err(Obstacle::Stays(reason)) => notes.push(format!("{name} stays: {reason}")),
+                Err(Obstacle::Stays(reason)) => {
+                    notes.unchanged.push(format!("{} stays: {reason}", container.name));
+                }
                 Err(Obstacle::NeedsVersion(job)) => {
-                    questions.push(format!("{}=vX.Y.Z", job.binary()));
+                    missing_versions.insert(format!("{}=vX.Y.Z", job.binary()));
                 }
             }
         }
-    }
-    if !questions.is_empty() {
-        return Err(format!(
-            "the defaults of the sidecars depend on versions that the images do not show; add \
+        if missing_versions.is_empty() {
+            return Ok(replacements);
+        }
+        Err(format!(
+            "the defaults of the sidecars depend on upstream versions that the images do not show; add \
              --sidecar-version={}, or --keep=CONTAINER",
-            questions.join(",")
-        ));
+            Vec::from_iter(missing_versions).join(",")
+        ))
     }
-    // The first member of a group gives the agent its security context, so livenessprobe comes last.
-    replacements.sort_by_key(|replacement| replacement.job);
-    let names =
-        ["csi-identity".to_owned()].into_iter().chain((2..).map(|n| format!("csi-identity-{n}")));
-    let all = || CONTAINER_LISTS.iter().flat_map(|list| entries(&workload.pod[list]));
-    let mut names = names.filter(|name| all().all(|spec| spec["name"] != *name));
-    for Group { members, mut spec, conflict } in groups(&replacements) {
-        let old: Vec<_> = members.iter().map(|member| member.name).collect();
-        let reason = conflict.map(|reason| format!(" (separate: {reason})")).unwrap_or_default();
-        if members.len() > 1 {
-            spec["name"] = names.next().into();
-            notes.push(format!(
-                "{} become the container {}{reason}",
-                old.join(", "),
-                text(&spec["name"])
-            ));
-        } else {
-            notes.push(format!("{} gets the new image{reason}", old[0]));
+
+    fn replace(
+        self,
+        container: &'a Container<'a>,
+        sidecar: &Sidecar,
+    ) -> Result<Replacement<'a>, Obstacle> {
+        let Self { installation, workload, options, validate } = self;
+        if self.is_kept(container) {
+            return Err("--keep names it".into());
         }
-        spec["image"] = options.image.as_str().into();
-        let images: Vec<_> = members.iter().map(|member| text(&member.spec["image"])).collect();
-        super::append(
-            &mut spec["env"],
-            serde_json::json!({"name": REPLACES, "value": images.join(" ")}),
-        );
-        changes.extend(old.iter().map(|name| (*name, None)));
-        changes.insert(old[0], Some(spec));
-    }
-    notes.extend(replacements.iter().flat_map(|replacement| replacement.notes.clone()));
-    if changes.is_empty() {
-        notes.extend(
-            options.config.as_ref().map(|_| "--config has no effect on this pod".to_owned()),
-        );
-        return Ok(None);
-    }
-    notes.extend(warnings(workload, &replacements));
-
-    let mut pod = workload.pod.clone();
-    for list in CONTAINER_LISTS {
-        if let Some(Value::Array(containers)) = pod.get_mut(list) {
-            let change = |old: Value| changes.remove(text(&old["name"])).unwrap_or(Some(old));
-            *containers = containers.drain(..).filter_map(change).collect();
+        let job = replaceable_job(sidecar)?;
+        let version = version::of(container, sidecar, options)?;
+        platform::check_image(container.image)?;
+        if job.is_controller()
+            && !options.no_in_tree_volumes
+            && let Some(risk) = in_tree::risk(installation, workload)
+        {
+            return Err(format!("{risk}; if the cluster has none, add --no-in-tree-volumes").into());
         }
+        // A sidecar that stays for another reason needs no version, so this check comes first.
+        let mut replacement = Replacement::new(workload, container, sidecar, options, validate)?;
+        apis::check(installation, workload, container, sidecar, version, options)?;
+        replacement.keep_defaults(version, &sidecar.flags)?;
+        Ok(replacement)
     }
-    Ok(Some(pod))
-}
 
-pub(super) fn is_left_out(workload: &Workload<'_>, options: &Options) -> bool {
-    workload.is_for_windows() || (is_node_pod(workload) && !options.nodes)
-}
-
-pub(super) fn is_switched(container: &Value) -> bool {
-    entries(&container["env"]).iter().any(|variable| variable["name"] == REPLACES)
-}
-
-/// The sidecars that become one container.
-struct Group<'a> {
-    members: Vec<&'a Replacement<'a>>,
-    spec: Value,
-    /// Why the first member could not join the first group.
-    conflict: Option<String>,
-}
-
-/// Puts each sidecar into the first group that it can join without a change in behaviour.
-fn groups<'a>(replacements: &'a [Replacement<'a>]) -> Vec<Group<'a>> {
-    let mut groups = Vec::<Group<'_>>::new();
-    'sidecars: for replacement in replacements {
-        let mut conflict = None;
-        for group in &mut groups {
-            let members = [&group.members[..], &[replacement]].concat();
-            match agent::container(&members) {
-                Ok(spec) => {
-                    (group.members, group.spec) = (members, spec);
-                    continue 'sidecars;
-                }
-                Err(reason) => conflict = conflict.or(Some(reason)),
+    /// Returns the containers that an earlier run has switched, with the current image. Earlier releases
+    /// merged several sidecars into one such container.
+    fn update_switched(self, notes: &mut Notes) -> Result<Vec<Value>, String> {
+        let image = &self.options.image;
+        let mut updated = Vec::new();
+        for (container, sidecar) in self.workload.sidecars() {
+            let name = container.name;
+            if !container.is_switched || self.is_kept(container) {
+                continue;
+            }
+            if self.options.format == Format::Kustomize {
+                return Err(format!(
+                    "--format=kustomize needs the manifests without its patches, but {name} is already switched"
+                ));
+            }
+            let mut spec = container.spec.clone();
+            spec["image"] = image.as_str().into();
+            updated.push(spec);
+            notes.changes.push(format!("{name} is already switched, and uses {image}"));
+            if let Some(other) = self.duplicate_of(container, sidecar) {
+                notes.actions.push(format!(
+                    "{name} does the same work as {other}; remove the container {name} from the workload"
+                ));
             }
         }
-        groups.push(Group { members: vec![replacement], spec: replacement.spec.clone(), conflict });
+        Ok(updated)
     }
-    groups
+
+    /// Finds a sidecar that is still in the pod, although it was merged into this agent.
+    fn duplicate_of(self, agent: &Container<'_>, merged: &Sidecar) -> Option<&'a str> {
+        let mut others = self.workload.sidecars().filter(|(other, _)| other.name != agent.name);
+        let duplicate = others.find(|(other, sidecar)| {
+            merged.origin == Origin::Agent
+                && sidecar.jobs.iter().any(|job| job.is_controller() && merged.does(*job))
+                && other.socket(sidecar) == agent.socket(merged)
+                && other.spec["volumeMounts"] == agent.spec["volumeMounts"]
+        });
+        duplicate.map(|(other, _)| other.name)
+    }
+
+    fn is_kept(self, container: &Container<'_>) -> bool {
+        self.options.keep.iter().any(|name| name == container.name)
+    }
+
+    fn describe(self, replacements: &[Replacement<'_>], notes: &mut Notes) {
+        let workload = self.workload;
+        let names: Vec<_> = replacements.iter().map(|replacement| replacement.name).collect();
+        match names[..] {
+            [] => {}
+            [name] => notes.changes.push(format!("{name} gets the new image")),
+            _ => notes.changes.push(format!("{} get the new image", names.join(", "))),
+        }
+        for replacement in replacements {
+            notes.actions.extend(replacement.notes.actions.iter().cloned());
+            notes.changes.extend(replacement.notes.changes.iter().cloned());
+        }
+        if replacements.iter().any(Replacement::lacks_lease) {
+            let note = "without Leases, the old and the new controllers overlap as long as in any rollout of these pods";
+            notes.changes.push(note.to_owned());
+        }
+        if is_exported(workload.object) {
+            describe_export(workload, replacements, notes);
+        }
+        notes.actions.extend(platform::warning(workload));
+        notes.actions.extend(rollout_warning(workload).map(str::to_owned));
+    }
+}
+
+/// Returns the reason if no container of a workload may change.
+pub(super) fn why_left_out(workload: &Workload<'_>, options: &Options) -> Option<String> {
+    if let Some(reason) = platform::obstacle(workload) {
+        return Some(reason);
+    }
+    let is_excluded = is_node_pod(workload) && !options.nodes;
+    is_excluded.then(|| "node pods change only with --nodes".to_owned())
+}
+
+/// Returns all containers in the specification of a pod.
+pub(super) fn containers_mut(pod: &mut Value) -> impl Iterator<Item = &mut Value> {
+    let fields = pod.as_object_mut().into_iter().flatten();
+    let lists = fields.filter(|(field, _)| CONTAINER_LISTS.contains(&field.as_str()));
+    lists.filter_map(|(_, list)| list.as_array_mut()).flatten()
+}
+
+fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
+    let job = *sidecar.jobs.first().ok_or("csi-identity has no replacement for this sidecar")?;
+    match (sidecar.origin, sidecar.flags.is_hidden()) {
+        (Origin::Agent | Origin::BuiltIn, _) => Err("it already runs csi-identity"),
+        (Origin::Other, true) => Err("its image is not a known upstream sidecar"),
+        (_, true) => Err("another command starts it, or a variable hides its flags"),
+        (_, false) => Ok(job),
+    }
 }
 
 fn is_node_pod(workload: &Workload<'_>) -> bool {
-    workload.object["kind"] == "DaemonSet" || workload.doing(Job::Registrar).next().is_some()
+    let owners = entries(&workload.object["metadata"]["ownerReferences"]);
+    workload.object["kind"] == "DaemonSet"
+        || owners.iter().any(|owner| owner["kind"] == "DaemonSet")
+        || workload.doing(Job::Registrar).next().is_some()
 }
 
-fn warnings(workload: &Workload<'_>, replacements: &[Replacement<'_>]) -> Vec<String> {
-    let mut controllers = replacements.iter().filter(|replacement| replacement.job.is_controller());
-    let lacks_lease = controllers
-        .any(|it| !it.settings.is_on("leader-election") && !it.settings.is_on("node-deployment"));
+/// Notes what to do with a workload from `kubectl get`, which another tool probably manages.
+fn describe_export(workload: &Workload<'_>, replacements: &[Replacement<'_>], notes: &mut Notes) {
+    notes.actions.push(
+        "comes from a cluster: if Helm, a GitOps tool or an operator manages it, do not apply this output, \
+         because that tool would restore the old image but keep our command"
+            .to_owned(),
+    );
+    notes.actions.push(
+        "with an operator, set our sidecar images in its settings, and add the defaults and permissions below"
+            .to_owned(),
+    );
+    for replacement in replacements {
+        let Replacement { name, job, .. } = replacement;
+        let old = workload.container_specs().find(|spec| spec["name"] == *name);
+        if let Some(binary) = old.and_then(|spec| spec["command"][0].as_str())
+            && binary != format!("/{}", job.binary())
+        {
+            notes
+                .actions
+                .push(format!("{name} has the command {binary}, which our sidecar images lack"));
+        }
+    }
+}
+
+fn rollout_warning(workload: &Workload<'_>) -> Option<&'static str> {
     let is_on_delete = workload.object["spec"]["updateStrategy"]["type"] == "OnDelete";
-    let warnings = [
-        (
-            lacks_lease,
-            "without Leases, the old and the new controllers overlap as long as in any rollout of these pods",
+    match (is_node_pod(workload), is_on_delete) {
+        (true, false) => Some(
+            "replacing these pods breaks their FUSE mounts; to keep the mounts, first set the update \
+             strategy to OnDelete, then drain each node before you delete its pod",
         ),
-        (
-            is_node_pod(workload) && !is_on_delete,
-            "warning: replacing these pods breaks their FUSE mounts; to keep the mounts, first set the \
-             update strategy to OnDelete, then drain each node before you delete its pod",
+        (true, true) => Some(
+            "with the update strategy OnDelete, a pod changes only when you delete it; that breaks its \
+             FUSE mounts, so drain the node first",
         ),
-        (
-            is_node_pod(workload) && is_on_delete,
-            "warning: deleting one of these pods breaks its FUSE mounts; drain the node first",
-        ),
-        (is_on_delete, "with the update strategy OnDelete, a pod changes only when you delete it"),
-    ];
-    warnings.iter().filter(|(applies, _)| *applies).map(|(_, text)| (*text).to_owned()).collect()
+        (false, true) => {
+            Some("with the update strategy OnDelete, a pod changes only when you delete it")
+        }
+        (false, false) => None,
+    }
 }

@@ -98,7 +98,7 @@ fn no_format_shows_a_secret() {
     for text in [text, json!({"kind": "List", "items": items}).to_string()] {
         assert_eq!(
             checked(&text).1.findings.iter().flat_map(|finding| &finding.location).count(),
-            5
+            3
         );
         formats(&text).iter().for_each(|report| assert!(!report.contains("31415926"), "{report}"));
     }

@@ -8,7 +8,7 @@ use csi_manifests::flags::{HIDDEN, Setting};
 use csi_manifests::image::parse_version;
 use csi_manifests::installation::Parser;
 use csi_manifests::objects::text;
-use csi_manifests::sidecar::{Job, Origin, REPLACES, Sidecar};
+use csi_manifests::sidecar::{Job, Origin, Sidecar};
 use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
 use csi_manifests::workload::Container;
@@ -99,10 +99,9 @@ fn report_ours(
     findings: &mut Findings,
 ) {
     let is_agent = sidecar.origin == Origin::Agent;
-    let is_marked = container.variable(REPLACES).given().is_some();
     let is_known = container.image.is_ours()
         && container.image.version() <= parse_version(env!("CARGO_PKG_VERSION"));
-    if is_agent && (parser.is_none() || !(is_known || is_marked)) {
+    if is_agent && (parser.is_none() || !(is_known || container.is_switched)) {
         return findings.not_tested(format!(
             "the rules do not know the flags of {}",
             text(&container.spec["image"])

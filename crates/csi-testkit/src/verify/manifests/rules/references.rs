@@ -188,7 +188,7 @@ fn collect<'a>(from: &'a Value, field: &str, value: &'a Value, found: &mut Vec<R
 }
 
 /// Whether an unused object has the name of the missing object, but another namespace or kind of role, or is
-/// the service account that has the pod's permissions.
+/// a service account that was created for no pod, while the pod's own account has no permissions.
 fn does_job_of(all: &Installation<'_>, missing: &Reference<'_>, unused: &Value) -> bool {
     let wanted = text(missing.name);
     let is_same_kind = unused["kind"] == missing.kind;
@@ -202,7 +202,6 @@ fn does_job_of(all: &Installation<'_>, missing: &Reference<'_>, unused: &Value) 
     is_same_kind
         && missing.kind == "ServiceAccount"
         && may_be_equal(namespace(unused), missing.namespace)
-        && is_bound(name(unused))
         && !is_bound(wanted)
 }
 

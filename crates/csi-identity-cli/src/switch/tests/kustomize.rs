@@ -1,0 +1,52 @@
+//! `--format=kustomize`. The cluster tests apply the patches with the real kustomize.
+
+use serde_json::json;
+
+use super::{IMAGE, PROVISIONER, REGISTRAR, chart, run, switch, yaml};
+
+#[test]
+fn the_patches_have_only_the_changes_and_the_added_objects_follow() {
+    let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
+    let input = chart(&[
+        "acme/disk:1".to_owned(),
+        "csi-attacher:v4.0.0 --v=5 | env: [{name: A, value: a}]".to_owned(),
+        format!("{REGISTRAR} | {hook}"),
+        "acme/logger:1".to_owned(),
+    ]);
+    let output = run(&input, "--nodes --format=kustomize").unwrap();
+    let component = &output.objects[0];
+    let [tests, changes] =
+        [0, 1].map(|index| yaml(component["patches"][index]["patch"].as_str().unwrap()));
+    assert_eq!(component["patches"][1]["target"], json!({"kind": "Deployment", "name": "acme"}));
+    assert_eq!(
+        tests[0],
+        json!({"op": "test", "path": "/spec/template/spec/containers/1/image", "value": "csi-attacher:v4.0.0"})
+    );
+    let marker = |image| json!([{"name": "CSI_IDENTITY_REPLACES", "value": image}]);
+    let containers = json!([
+        {"name": "c0"},
+        {
+            "name": "c1",
+            "image": IMAGE,
+            "env": marker("csi-attacher:v4.0.0"),
+            "command": ["/csi-attacher", "--feature-gates=MutableCSINodeAllocatableCount=false"],
+        },
+        {
+            "name": "c2",
+            "image": IMAGE,
+            "env": marker("csi-node-driver-registrar:v2.17.0"),
+            "command": ["/csi-node-driver-registrar"],
+            "lifecycle": {"preStop": null},
+        },
+    ]);
+    assert_eq!(changes["spec"], json!({"template": {"spec": {"containers": containers}}}));
+    assert_eq!(component["resources"], json!(["added.yaml"]));
+    assert_eq!(output.objects[1..], switch(&input, "--nodes").objects[4..]);
+}
+
+#[test]
+fn an_input_that_is_already_patched_is_an_error_because_its_patches_would_be_empty() {
+    let switched = switch(&chart(&[PROVISIONER]), "").text;
+    let error = run(&switched, "--format=kustomize").err().unwrap();
+    assert!(error.contains("c0 is already switched"), "{error}");
+}

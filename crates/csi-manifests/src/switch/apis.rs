@@ -1,0 +1,128 @@
+//! Finds the sidecars that use an older version of a Kubernetes API than our controllers do.
+//!
+//! The cluster may have only that older version, and the feature would then stop with our image.
+
+use super::Options;
+use super::replacement::Obstacle;
+use crate::flags::Setting;
+use crate::installation::Installation;
+use crate::objects::text;
+use crate::sidecar::Sidecar;
+use crate::sidecars::{Job, Version};
+use crate::workload::{Container, Workload};
+
+/// The first versions of Kubernetes with `storage.k8s.io/v1` of a resource.
+const KUBE_WITH_ATTRIBUTES_CLASSES: Version = (1, 34, 0);
+const KUBE_WITH_CAPACITIES: Version = (1, 24, 0);
+
+/// Fails if a feature of the sidecar is on, and may use an API version that our controllers lack.
+pub(super) fn check(
+    installation: &Installation<'_>,
+    workload: &Workload<'_>,
+    container: &Container<'_>,
+    sidecar: &Sidecar,
+    version: Option<Version>,
+    options: &Options,
+) -> Result<(), Obstacle> {
+    let job = sidecar.jobs[0];
+    let check_version = |version| {
+        let subject = Subject { installation, workload, container, sidecar, version, options };
+        match job {
+            Job::Provisioner => {
+                subject.attributes_classes().and(subject.capacities()).and(subject.restores())
+            }
+            Job::Resizer => subject.attributes_classes(),
+            Job::Snapshotter => subject.group_snapshots(),
+            _ => Ok(()),
+        }
+    };
+    if let Some(version) = version {
+        return Ok(check_version(version)?);
+    }
+    // The oldest version has the oldest APIs.
+    let (oldest, _) = job.known_versions();
+    check_version(oldest).map_err(|_| Obstacle::NeedsVersion(job))
+}
+
+/// One sidecar with a known version. Each method checks one feature, and returns why the sidecar stays.
+struct Subject<'a> {
+    installation: &'a Installation<'a>,
+    workload: &'a Workload<'a>,
+    container: &'a Container<'a>,
+    sidecar: &'a Sidecar,
+    version: Version,
+    options: &'a Options,
+}
+
+impl Subject<'_> {
+    fn group_snapshots(&self) -> Result<(), String> {
+        let is_on = self.sidecar.flags.switch("enable-volume-group-snapshots", false)
+            != Some(false)
+            || self.sidecar.flags.gate("CSIVolumeGroupSnapshot", false) != Some(false);
+        if !is_on || self.version >= (8, 4, 0) {
+            return Ok(());
+        }
+        let api = if self.version < (8, 2, 0) { "v1alpha1" } else { "v1beta1" };
+        Err(format!(
+            "its group snapshots use groupsnapshot.storage.k8s.io/{api}, and we support only v1beta2 and v1; \
+             upgrade the sidecar to v8.4 or later, or turn group snapshots off"
+        ))
+    }
+
+    fn attributes_classes(&self) -> Result<(), String> {
+        let first_with_v1 = if self.sidecar.does(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
+        let is_on = self.sidecar.gate_in(self.version, "VolumeAttributesClass") != Some(false);
+        // The builds of AWS use v1beta1 if the cluster lacks v1.
+        let has_fallback = match self.container.variable("ENABLE_VAC_FALLBACK") {
+            Setting::Given(value) => value != "false",
+            Setting::Absent | Setting::Hidden => false,
+        };
+        let mut classes = self.installation.objects.of_kind("VolumeAttributesClass");
+        let has_older_class = classes.any(|class| class["apiVersion"] != "storage.k8s.io/v1");
+        if is_on && (self.version < first_with_v1 || has_fallback || has_older_class) {
+            return self.require("VolumeAttributesClasses", KUBE_WITH_ATTRIBUTES_CLASSES);
+        }
+        Ok(())
+    }
+
+    fn capacities(&self) -> Result<(), String> {
+        let is_on = self.sidecar.flags.switch("enable-capacity", false) != Some(false);
+        // Later versions use v1, and fall back to v1beta1 in an old cluster.
+        if is_on && (self.version < (3, 2, 0) || self.options.kube_version.is_some()) {
+            return self.require("CSIStorageCapacities", KUBE_WITH_CAPACITIES);
+        }
+        Ok(())
+    }
+
+    /// Before v3.0, the provisioner reads snapshots in v1beta1. Only a csi-snapshotter v4.0 or later
+    /// proves that the cluster's CRDs have v1 too.
+    fn restores(&self) -> Result<(), String> {
+        let driver = self.installation.driver_of(self.workload);
+        let of_driver = driver.doing(Job::Snapshotter).map(|(_, container, _)| container);
+        let of_pod = self.workload.doing(Job::Snapshotter).map(|(container, _)| container);
+        let stated = self.options.versions.get(&Job::Snapshotter).copied();
+        let mut snapshotters = of_driver.chain(of_pod);
+        let old =
+            snapshotters.find(|container| stated.or(container.image.version()) < Some((4, 0, 0)));
+        match old {
+            Some(snapshotter) if self.version < (3, 0, 0) => Err(format!(
+                "it restores the snapshots of {} with snapshot.storage.k8s.io/v1beta1, and we support only v1",
+                text(&snapshotter.spec["image"])
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the user has stated a version of Kubernetes that has a resource in v1.
+    fn require(&self, resource: &str, first: Version) -> Result<(), String> {
+        let (major, minor, _) = first;
+        let reason = format!(
+            "it can use {resource} of an alpha or beta API, and we support only v1, which needs Kubernetes {major}.{minor}"
+        );
+        match self.options.kube_version {
+            Some(cluster) if cluster >= first => Ok(()),
+            Some(_) => Err(reason),
+            None => Err(format!("{reason}; if the cluster is that new, add --kube-version")),
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Finds the drivers that also manage in-tree volumes which our controllers cannot translate.
+
+use crate::installation::Installation;
+use crate::objects::{name, text};
+use crate::workload::Workload;
+
+/// The names of those drivers, and the words in the names of their images or containers.
+const DRIVERS: [&str; 4] = [
+    "file.csi.azure.com",
+    "cinder.csi.openstack.org",
+    "pxd.portworx.com",
+    "csi.vsphere.vmware.com",
+];
+const IMAGE_WORDS: [&str; 5] = ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
+
+/// Returns the reason if the driver of a workload is such a driver, or if the input does not show the driver.
+pub(super) fn risk(
+    installation: &Installation<'_>,
+    workload: &Workload<'_>,
+) -> Option<&'static str> {
+    let names = possible_names(installation, workload);
+    let has_name = DRIVERS
+        .iter()
+        .any(|driver| names.contains(driver) || workload.mentioned().contains(*driver));
+    let has_image = workload.drivers().any(|driver| {
+        let is_in_names =
+            |word| driver.image.repository.contains(word) || driver.name.contains(word);
+        IMAGE_WORDS.into_iter().any(is_in_names)
+    });
+    if has_name || has_image {
+        return Some("in-tree volumes of this driver are not supported");
+    }
+    // The images of an OpenShift release have one name, and differ only in their digests.
+    let has_named_image = workload.drivers().any(|driver| !driver.image.tag.is_empty());
+    (names.is_empty() && !has_named_image).then_some(
+        "the manifests do not show the driver, and in-tree volumes of Azure File, Cinder, Portworx and \
+         vSphere are not supported",
+    )
+}
+
+/// Returns the name of the workload's driver, or else the names of all drivers in the input.
+fn possible_names<'a>(installation: &'a Installation<'a>, workload: &Workload<'_>) -> Vec<&'a str> {
+    let owner = installation.driver_of(workload).name;
+    if !owner.is_empty() {
+        return vec![owner];
+    }
+    let objects = &installation.objects;
+    let of_classes = objects.of_kind("StorageClass").map(|class| text(&class["provisioner"]));
+    objects.of_kind("CSIDriver").map(name).chain(of_classes).collect()
+}

@@ -1,0 +1,118 @@
+//! Writes the changes of the workloads as a kustomize Component.
+//!
+//! Each changed workload gets two patches. The first only tests that the sidecars still have the images
+//! whose defaults we have added, so that an upgraded chart fails to build instead of getting wrong defaults.
+//! The second is a strategic merge patch with the changed fields.
+
+use std::io;
+
+use serde_json::{Map, Value, json};
+
+use super::documents::to_yaml;
+use super::pod::CONTAINER_LISTS;
+use crate::objects::{entries, label, name, namespace};
+
+const HEADER: &str = "\
+# Generate this file again when a sidecar's image or the list of containers changes.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+";
+const RESOURCES: &str = "\
+# Save the documents after this one in the following file.
+resources: [added.yaml]
+";
+
+/// Returns the Component that turns the objects `before` into the objects `after`.
+pub(super) fn component(before: &[Value], after: &[Value], has_added: bool) -> io::Result<String> {
+    let mut patches = String::new();
+    for (old, new) in before.iter().zip(after).filter(|(old, new)| old != new) {
+        let target = target(old, before);
+        for patch in [image_tests(old, new), merge_patch(old, new)] {
+            patches += &format!("  - target: {target}\n    patch: |\n");
+            for line in to_yaml(&patch)?.lines() {
+                patches += &format!("      {line}\n");
+            }
+        }
+    }
+    let resources = if has_added { RESOURCES } else { "" };
+    let empty_list = if patches.is_empty() { " []" } else { "" };
+    Ok(format!("{HEADER}{resources}patches:{empty_list}\n{patches}"))
+}
+
+/// Selects a workload. The namespace is left out if possible, because it may be set after the patches.
+fn target(workload: &Value, all: &[Value]) -> String {
+    // kustomize reads the name as a regular expression.
+    let pattern = json!(name(workload).replace('.', "[.]"));
+    let mut fields = format!("kind: {}, name: {pattern}", workload["kind"]);
+    let has_namesake = all.iter().filter(|object| label(object) == label(workload)).count() > 1;
+    if has_namesake && let Some(namespace) = namespace(workload) {
+        fields += &format!(", namespace: {}", json!(namespace));
+    }
+    format!("{{{fields}}}")
+}
+
+/// Returns a JSON patch that fails unless each changed container has its old image and position.
+fn image_tests(old: &Value, new: &Value) -> Value {
+    let pod = if old["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
+    let mut tests = Vec::new();
+    for list in CONTAINER_LISTS {
+        let path = format!("{pod}/{list}");
+        let [old, new] = [old, new].map(|object| object.pointer(&path).map_or(&[][..], entries));
+        for (index, (old, new)) in old.iter().zip(new).enumerate() {
+            if old != new {
+                let path = format!("{path}/{index}/image");
+                tests.push(json!({"op": "test", "path": path, "value": old["image"]}));
+            }
+        }
+    }
+    tests.into()
+}
+
+fn merge_patch(old: &Value, new: &Value) -> Value {
+    json!({
+        "apiVersion": old["apiVersion"],
+        "kind": old["kind"],
+        "metadata": {"name": name(old)},
+        "spec": difference("spec", &old["spec"], &new["spec"]),
+    })
+}
+
+/// Returns the part of a strategic merge patch for one changed field.
+fn difference(field: &str, old: &Value, new: &Value) -> Value {
+    match (old, new, merge_key(field)) {
+        (Value::Object(_), Value::Object(_), _) => changed_fields(old, new).into(),
+        (Value::Array(old), Value::Array(new), Some(key)) => changed_entries(old, new, key),
+        _ => new.clone(),
+    }
+}
+
+/// Returns the fields of a map that differ. A removed field is null.
+fn changed_fields(old: &Value, new: &Value) -> Map<String, Value> {
+    let fields = [new, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+    let changed = fields.filter(|field| old[*field] != new[*field]);
+    changed.map(|field| (field.clone(), difference(field, &old[field], &new[field]))).collect()
+}
+
+/// Returns the changed entries of a list. kustomize moves the entries of a patch to the front, so the
+/// patch also names the unchanged entries before them, to keep their order.
+fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
+    let count = new.iter().rposition(|entry| !old.contains(entry)).map_or(0, |last| last + 1);
+    let entry_patch = |entry: &Value| {
+        let Some(old_entry) = old.iter().find(|old_entry| old_entry[key] == entry[key]) else {
+            return entry.clone();
+        };
+        let mut patch = Map::from_iter([(key.to_owned(), entry[key].clone())]);
+        patch.extend(changed_fields(old_entry, entry));
+        patch.into()
+    };
+    new[..count].iter().map(entry_patch).collect()
+}
+
+/// Returns the field by which Kubernetes merges the entries of a list. Other lists are replaced.
+fn merge_key(list: &str) -> Option<&'static str> {
+    match list {
+        "containers" | "initContainers" | "env" | "volumes" => Some("name"),
+        "volumeMounts" => Some("mountPath"),
+        _ => None,
+    }
+}
