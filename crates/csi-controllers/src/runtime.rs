@@ -5,6 +5,7 @@ pub(crate) mod calls;
 pub(crate) mod context;
 pub(crate) mod health;
 pub(crate) mod leader;
+mod old_apis;
 pub(crate) mod peers;
 pub(crate) mod plugin;
 pub(crate) mod presence;

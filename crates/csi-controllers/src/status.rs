@@ -166,6 +166,9 @@ pub struct Driver {
     pub outages: Option<Vec<Outage>>,
     /// The controllers that wait because their driver is not ready.
     pub pauses: Option<Vec<Pause>>,
+    /// The features that our controllers cannot provide, because the cluster has only an older API.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unsupported: Vec<String>,
     /// PVCs that wait, oldest first.
     pub claims: Option<Vec<Waiting>>,
     /// VolumeAttachments that wait, oldest first.
@@ -248,10 +251,12 @@ pub async fn read(
         };
         let take = |all: &mut ByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
         let reports = reports.as_mut().map(|all| all.remove(&name).unwrap_or_default());
+        let unsupported = reports.iter().flat_map(|reports| &reports.warnings).cloned().collect();
         let (outages, pauses) = reports.map(|reports| (reports.outages, reports.pauses)).unzip();
         drivers.push(Driver {
             outages,
             pauses,
+            unsupported,
             registered,
             updating_daemon_set,
             storage_classes,

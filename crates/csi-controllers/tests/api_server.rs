@@ -286,6 +286,37 @@ async fn hang(State(server): State<ApiServer>, request: Request) -> Request {
     request
 }
 
+/// Lists the versions of the storage APIs that the test has not removed.
+fn api_groups(server: &ApiServer) -> Response {
+    let missing = server.lock().missing.clone();
+    let names = ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
+    let groups = names.iter().filter(|name| !missing.contains(name)).map(|name| {
+        let versions = ["v1", "v1beta2", "v1beta1"].into_iter().filter_map(|version| {
+            let api = format!("{name}/{version}");
+            (!missing.contains(&&*api)).then(|| json!({"groupVersion": api, "version": version}))
+        });
+        json!({"name": name, "versions": Value::from_iter(versions)})
+    });
+    json!({"groups": Value::from_iter(groups)}).to_string().into_response()
+}
+
+/// Lists the optional resources that the test has not removed, for any API version.
+fn api_resources(server: &ApiServer) -> Response {
+    let missing = server.lock().missing.clone();
+    let plurals = [
+        "csistoragecapacities",
+        "volumeattributesclasses",
+        "volumegroupsnapshotcontents",
+        "volumesnapshotcontents",
+    ];
+    let resources = plurals.iter().filter(|plural| !missing.contains(plural)).map(|plural| {
+        json!({"name": plural, "singularName": "", "kind": "", "namespaced": false, "verbs": []})
+    });
+    json!({"groupVersion": "", "resources": Value::from_iter(resources)})
+        .to_string()
+        .into_response()
+}
+
 async fn handle(
     State(server): State<ApiServer>,
     method: Method,
@@ -296,6 +327,11 @@ async fn handle(
 ) -> Response {
     // /api/VERSION or /apis/GROUP/VERSION, then [/namespaces/NAMESPACE]/PLURAL[/NAME]
     let mut path: Vec<&str> = uri.path().split('/').skip(1).collect();
+    match path[..] {
+        ["apis"] => return api_groups(&server),
+        ["apis", _, _] => return api_resources(&server),
+        _ => {}
+    }
     let (group, api) = (path[1], path[1..3].join("/"));
     path.drain(..if path[0] == "api" { 2 } else { 3 });
     let namespace = if path[0] == "namespaces" { path.drain(..2).nth(1) } else { None };

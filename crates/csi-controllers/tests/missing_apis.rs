@@ -19,6 +19,8 @@ const NO_CSI_NODES: &str = "the API server does not serve csinodes in storage.k8
 #[tokio::test]
 async fn missing_apis_are_logged_once_and_stop_nothing_else() {
     let log = NamedTempFile::new().unwrap();
+    // With only one subscriber, tracing would let another test's thread turn our messages off.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     // The controllers run in the thread of the test.
     let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).set_default();
     let count = |text: &str| read_to_string(&log).unwrap().matches(text).count();
@@ -42,6 +44,22 @@ async fn missing_apis_are_logged_once_and_stop_nothing_else() {
 
     cluster.api.heal();
     eventually("capacities", || cluster.api.all("csistoragecapacities").len() == 2).await;
+}
+
+#[tokio::test]
+async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots() {
+    let cluster = cluster::start(Controller::Snapshotter).await;
+    cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
+    cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1beta2");
+    cluster.run_controllers();
+    let warning =
+        "group snapshots do not work: the cluster has only groupsnapshot.storage.k8s.io/v1beta1";
+    cluster.wait_for_event("ControllerHealth", warning).await;
+
+    let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
+    let report = csi_controllers::status::read(client, None, LIMIT).await.unwrap();
+    let [unsupported] = &report.drivers[0].unsupported[..] else { panic!("{report:#?}") };
+    assert!(unsupported.starts_with(warning), "{unsupported}");
 }
 
 #[tokio::test]

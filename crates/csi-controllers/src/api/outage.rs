@@ -22,6 +22,9 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(30);
 pub(crate) struct Report {
     pub(crate) outages: Vec<Outage>,
     pub(crate) pause: Option<Pause>,
+    /// The features that cannot work in this cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// A kind of call to the driver that keeps failing or hanging.
@@ -62,7 +65,7 @@ pub struct Pause {
 
 impl Report {
     pub(crate) fn is_empty(&self) -> bool {
-        self.outages.is_empty() && self.pause.is_none()
+        self.outages.is_empty() && self.pause.is_none() && self.warnings.is_empty()
     }
 }
 
@@ -72,7 +75,8 @@ impl fmt::Display for Report {
             return f.write_str("the controllers no longer report failing calls or a pause");
         }
         let pause = self.pause.iter().map(|pause| format!("paused: {}", pause.reason));
-        let parts: Vec<_> = pause.chain(self.outages.iter().map(Outage::to_string)).collect();
+        let outages = self.outages.iter().map(Outage::to_string);
+        let parts: Vec<_> = pause.chain(outages).chain(self.warnings.iter().cloned()).collect();
         f.write_str(&parts.join("; "))
     }
 }

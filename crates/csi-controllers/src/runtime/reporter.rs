@@ -1,6 +1,7 @@
-//! Reports outages and paused controllers in the metrics, the log and an event. It changes nothing.
+//! Reports outages, paused controllers and unsupported APIs in the metrics, the log and an event. It changes nothing.
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
@@ -18,6 +19,7 @@ use crate::api::objects::Api;
 use crate::api::outage::{ANNOTATION, HEARTBEAT, NAMESPACE, Outage, Pause, REASON, Report};
 use crate::api::text::one_line;
 use crate::config::{Config, Deployment};
+use crate::runtime::old_apis;
 use crate::runtime::plugin::Plugin;
 use crate::runtime::presence::Presence;
 use crate::runtime::stats::Stats;
@@ -25,6 +27,8 @@ use crate::runtime::stats::Stats;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter pause is part of an ordinary start.
 const SHORT_PAUSE: SignedDuration = SignedDuration::from_secs(10);
+/// How often to look for CRDs that were installed or upgraded.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How long a stop waits for the last write.
 const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
 
@@ -42,6 +46,7 @@ impl Reporter<'_> {
         let (sender, reports) = watch::channel(Report::default());
         tokio::select! {
             never = self.observe(&sender) => match never {},
+            never = self.watch_apis(&sender) => match never {},
             never = self.publish(reports) => match never {},
             () = controllers => {}
         }
@@ -60,7 +65,8 @@ impl Reporter<'_> {
             let since = paused_since.filter(|since| now.duration_since(*since) >= SHORT_PAUSE);
             self.stats.paused.set(since.is_some().into());
             let pause = reason.zip(since).and_then(|(reason, since)| self.pause(&reason, since));
-            let report = Report { outages: self.outages(now), pause };
+            let warnings = reports.borrow().warnings.clone();
+            let report = Report { outages: self.outages(now), pause, warnings };
             // Other numbers and texts wait for the next heartbeat.
             reports.send_if_modified(|old| {
                 let has_changed = subjects(old).ne(subjects(&report));
@@ -72,6 +78,28 @@ impl Reporter<'_> {
                 *old = report;
                 has_changed
             });
+        }
+    }
+
+    /// Warns of each feature whose API is too old. A node only logs its warnings, and only at its start,
+    /// because thousands of nodes would repeat them.
+    async fn watch_apis(&self, reports: &watch::Sender<Report>) -> Infallible {
+        loop {
+            let driver = self.presence.driver(|_| true).await;
+            match old_apis::warnings(&self.client, self.config, &driver).await {
+                Ok(warnings) if warnings != reports.borrow().warnings => {
+                    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                    if self.config.deployment != Deployment::Node {
+                        reports.send_modify(|report| report.warnings = warnings);
+                    }
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!("cannot read the API versions: {error}"),
+            }
+            if self.config.deployment == Deployment::Node {
+                return pending().await;
+            }
+            sleep(DISCOVERY_INTERVAL).await;
         }
     }
 

@@ -1,6 +1,6 @@
 //! Reads the outages and pauses that the controllers report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
@@ -13,6 +13,7 @@ use crate::api::outage::{ANNOTATION, HEARTBEAT, NAMESPACE, Outage, Pause, REASON
 pub(super) struct Reports {
     pub(super) outages: Vec<Outage>,
     pub(super) pauses: Vec<Pause>,
+    pub(super) warnings: BTreeSet<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -35,10 +36,11 @@ pub(super) async fn read(reader: &Reader) -> Result<Option<BTreeMap<String, Repo
         };
         match serde_json::from_str::<Report>(text) {
             Ok(report) if report.is_empty() => {}
-            Ok(Report { outages, pause }) => {
+            Ok(Report { outages, pause, warnings }) => {
                 let reports = drivers.entry(involved_object.name).or_default();
                 reports.outages.extend(outages);
                 reports.pauses.extend(pause);
+                reports.warnings.extend(warnings);
             }
             Err(_) => {
                 reader.add_unchecked(format!("event {}: invalid {ANNOTATION}", metadata.key()));

@@ -34,6 +34,7 @@ pub(super) const GROUP: Kind = Kind {
         "/apis/groupsnapshot.storage.k8s.io/v1",
         "/apis/groupsnapshot.storage.k8s.io/v1beta2",
         "/apis/groupsnapshot.storage.k8s.io/v1beta1",
+        "/apis/groupsnapshot.storage.k8s.io/v1alpha1",
     ],
     snapshots: "volumegroupsnapshots",
     contents: "volumegroupsnapshotcontents",

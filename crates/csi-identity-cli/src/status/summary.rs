@@ -21,6 +21,8 @@ pub(super) struct Summary<'a> {
     pub(super) problems: Vec<String>,
     /// What differs or waits without being a problem.
     pub(super) notes: Vec<String>,
+    /// What does not work, although nothing may need it.
+    pub(super) warnings: Vec<String>,
     pub(super) unknown: Vec<String>,
     #[serde(flatten)]
     pub(super) driver: &'a Driver,
@@ -63,6 +65,7 @@ impl<'a> Summary<'a> {
             versions: versions(driver).iter().map(|(it, nodes)| (*it, nodes.len())).collect(),
             problems,
             notes,
+            warnings: driver.unsupported.clone(),
             unknown,
             driver,
         }

@@ -29,7 +29,9 @@ pub(super) fn write_table(
     let mut rows = vec![["DRIVER", "VERSIONS", "READY", "LEADER", "WAITING"].map(str::to_owned)];
     let troubled = drivers.iter().filter(|it| !it.problems.is_empty()).count();
     let share = (MAX_PROBLEMS / troubled.max(1)).max(1);
-    let (mut problems, mut unknown) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut warnings = Vec::new();
+    let mut unknown = Vec::new();
     for summary @ Summary { driver, .. } in drivers {
         let name = &driver.name;
         let ready = format!("{}/{}", number(summary.ready), number(driver.registered));
@@ -47,10 +49,12 @@ pub(super) fn write_table(
         if let more @ 1.. = summary.problems.len().saturating_sub(shown) {
             problems.push(format!("{name}: {more} more; see `csi-identity status {name}`"));
         }
+        warnings.extend(summary.warnings.iter().map(line));
         unknown.extend(summary.unknown.iter().map(line));
     }
     write_columns(out, &rows)?;
     write_section(out, "Problems", &problems)?;
+    write_section(out, "Warnings", &warnings)?;
     write_section(out, "Unknown", &[&unknown, unchecked].concat())
 }
 
@@ -75,6 +79,7 @@ pub(super) fn write_details(
     ];
     write_columns(out, &rows.map(|(title, value)| [title.to_owned(), value]))?;
     write_section(out, "Problems", &summary.problems)?;
+    write_section(out, "Warnings", &summary.warnings)?;
     write_section(out, "Good to know", &summary.notes)?;
     write_section(out, "Unknown", &[&summary.unknown, unchecked].concat())?;
 

@@ -23,6 +23,14 @@ fn an_outage_is_a_problem_until_its_report_expires() {
 }
 
 #[test]
+fn an_unsupported_api_is_a_warning_in_the_table_and_in_the_details() {
+    let cluster = with_report(&json!({"warnings": ["group snapshots do not work"]}), NOW);
+    for arguments in ["", DRIVER] {
+        cluster.status(arguments).expect(0, &["Warnings:", "group snapshots do not work"]);
+    }
+}
+
+#[test]
 fn a_pause_is_a_problem_unless_another_replica_works() {
     let pause = json!({"instance": "ctl-1", "controllers": ["provisioner"], "since": NOW, "reason": "no array"});
     let mut cluster = with_report(&json!({"pause": pause}), NOW);
