@@ -1,27 +1,20 @@
 """The commands of docs/switch.md, on a chart with the upstream controllers."""
 
-import os
-import subprocess
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from threading import Event
 
 import pytest
 
-from harness import build, cluster, leftovers, scripted
+from harness import scripted
 from harness.cluster import WORK, api, kubectl, until
-from harness.objects import CLAIMS, EVENTS, VOLUMES, is_registered
-from harness.pages import ROOT, blocks
-from harness.processes import BUILT
+from harness.objects import CLAIMS, EVENTS, VOLUMES
+from harness.switching import IMAGE, SIDECARS, User, expect_controllers, pods
 from harness.workloads import count, create, execute, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("no_driver")
 
-CHART = Path(__file__).with_name("chart")
-IMAGE = "example.org/csi-identity:1"
-UPSTREAM = ["driver", "livenessprobe", "attacher", "provisioner", "resizer", "snapshotter"]
 # The file stays open, so that it does not come back when the test deletes it.
 WRITE = "i=0; while true; do i=$((i + 1)); echo $i; sleep 0.1; done > /data/count"
 
@@ -29,7 +22,7 @@ WRITE = "i=0; while true; do i=$((i + 1)); echo $i; sleep 0.1; done > /data/coun
 @pytest.mark.parametrize(("helm", "has_leases"), [(3, False), (4, True)])
 def test_switch_and_rollback(helm, has_leases, afterwards):
     user = User(helm)
-    install(user, has_leases, afterwards)
+    user.install(afterwards, f"leaderElection={has_leases}")
     create("writer", "scripted", "1Gi", WRITE)
     wait_until_ready("writer")
     [node_pod], old_roles = pods("node"), roles()
@@ -41,15 +34,15 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
     with new_claims():
         # Helm 3 shows the messages of a post-renderer only after an error.
         assert stays in user.follow("helm upgrade") or helm == 3
-        expect_controller(["driver", "csi-identity"], "switched")
+        expect_controllers(True, "switched")
         assert len(api("/apis/coordination.k8s.io/v1/namespaces/storage/leases")["items"]) == 4 * has_leases
         assert roles() > old_roles
-        log = kubectl("logs --namespace=storage deployment/controller csi-identity").splitlines()
+        log = "".join(kubectl(f"logs --namespace=storage deployment/controller {name}") for name in SIDECARS)
         # Group snapshots are optional, and the chart does not allow them.
-        assert not [line for line in log if "forbidden" in line and "groupsnapshot" not in line]
+        assert not [line for line in log.splitlines() if "forbidden" in line and "groupsnapshot" not in line]
         user.follow("csi-identity status")
         user.follow("helm rollback")
-        expect_controller(UPSTREAM, "restored")
+        expect_controllers(False, "restored")
 
     until("all PVCs are bound", lambda: {it["status"]["phase"] for it in api(CLAIMS)["items"]} == {"Bound"}, 60)
     claims, twice = len(api(CLAIMS)["items"]), provisioned_twice()
@@ -66,9 +59,32 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
 
 
 @pytest.mark.parametrize("helm", [3, 4])
+@pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])
+def test_way_back_after_two_attempts_with_a_wrong_image(helm, kind, afterwards):
+    user = User(helm)
+    user.install(afterwards, f"kind={kind}")
+    expect_controllers(False, "before")
+    user.environment["IMAGE"] = "localhost:1/csi-identty:1"
+    for _ in range(2):
+        user.follow("helm upgrade", "--wait --timeout=8s", fails=True)
+    [broken] = until("a pod cannot pull the image", pods_without_image, 60)
+
+    user.follow("helm rollback")
+    if kind == "StatefulSet":
+        user.environment["POD"] = broken
+        user.follow("kubectl delete pod")
+    expect_controllers(False, "restored")
+    assert not [role for role in roles() if "csi-identity:" in role]
+
+    user.environment["IMAGE"] = IMAGE
+    user.follow("helm upgrade")
+    expect_controllers(True, "switched")
+
+
+@pytest.mark.parametrize("helm", [3, 4])
 def test_configuration_and_node_pods(helm, afterwards):
     user = User(helm)
-    install(user, False, afterwards)
+    user.install(afterwards)
     file = WORK / "config.yaml"
     flags = f"--post-renderer-args --nodes --post-renderer-args --config={file}"
     file.write_text("checks: [{name: array, tpc: x}]")
@@ -82,67 +98,6 @@ def test_configuration_and_node_pods(helm, afterwards):
     until("the node publishes its check", lambda: "archive: /none" in kubectl("get csinodes --output=json"), 90)
     user.follow("helm rollback")
     assert "csi-identity" not in kubectl("get configmaps --namespace=storage")
-
-
-class User:
-    """Has a shell with one version of Helm, and with the variables of the page."""
-
-    def __init__(self, helm, chart=CHART, version="1.0.0"):
-        self.environment = {
-            "PATH": f"{build.helms()[helm]}:{BUILT}:{os.environ['PATH']}",
-            "HOME": f"{WORK}/helm-{helm}",
-            "KUBECONFIG": f"{WORK}/admin.kubeconfig",
-            "RELEASE": "acme",
-            "NAMESPACE": "storage",
-            "CHART": str(chart),
-            "VERSION": version,
-            "IMAGE": IMAGE,
-        }
-        if helm == 4 and "csi-identity" not in self.run("helm plugin list"):
-            self.follow("helm plugin install")
-
-    def follow(self, words, flags="", fails=False):
-        """Runs the block of the page that has these words."""
-        [block] = [block for block in blocks(ROOT / "docs/switch.md", "bash") if words in block]
-        return self.run(f"{block.strip()} {flags}", fails)
-
-    def run(self, script, fails=False):
-        """Returns all that the user sees."""
-        command = ["bash", "-eo", "pipefail", "-c", f'kubectl() {{ kubernetes kubectl "$@"; }}\n{script}']
-        ended = subprocess.run(
-            command, env=self.environment, cwd=ROOT / "deploy", capture_output=True, text=True, check=False
-        )
-        assert bool(ended.returncode) == fails, ended.stdout + ended.stderr
-        return ended.stdout + ended.stderr
-
-
-def install(user, has_leases, afterwards):
-    cluster.import_images(user.run("helm template $CHART"))
-    cluster.import_image(IMAGE)
-    user.run(f"helm install $RELEASE $CHART -n $NAMESPACE --create-namespace --set leaderElection={has_leases}")
-    afterwards.callback(uninstall, user)
-    until("the driver is registered", lambda: is_registered(scripted.NAME), 60)
-
-
-def uninstall(user):
-    leftovers.delete_workloads()
-    leftovers.nothing_is_left()
-    assert not [*scripted.DIR.glob("volumes/*"), *scripted.DIR.glob("attached/*")]
-    user.run("helm uninstall $RELEASE -n $NAMESPACE")
-    until("the pods are gone", lambda: not pods("node") + pods("controller"), 60)
-    kubectl("delete leases --all --namespace=storage")
-
-
-def expect_controller(containers, claim):
-    """Waits until only a pod with these containers is left, which then provisions and attaches a volume."""
-
-    def found():
-        return [sorted(it["name"] for it in pod["spec"]["containers"]) for pod in pods("controller")]
-
-    until(f"only {containers} run", lambda: found() == [sorted(containers)], 90)
-    create(claim, "scripted", "1Gi")
-    wait_until_ready(claim, seconds=90)
-    assert {it["restartCount"] for it in pods("controller")[0]["status"]["containerStatuses"]} == {0}
 
 
 @contextmanager
@@ -174,8 +129,9 @@ def provisioned_twice():
     return sum(len(names) > 1 for names in reporters.values())
 
 
-def pods(app):
-    return api(f"/api/v1/namespaces/storage/pods?labelSelector=app={app}")["items"]
+def pods_without_image():
+    failing = [pod for pod in pods("controller") if "ImagePull" in str(pod["status"].get("containerStatuses"))]
+    return [pod["metadata"]["name"] for pod in failing]
 
 
 def roles():

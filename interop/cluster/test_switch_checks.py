@@ -25,7 +25,7 @@ CONTROLLER_ROLE = ROOT / "interop/platforms/controllers.yaml"
 PORTS = [8088, 8089]
 
 
-@pytest.mark.parametrize("way", ["only_images", "images_and_configmap", "one_container"])
+@pytest.mark.parametrize("way", ["only_images", "images_and_configmap", "switch"])
 def test_outage_of_the_array(way, afterwards):
     array = [open_port(port) for port in PORTS]
     afterwards.callback(lambda: [port.close() for port in array])
@@ -62,7 +62,7 @@ def test_outage_of_the_array(way, afterwards):
     print(f"the PVC is bound {time.monotonic() - start:.1f} s after the port has opened")
     wait_until_ready("new")
     status.wait_for_state(NAME, "ready")
-    if way == "one_container":
+    if way == "switch":
         change_the_configmap()
     pods = api("/api/v1/namespaces/huawei-csi/pods")["items"]
     assert {container["restartCount"] for pod in pods for container in pod["status"]["containerStatuses"]} == {0}
@@ -95,7 +95,7 @@ def change_the_configmap():
 
 
 def install(way):
-    manifest = with_one_container() if way == "one_container" else MANIFEST
+    manifest = switched_manifest() if way == "switch" else MANIFEST
     files = {"etc/csi-identity/config.yaml": config()} if way == "only_images" else {}
     for name in set(re.findall(r"image: .?vendor/(.*):1", manifest)):
         built = cluster.ours_as([name]) if name != "scripted-driver" else BUILT
@@ -103,7 +103,7 @@ def install(way):
     kubectl(f"apply -f {CONTROLLER_ROLE}")
     # The fixture `viewer` has created it.
     kubectl("delete clusterrole csi-identity-publish")
-    if way != "one_container":
+    if way != "switch":
         follow("kubectl create clusterrole")
     kubectl("apply -f -", input=manifest)
     if way == "images_and_configmap":
@@ -125,7 +125,7 @@ def uninstall():
     )
 
 
-def with_one_container():
+def switched_manifest():
     (WORK / "config.yaml").write_text(config())
     versions = "provisioner=v6.4.1,attacher=v4.13.1,resizer=v2.3.1,snapshotter=v8.7.1,livenessprobe=v2.19.0"
     flags = ["--image=vendor/csi-identity:1", "--nodes", "--config=config.yaml", f"--sidecar-version={versions}"]

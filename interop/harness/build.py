@@ -66,6 +66,12 @@ def helms() -> dict[int, Path]:
     return {3: conda.install("kubernetes-helm", "3.19.0"), 4: conda.install("kubernetes-helm", "4.2.0")}
 
 
+def switch_tools() -> None:
+    """Installs Helm, and builds the last release whose `switch` merged sidecars."""
+    helms()
+    released_cli("fb71e54")
+
+
 def archives() -> None:
     """Writes dist/ as users do, with the binary that `common` has built."""
     if missing := [package for package in ("skopeo", "docker-registry") if not shutil.which(package)]:

@@ -1,1 +1,2 @@
 leaderElection: true
+kind: Deployment

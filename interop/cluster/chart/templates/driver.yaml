@@ -37,7 +37,7 @@ spec:
         - {name: state, hostPath: {path: /var/lib/cluster/scripted, type: DirectoryOrCreate}}
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ .Values.kind }}
 metadata: {name: controller}
 spec:
   # The old and the new pod run together for this long.

@@ -1,0 +1,105 @@
+"""Each way to apply the output of `switch` leaves exactly one set of controllers."""
+
+import shutil
+
+import pytest
+
+from harness import build
+from harness.cluster import WORK, api
+from harness.switching import SIDECARS, User, expect_controllers, sidecars
+
+pytestmark = pytest.mark.usefixtures("no_driver")
+
+RENDER = "helm template $RELEASE $CHART -n $NAMESPACE"
+SWITCH = "csi-identity switch --image=$IMAGE"
+APPLY = "kubectl apply -n $NAMESPACE -f -"
+# The last release that merged sidecars into one container
+MERGING_RELEASE = "fb71e54"
+
+
+def test_helm_upgrade_without_the_post_renderer_after_a_failed_switch(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    user.follow("helm upgrade", "--wait --timeout=1s", fails=True)
+    user.run("helm upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values")
+    assert sidecars(template()) == [(name, False) for name in SIDECARS]
+    # The page's repair for the command that Helm has kept
+    user.run("helm rollback $RELEASE 2 -n $NAMESPACE")
+    user.follow("helm rollback")
+    assert not [container for container in template()["containers"] if "command" in container]
+    expect_controllers(False, "restored")
+
+
+def test_kubectl_apply_of_an_exported_workload(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    expect_controllers(False, "before")
+    user.run(f"{RENDER} | {SWITCH} --format=kustomize | sed '1,/^---$/d' | {APPLY}")
+    assert "do not apply" in user.run(f"kubectl get deploy -n $NAMESPACE -o yaml | {SWITCH} | {APPLY}")
+    expect_controllers(True, "switched")
+
+
+def test_server_side_apply_by_a_new_field_manager(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    user.run(f"{RENDER} | {SWITCH} | {APPLY} --server-side --field-manager=kustomize-controller --force-conflicts")
+    expect_controllers(True, "switched")
+
+
+def test_kubectl_apply_after_a_server_side_installation(afterwards):
+    user = User(3)
+    install_without_helm(user, afterwards, "--server-side")
+    user.run(f"{RENDER} | {SWITCH} | {APPLY}")
+    expect_controllers(True, "switched")
+    user.run(f"{RENDER} | {APPLY}")
+    expect_controllers(False, "restored")
+
+
+@pytest.mark.parametrize("helm", [3, 4])
+def test_helm_upgrade_of_a_release_with_merged_sidecars(helm, afterwards):
+    user = User(helm)
+    user.install(afterwards)
+    path = user.environment["PATH"]
+    user.environment["PATH"] = f"{build.released_cli(MERGING_RELEASE).parent}:{path}"
+    user.follow("helm upgrade")
+    assert sidecars(template()) == [("csi-identity", True)]
+    user.environment["PATH"] = path
+    assert "csi-identity is already switched" in user.follow(">/dev/null")
+    user.follow("helm upgrade")
+    expect_controllers(True, "switched")
+
+
+def test_kustomize_patches_follow_the_values_but_not_another_sidecar_version(afterwards):
+    user = User(3)
+    user.directory = WORK / "gitops"
+    user.directory.mkdir()
+    afterwards.callback(shutil.rmtree, user.directory)
+    install_without_helm(user, afterwards)
+    (user.directory / "values.yaml").write_text("leaderElection: false")
+    (user.directory / "kustomization.yaml").write_text("resources: [chart.yaml]\ncomponents: [csi-identity]")
+    user.follow("--format=kustomize", page="switch-gitops")
+
+    user.run(f"{RENDER} --set leaderElection=true >chart.yaml; kubectl kustomize . | {APPLY}")
+    expect_controllers(True, "switched")
+    assert "--leader-election=true" in template()["containers"][-1]["args"]
+    upgraded = user.run("sed -i s/v6.4.1/v6.5.0/ chart.yaml; kubectl kustomize .", fails=True)
+    assert "testing value" in upgraded
+
+
+def test_preview_of_running_pods_names_the_missing_permissions(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    summary = user.follow("kubectl get -n", page="switch-reference")
+    assert "with an operator" in summary and "list on events" in summary
+    assert "kind: ClusterRoleBinding" in (WORK / "changes.yaml").read_text()
+
+
+def install_without_helm(user, afterwards, flags=""):
+    user.import_images()
+    user.run("kubectl create namespace $NAMESPACE --dry-run=client -o yaml | kubectl apply -f -")
+    user.run(f"{RENDER} | {APPLY} {flags}")
+    afterwards.callback(user.uninstall, f"{RENDER} | kubectl delete -n $NAMESPACE -f -")
+
+
+def template():
+    return api("/apis/apps/v1/namespaces/storage/deployments/controller")["spec"]["template"]["spec"]
