@@ -33,6 +33,7 @@ use crate::api::names::object_name;
 use crate::api::objects::Api;
 use crate::api::text::one_line;
 use crate::runtime::cache::{Cache, Cached};
+use crate::runtime::calls;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
@@ -166,6 +167,7 @@ impl Attachments {
         // What fails before the VolumeAttachment is protected does not keep it from being deleted.
         let volume = self.volume(attachment, true).await?;
         let name = volume.name_any();
+        calls::set_namespace(access::claim_namespace(&volume));
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
         }

@@ -9,6 +9,7 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use csi_identity::ControllerCapability;
 use futures_util::future::join_all;
 use kube::Client;
 use tokio::sync::{Notify, watch};
@@ -86,6 +87,7 @@ impl Replica {
                 driver = presence.driver(|_| true) => driver,
             };
             let lease = controller.lease(&driver.name);
+            self.stats.set_leader(&lease, false);
             let is_provisioner = *controller == Controller::Provisioner;
             let has_orphans = is_provisioner && self.provisioner.has_orphans();
             tokio::select! {
@@ -95,6 +97,7 @@ impl Replica {
                 () = self.stopped() => return,
             }
 
+            self.stats.set_leader(&lease, true);
             let (busy, successor, is_stuck) = (Busy::default(), Notify::new(), Notify::new());
             let drained = async {
                 let reason = tokio::select! {
@@ -118,6 +121,7 @@ impl Replica {
                 () = too_late => return,
                 never = self.work(controllers, busy.clone(), &is_stuck) => match never {},
             };
+            self.stats.set_leader(&lease, false);
             if is_provisioner {
                 self.provisioner.on_handover();
             }
@@ -168,6 +172,12 @@ impl Replica {
                 && controllers != [Controller::Snapshotter]
             {
                 tracing::warn!("{limit}");
+            }
+            if driver.can(ControllerCapability::GetNodeInfo) {
+                tracing::warn!(
+                    "the driver declares GET_NODE_INFO, but our controllers never call ControllerGetNodeInfo; \
+                     they use the node ID and topology that the kubelet has registered"
+                );
             }
             let mut watches = self.watches(&driver);
             let session = watches.session.clone();

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use self::content::Step;
 use self::worker::Snapshots;
 use crate::api::error::Error;
+use crate::api::key::Id;
 use crate::api::names::MANAGED_BY;
 use crate::api::objects::Api;
 use crate::api::snapshots::{Content, Kind};
@@ -59,12 +60,15 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
     let snapshots = Arc::new(Snapshots::new(context.clone()));
     let (queue, driver) =
         (Queue::start(context, watches, Arc::clone(&snapshots)), Arc::clone(&context.driver));
-    let listener = move |event: &Event<Content>| {
-        if let Event::Apply(content) | Event::InitApply(content) = event
-            && !matches!(content.next_step(&driver), Step::Nothing | Step::Adopt)
-        {
-            queue.see(content, true);
+    let listener = move |event: &Event<Content>| match event {
+        Event::Apply(content) | Event::InitApply(content) => {
+            if !matches!(content.next_step(&driver), Step::Nothing | Step::Adopt) {
+                queue.see(content, true);
+            }
         }
+        // A content also leaves a watch when it gets a label, so the worker has to read it.
+        Event::Delete(content) => queue.wake(&Id::of(content)),
+        Event::Init | Event::InitDone => {}
     };
     // csi-snapshotter has no right to read volumes or nodes.
     let adopts = context.driver.node().is_some() && !context.config.node_deployment;

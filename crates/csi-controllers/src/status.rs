@@ -54,6 +54,12 @@
 //! A failure of the new pod on a node is a problem at once: Probe returns an error, the kubelet refuses the
 //! driver, the container crashes, or the driver stops being ready after its registration.
 //!
+//! # The driver's own pods
+//!
+//! A DaemonSet belongs to a driver if it has the driver's name and a plugin directory of the kubelet. A
+//! Deployment or StatefulSet in a namespace of the driver belongs to it if it has a sidecar, and has the
+//! driver's name or the image of that DaemonSet. [`Driver::workload_failures`] says why their pods do not run.
+//!
 //! # Leases
 //!
 //! Any user can create a Lease with the name of a driver's Lease. So only the Leases in these namespaces
@@ -103,6 +109,7 @@ mod pods;
 mod reader;
 mod running;
 mod snapshots;
+mod startup;
 mod topology;
 mod unusable;
 mod volumes;
@@ -117,7 +124,7 @@ use kube::Client;
 use serde::{Deserialize, Serialize};
 
 use self::claims::{Class, Classes};
-use self::installation::updating_daemon_set;
+use self::installation::Apps;
 pub use self::leaders::Leader;
 use self::leaders::Leases;
 use self::lifecycle::{ByDriver, Lifecycle};
@@ -126,6 +133,7 @@ pub use self::nodes::{Node, NodeState};
 use self::objects::Metadata;
 pub use self::reader::ReadError;
 use self::reader::{List, Reader, STORAGE};
+pub use self::startup::WorkloadFailure;
 use self::topology::Topology;
 pub use self::waiting::{Operation, Waiting};
 pub use crate::api::outage::{Outage, Pause};
@@ -157,6 +165,10 @@ pub struct Driver {
     /// pod in the last minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updating_daemon_set: Option<String>,
+    /// Why the driver's own pods do not run.
+    pub workload_failures: Vec<WorkloadFailure>,
+    /// The image `csi-identity`, if the driver's pods run that image.
+    pub image: Option<String>,
     /// The StorageClasses that use it.
     pub storage_classes: Vec<String>,
     /// One for each controller that has a Lease.
@@ -208,11 +220,12 @@ pub async fn read(
     };
     let (mut declared, classes, topology) =
         tokio::try_join!(declared_drivers(&reader), classes(&reader), Topology::read(&reader))?;
-    let (mut nodes, leases, mut waits, mut reports) = tokio::try_join!(
+    let (mut nodes, leases, mut waits, mut reports, mut apps) = tokio::try_join!(
         Nodes::read(&reader, &topology, &is_wanted),
         Leases::read(&reader),
         Lifecycle::read(&reader, &classes, &topology, &is_wanted),
         outages::read(&reader),
+        Apps::read(&reader),
     )?;
     let mut names: BTreeSet<_> = declared.keys().cloned().collect();
     names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
@@ -227,7 +240,7 @@ pub async fn read(
     names.extend(driver.map(PluginName::to_string));
 
     let mut drivers = Vec::new();
-    for name in names.into_iter().filter(|name| is_wanted(name)) {
+    for name in names.iter().filter(|name| is_wanted(name)).cloned() {
         let own = nodes.as_mut().map(|it| it.by_driver.remove(&name).unwrap_or_default());
         let registered = own.as_ref().map(|own| own.iter().filter(|it| it.registered).count());
         let own = own.unwrap_or_default();
@@ -238,8 +251,13 @@ pub async fn read(
         namespaces
             .extend(nodes.as_mut().and_then(|it| it.namespaces.remove(&name)).unwrap_or_default());
         let is_needed = driver.is_some() || !storage_classes.is_empty();
+        let installation = apps.of_driver(&reader, &name, &names, &namespaces).await?;
+        let mut workload_failures = Vec::new();
+        for app in &installation.apps {
+            workload_failures.extend(startup::failures(&reader, app).await?);
+        }
         let updating_daemon_set = match registered == Some(0) && own.is_empty() && is_needed {
-            true => updating_daemon_set(&reader, &name, &namespaces).await?,
+            true => installation.updating_daemon_set(&reader).await?,
             false => None,
         };
         let node = own.iter().find(|it| it.registered && it.state != NodeState::NodeDown);
@@ -259,6 +277,8 @@ pub async fn read(
             unsupported,
             registered,
             updating_daemon_set,
+            workload_failures,
+            image: installation.our_image(),
             storage_classes,
             leaders,
             claims: take(&mut waits.claims),

@@ -1,11 +1,12 @@
 //! Outages are reported. With `--gate-on-readiness`, a driver that is not ready gets no new work.
 
-use csi_controllers::status;
+use csi_controllers::{Controller, status};
 use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
+use serde_json::json;
 use tonic::Status;
 
-use crate::cluster::{attachment, start_with_attachment};
-use crate::{Cluster, LIMIT, eventually, expansion, snapshots};
+use crate::cluster::{self, attachment, start_with_attachment};
+use crate::{Cluster, Endpoints, LIMIT, driver, eventually, expansion, snapshots};
 
 /// Only the end of the outage can end a backoff in time.
 fn run_during_outage(cluster: &mut Cluster) {
@@ -38,8 +39,7 @@ async fn volumes_are_detached_but_not_attached() {
     run_during_outage(&mut cluster);
     eventually("the reason", || attachment(&cluster).to_string().contains("no route to it")).await;
     assert_eq!(cluster.driver.count("ControllerPublishVolume"), 0);
-    let earlier =
-        serde_json::json!({"metadata": {"finalizers": ["external-attacher/disk-acme-io"]}});
+    let earlier = json!({"metadata": {"finalizers": ["external-attacher/disk-acme-io"]}});
     cluster.api.patch("volumeattachments", "a", &earlier);
     cluster.api.delete("volumeattachments", "a");
     eventually("it is detached", || cluster.driver.count("ControllerUnpublishVolume") == 1).await;
@@ -61,38 +61,112 @@ async fn status_of(cluster: &Cluster) -> status::Driver {
     status::read(client, None, LIMIT).await.unwrap().drivers.remove(0)
 }
 
-/// The errors resemble ceph-csi's errors. All clusters run at once, because an outage takes 20 s.
+const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
+
+/// Starts a controller whose calls all fail with an error.
+async fn start_failing(controller: Controller, error: Status) -> Cluster {
+    let mut cluster = cluster::start(controller).await;
+    cluster.set("--retry-interval-max=1s");
+    cluster.driver.fail(vec![error; 10_000]);
+    cluster
+}
+
+/// Creates a PVC with the name of its namespace.
+fn create_claim_in(cluster: &Cluster, namespace: &str) {
+    cluster.create_claim("template", &[]);
+    let mut claim = cluster.claim("template");
+    cluster.delete_claim("template");
+    let annotations = claim["metadata"]["annotations"].take();
+    claim["metadata"] =
+        json!({"namespace": namespace, "name": namespace, "annotations": annotations});
+    cluster.api.put("persistentvolumeclaims", claim);
+}
+
+async fn start_with_failing_claims(error: Status, namespaces: &[&str]) -> (Cluster, Endpoints) {
+    let cluster = start_failing(Controller::Provisioner, error).await;
+    namespaces.iter().for_each(|namespace| create_claim_in(&cluster, namespace));
+    let agent = cluster.run_with_agent().await;
+    (cluster, agent)
+}
+
+/// All clusters run at once, because an outage takes 20 s.
 #[tokio::test]
-async fn failing_calls_are_an_outage_until_the_first_success() {
-    let start = async |first: Status, later: Status| {
-        let mut cluster = Cluster::start().await;
-        cluster.set("--retry-interval-max=1s");
-        cluster.driver.fail([vec![first], vec![later; 1000]].concat());
-        cluster.create_claim("data", &[]);
-        let agent = cluster.run_with_agent().await;
-        eventually("a retry", || cluster.driver.count("CreateVolume") > 1).await;
-        (cluster, agent)
-    };
-    let invalid = Status::invalid_argument("block volume not supported");
-    let wrong_key = Status::invalid_argument("rados: ret=-13, Permission denied");
-    let (healthy, _) = start(invalid.clone(), invalid).await;
-    for ((cluster, agent), error) in [
-        (start(wrong_key.clone(), wrong_key).await, "Permission denied"),
-        (start(Status::deadline_exceeded("slow"), Status::aborted("locked")).await, "slow"),
-    ] {
-        cluster.wait_for_event("ControllerHealth", error).await;
+async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_their_class_or_pvc_is_gone()
+ {
+    type End = fn(&Cluster);
+    let delete_class: End = |cluster| cluster.api.delete("storageclasses", "disk");
+    let cases: [(Status, End); 5] = [
+        (Status::invalid_argument("wrong key"), |cluster| cluster.driver.stop_failing()),
+        (Status::internal("no such pool"), delete_class),
+        // The provisioner keeps repeating these calls, because they may have created a volume.
+        (Status::deadline_exceeded("slow"), delete_class),
+        (Status::unavailable("down"), |cluster| cluster.delete_claim("shop")),
+        // These PVCs go back to the scheduler.
+        (Status::resource_exhausted("quota"), |cluster| cluster.delete_claim("shop")),
+    ];
+    let (one_team, _) = start_with_failing_claims(Status::internal("too large"), &["shop"]).await;
+    let mut running = Vec::new();
+    for (error, end) in cases {
+        running.push((start_with_failing_claims(error.clone(), &NAMESPACES).await, error, end));
+    }
+    for ((cluster, agent), error, end) in running {
+        cluster.wait_for_event("ControllerHealth", error.message()).await;
         assert_eq!(status_of(&cluster).await.outages.unwrap()[0].method, "CreateVolume");
-        assert!(
-            agent
-                .get("/metrics")
-                .await
-                .contains(r#"csi_controller_outage_objects{method="CreateVolume"} 1"#)
-        );
-        cluster.driver.stop_failing();
+        agent
+            .wait_for("/metrics", r#"csi_controller_outage_objects{method="CreateVolume"} 3"#)
+            .await;
+        end(&cluster);
         cluster.wait_for_event("ControllerHealth", "no longer").await;
         assert_eq!(status_of(&cluster).await.outages, Some(Vec::new()));
     }
-    assert_eq!(healthy.events("ControllerHealth"), [""; 0]);
+    assert_eq!(one_team.events("ControllerHealth"), [""; 0]);
+    let claims = status_of(&one_team).await.claims.unwrap();
+    assert!(claims[0].stuck && claims[0].reason.contains("too large"), "{claims:?}");
+}
+
+#[tokio::test]
+async fn attachments_and_detachments_count_in_the_namespaces_of_their_pvcs() {
+    let mut running = Vec::new();
+    for method in ["ControllerPublishVolume", "ControllerUnpublishVolume"] {
+        let cluster =
+            start_failing(Controller::Attacher, Status::resource_exhausted("rate limit")).await;
+        for name in NAMESPACES {
+            let csi = json!({"driver": driver::NAME, "volumeHandle": name});
+            let claim = json!({"namespace": name, "name": name});
+            let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": csi, "claimRef": claim});
+            cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+            let spec = json!({"attacher": driver::NAME, "nodeName": "node-1", "source": {"persistentVolumeName": name}});
+            let metadata = json!({"name": name, "finalizers": ["external-attacher/disk-acme-io"]});
+            cluster.api.put("volumeattachments", json!({"metadata": metadata, "spec": spec}));
+            if method == "ControllerUnpublishVolume" {
+                cluster.api.delete("volumeattachments", name);
+            }
+        }
+        cluster.run_controllers();
+        running.push((cluster, method));
+    }
+    for (cluster, method) in running {
+        cluster.wait_for_event("ControllerHealth", &format!("{method} has been failing")).await;
+    }
+}
+
+#[tokio::test]
+async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() {
+    let mut cluster = cluster::start(Controller::Provisioner).await;
+    cluster.options.cluster.as_mut().unwrap().leader_election = true;
+    let agent = cluster.run_with_agent().await;
+    agent.wait_for("/metrics", r#"leader_election_master_status{name="disk-acme-io"} 1"#).await;
+    assert!(agent.get("/metrics").await.contains("\nprocess_start_time_seconds "));
+}
+
+#[tokio::test]
+async fn a_driver_that_never_responds_is_a_pause() {
+    let mut cluster = Cluster::start().await;
+    let socket = cluster.plugin.endpoint.path();
+    std::fs::remove_file(socket).unwrap();
+    let _silent = tokio::net::UnixListener::bind(socket).unwrap();
+    cluster.set("--timeout=5m");
+    cluster.run_with_agent().await.wait_for("/metrics", "\ncsi_controller_paused 1").await;
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! `status` against an API server with fixed answers.
 
 mod outages;
+mod own_pods;
 mod snapshots;
 mod trust;
 mod unusable;
@@ -296,11 +297,11 @@ Good to know:
 - other capabilities on c: none
 - absent from d
 
-To examine a node:
+To examine a node, with your own build of the image csi-identity:
   kubectl --context=up debug node/c ";
     let output = cluster.status("disk.acme.io --context up");
     expect_exactly(&output, 1, expected);
-    output.expect(1, &["-- doctor disk.acme.io"]);
+    output.expect(1, &["--image=IMAGE ", "-- doctor disk.acme.io"]);
     cluster.status("typo.acme.io").expect(1, &["not registered on any node"]);
 }
 

@@ -71,8 +71,8 @@
 //! | [`Readiness`] | Probe | the upstream sidecars |
 //! |---|---|---|
 //! | `Ready` | `ready: true` | start to work |
-//! | `Starting` | `ready: false` | retry every second |
-//! | `NotReady` | FAILED_PRECONDITION, `NOT_READY: <reason>` | exit |
+//! | [`waiting`](Readiness::waiting): starting, or a dependency is down | `ready: false` | retry every second |
+//! | [`broken`](Readiness::broken): only a restart helps | FAILED_PRECONDITION, `NOT_READY: <reason>` | exit |
 //!
 //! The kubelet never calls Probe. Use [`Plugin::gate_on_readiness`] to reject storage calls while
 //! the driver is not ready. With the feature gate `CSIVolumeHealth`, the kubelet calls

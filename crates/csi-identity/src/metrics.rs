@@ -1,5 +1,7 @@
 //! Numbers for Prometheus, and a way to count calls to the driver.
 
+mod process;
+
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -128,6 +130,7 @@ impl Metrics {
                 text.push('\n');
             }
         }
+        process::write(&mut text);
         text
     }
 }

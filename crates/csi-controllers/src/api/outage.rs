@@ -38,12 +38,14 @@ pub struct Outage {
     pub method: String,
     /// Whether the calls time out or still run, instead of returning an error.
     pub hanging: bool,
-    /// When the first of these calls began.
+    /// When the first of these calls failed, or the last success if that is later.
     pub since: Timestamp,
     /// The number of objects, such as PVCs, that are affected.
     pub objects: usize,
     /// None if no such call has succeeded since the controllers started.
     pub last_success: Option<Timestamp>,
+    /// When a call last failed. After a repair, the outage stays until the next retry.
+    pub last_attempt: Option<Timestamp>,
     /// The most informative error.
     pub error: String,
 }
@@ -90,9 +92,11 @@ impl fmt::Display for Outage {
             f,
             "{method} has been {state} in {instance} since {since} for {objects} object{plural}"
         )?;
+        let attempt =
+            self.last_attempt.map(|time| format!("last attempt {time}, ")).unwrap_or_default();
         match self.last_success {
-            Some(time) => write!(f, " (last success {time}): {error}"),
-            None => write!(f, " (no success yet): {error}"),
+            Some(time) => write!(f, " ({attempt}last success {time}): {error}"),
+            None => write!(f, " ({attempt}no success yet): {error}"),
         }
     }
 }

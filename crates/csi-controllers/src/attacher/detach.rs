@@ -15,8 +15,9 @@ use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::api::metadata::{change_finalizer, merge_finalizer};
 use crate::api::names::NODE_ID;
+use crate::runtime::calls;
 use crate::runtime::context::Context;
-use crate::volumes::secrets;
+use crate::volumes::{access, secrets};
 
 const COPY: &str = "this VolumeAttachment may be a copy from another cluster";
 
@@ -38,7 +39,12 @@ impl Attachments {
                 ..ControllerUnpublishVolumeRequest::default()
             };
             self.report_earlier_machines(&attachment, &disk, &node_id);
-            plugin.call(plugin.controller().controller_unpublish_volume(request)).await?;
+            if let Err(error) =
+                plugin.call(plugin.controller().controller_unpublish_volume(request)).await
+            {
+                Box::pin(self.find_namespace(&attachment)).await;
+                return Err(error);
+            }
             let spec = &attachment.spec;
             let (volume, node) = (&spec.source.persistent_volume_name, &spec.node_name);
             tracing::info!(volume, node, "volume detached");
@@ -52,6 +58,15 @@ impl Attachments {
         }
         let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
         self.save(&Id::of(&*attachment), status).await
+    }
+
+    /// Records whose volume has failed to detach. A detach that works does not read its PV.
+    async fn find_namespace(&self, attachment: &VolumeAttachment) {
+        if !calls::has_namespace()
+            && let Ok(volume) = self.volume(attachment, false).await
+        {
+            calls::set_namespace(access::claim_namespace(&volume));
+        }
     }
 
     /// Takes a VolumeAttachment that is gone. Somebody may have removed its finalizer, or its deletion

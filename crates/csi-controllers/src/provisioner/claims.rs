@@ -5,7 +5,7 @@ mod retry;
 mod source_node;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
@@ -34,6 +34,9 @@ use crate::volumes::attributes;
 use crate::volumes::driver::{Driver, Scope};
 use crate::volumes::ownership::Owner;
 use crate::volumes::topology::{Locations, Places, TopologyRequest};
+
+/// How long a PVC that went back to the scheduler still counts as failing. Its pod may have been deleted.
+const RESCHEDULING_TIME: Duration = Duration::from_secs(10 * 60);
 
 pub(super) fn start(
     context: &Context,
@@ -69,15 +72,15 @@ pub(super) fn start(
             let is_needed = !is_deleted && needs_volume(claim, &driver);
             if is_needed || !unfinished.has(&id) {
                 claims.see(claim, is_needed);
-            } else if state == ClaimState::Bound {
+            } else if is_deleted || state == ClaimState::Bound {
                 claims.wake(&id);
             }
         }
     }));
-    // A PVC may wait for its StorageClass, or for a better one.
+    // A PVC may wait for its StorageClass or for a better one, or may lose its StorageClass.
     let driver = Arc::clone(&context.driver);
     watches.classes.push(Box::new(move |event| {
-        if let Event::Apply(class) | Event::InitApply(class) = event
+        if let Event::Apply(class) | Event::InitApply(class) | Event::Delete(class) = event
             && driver.owns_class(class)
         {
             queue.wake_all();
@@ -245,6 +248,11 @@ impl Claims {
         attempts: &mut Attempts,
     ) -> Result<bool, Error> {
         match next_step(&claim, &class) {
+            // The PVC stays in the queue, so that its failures count for an outage.
+            Step::WaitForScheduler if attempts.has_begun() => {
+                attempts.begin("schedule", &())?;
+                attempts.delay(RESCHEDULING_TIME).map(|()| false)
+            }
             Step::WaitForScheduler => Ok(false),
             Step::WaitForPopulator(kind) => {
                 let note =

@@ -21,6 +21,7 @@ use crate::api::key::Id;
 use crate::api::metadata::merge_finalizer;
 use crate::api::names::{DELETION_SECRET, FINALIZER};
 use crate::api::objects::Api;
+use crate::runtime::calls;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
 use crate::runtime::watch::Watches;
@@ -157,6 +158,7 @@ impl Worker for Deletion {
             }
             Step::Delete => {
                 attempts.begin("delete", &id.uid)?;
+                calls::set_namespace(access::claim_namespace(&volume));
                 self.delete(&volume, attempts).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });

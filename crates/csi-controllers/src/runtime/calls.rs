@@ -1,4 +1,7 @@
 //! Records the calls that the controllers make for each object, to notice outages of the storage.
+//!
+//! A queue runs the work on an object in the [scope](Subject::scope) of that object, and the functions of
+//! this module refer to it. Calls outside such a scope, such as Probe, are not recorded.
 
 mod history;
 
@@ -8,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 
-use self::history::History;
+use self::history::{History, Purpose};
 use crate::api::error::Error;
 
 tokio::task_local! {
@@ -16,7 +19,7 @@ tokio::task_local! {
     static SUBJECT: Arc<Subject>;
 }
 
-/// Clones share the history.
+/// The history of the calls of all controllers. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calls(Arc<Mutex<History>>);
 
@@ -25,14 +28,25 @@ pub(crate) struct Calls(Arc<Mutex<History>>);
 pub(crate) struct Subject {
     calls: Calls,
     number: u64,
-    namespace: String,
+    state: Mutex<SubjectState>,
+}
+
+#[derive(Debug, Default)]
+struct SubjectState {
+    purpose: Purpose,
+    /// Whether the current attempt has called the driver.
+    was_called: bool,
+    /// Whether the calls of the current attempt only clean up after a deleted object.
+    is_ignored: bool,
 }
 
 impl Calls {
     pub(crate) fn subject(&self, namespace: &str) -> Arc<Subject> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Subject { calls: self.clone(), number, namespace: namespace.to_owned() })
+        let purpose = Purpose { namespace: namespace.to_owned(), is_copy: false };
+        let state = Mutex::new(SubjectState { purpose, ..SubjectState::default() });
+        Arc::new(Subject { calls: self.clone(), number, state })
     }
 
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
@@ -45,6 +59,19 @@ impl Subject {
     pub(crate) fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
         SUBJECT.scope(self, work)
     }
+
+    /// Ends an attempt. If it has failed before it reached the driver, the earlier calls no longer count,
+    /// because the object now waits for something else, such as its StorageClass.
+    pub(crate) fn end_attempt(&self, error: Option<&Error>) {
+        let mut state = self.state.lock();
+        let is_retried_soon =
+            matches!(error, Some(Error::Paused | Error::Conflict | Error::Unreachable(_)));
+        if !state.was_called && !is_retried_soon {
+            self.calls.history().forget(self.number);
+        }
+        state.was_called = false;
+        state.is_ignored = false;
+    }
 }
 
 impl Drop for Subject {
@@ -53,16 +80,54 @@ impl Drop for Subject {
     }
 }
 
-/// Records the start of a call. Calls that belong to no object, such as Probe, do not count.
-pub(crate) fn begin(method: &'static str) {
+/// Sets the namespace of the PVC or VolumeSnapshot for which a cluster-scoped object exists.
+pub(crate) fn set_namespace(namespace: &str) {
     _ = SUBJECT.try_with(|subject| {
-        subject.calls.history().begin(method, subject.number, &subject.namespace, Timestamp::now());
+        namespace.clone_into(&mut subject.state.lock().purpose.namespace);
+        subject.calls.history().set_namespace(subject.number, namespace);
     });
 }
 
-/// Records the result of the call.
-pub(crate) fn end(method: &'static str, error: Option<&Error>) {
+/// Whether the object has a namespace, of its own or from [`set_namespace`].
+pub(crate) fn has_namespace() -> bool {
+    SUBJECT.try_with(|subject| !subject.state.lock().purpose.namespace.is_empty()).unwrap_or(false)
+}
+
+/// Sets whether the next calls copy data, so that being slow is not a failure.
+pub(crate) fn set_copy(is_copy: bool) {
+    _ = SUBJECT.try_with(|subject| subject.state.lock().purpose.is_copy = is_copy);
+}
+
+/// Forgets the object's failed calls, and does not count the failures of this attempt.
+pub(crate) fn ignore() {
     _ = SUBJECT.try_with(|subject| {
-        subject.calls.history().end(method, subject.number, error, Timestamp::now());
+        subject.state.lock().is_ignored = true;
+        subject.calls.history().forget(subject.number);
     });
+}
+
+/// Records the start of a call.
+pub(crate) fn begin(method: &'static str) {
+    _ = SUBJECT.try_with(|subject| {
+        let mut state = subject.state.lock();
+        state.was_called = true;
+        if !state.is_ignored {
+            let purpose = state.purpose.clone();
+            subject.calls.history().begin(subject.number, method, purpose, Timestamp::now());
+        }
+    });
+}
+
+pub(crate) fn succeed(method: &'static str) {
+    _ = SUBJECT.try_with(|subject| {
+        subject.calls.history().succeed(subject.number, method, Timestamp::now());
+    });
+}
+
+/// Records a failed call. For a timeout, returns the object's earlier error if that says more.
+pub(crate) fn fail(error: &Error) -> Option<String> {
+    let record = |subject: &Arc<Subject>| {
+        subject.calls.history().fail(subject.number, error, Timestamp::now())
+    };
+    SUBJECT.try_with(record).ok()?
 }

@@ -3,6 +3,7 @@
 use std::any::type_name;
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::error::Error as _;
 use std::os::unix::fs::MetadataExt;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -189,10 +190,14 @@ impl Plugin {
         let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
         let method = response.trim_end_matches("Response");
         calls::begin(method);
-        let failed = |code, message| {
-            let error = Error::Driver(code, message);
-            calls::end(method, Some(&error));
-            Err(error)
+        let failed = |code, message: String| {
+            let error = Error::Driver(code, message.clone());
+            Err(match calls::fail(&error) {
+                Some(earlier) => {
+                    Error::Driver(code, format!("{message}; the last error was {earlier}"))
+                }
+                None => error,
+            })
         };
         let (start, limit) = (Instant::now(), self.time_limit);
         // tonic panics if the details of an error are not what they should be.
@@ -213,8 +218,12 @@ impl Plugin {
         let (code, message) = match answer {
             Ok(Ok(Ok(answer))) => {
                 tracing::debug!(method, took = ?start.elapsed(), "driver responded");
-                calls::end(method, None);
+                calls::succeed(method);
                 return Ok(answer.into_inner());
+            }
+            // At the deadline, grpc-go resets the stream. Only such errors of the transport have a source.
+            Ok(Ok(Err(status))) if start.elapsed() >= limit && status.source().is_some() => {
+                (Code::DeadlineExceeded, format!("no response within {limit:?}"))
             }
             // Many drivers answer INTERNAL when their deadline passes, while their storage goes on.
             Ok(Ok(Err(status))) if start.elapsed() >= limit => (
@@ -348,6 +357,22 @@ mod tests {
     use tokio::net::UnixListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_stream_that_is_reset_at_the_deadline_reads_as_a_timeout() {
+        let plugin = Plugin::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
+        let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
+        for (status, expected) in [
+            (reset, "DEADLINE_EXCEEDED: no response within 0ns"),
+            (
+                Status::internal("array is slow"),
+                "DEADLINE_EXCEEDED: no result within 0ns: array is slow",
+            ),
+        ] {
+            let error = plugin.call::<()>(async { Err(status) }).await.unwrap_err();
+            assert_eq!(error.to_string(), expected);
+        }
+    }
 
     #[tokio::test]
     async fn a_connection_that_hangs_is_replaced_if_a_new_one_answers() {

@@ -17,6 +17,8 @@ use crate::volumes::driver::Driver;
 
 /// A driver that is back within this time keeps its Leases.
 const GRACE: Duration = Duration::from_secs(10);
+/// The reason of a pause until the driver's first response or error.
+const NO_RESPONSE: &str = "no response yet to Probe or to another first call";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What is known about the driver, now and as it changes.
@@ -43,7 +45,7 @@ impl Presence {
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
         let (current, driver) = watch::channel(None);
         let (recovered, recoveries) = watch::channel(());
-        let (problems, problem) = watch::channel(None);
+        let (problems, problem) = watch::channel(Some(NO_RESPONSE.to_owned()));
         let gate = config.gate_on_readiness.subscribe();
         let readiness = monitor.readiness();
         let presence =
@@ -163,6 +165,7 @@ async fn wait_for_driver(
     problems: &watch::Sender<Option<String>>,
 ) -> Driver {
     let mut backoff = plugin.backoff();
+    problems.send_replace(Some(NO_RESPONSE.to_owned()));
     loop {
         let result = plugin.describe(config).await;
         let last_problem = problems.send_replace(result.as_ref().err().map(Error::to_string));

@@ -176,9 +176,10 @@ impl Queue {
         let result = AssertUnwindSafe(Arc::clone(&subject).scope(worker.work(&id, &mut attempts)))
             .catch_unwind()
             .await;
-        attempts.subject = Some(subject);
         let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
         let error = result.err().filter(|error| !matches!(error, Error::Gone));
+        subject.end_attempt(error.as_ref());
+        attempts.subject = Some(subject);
         if !matches!(error, Some(Error::Conflict | Error::Paused)) {
             self.0.stats.set_waiting(W::NAME, &id.key, error.is_some());
         }

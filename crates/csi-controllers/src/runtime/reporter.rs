@@ -105,14 +105,15 @@ impl Reporter<'_> {
 
     fn outages(&self, now: Timestamp) -> Vec<Outage> {
         let mut outages = Vec::new();
-        for (name, method) in self.stats.calls.history().methods() {
-            let outage = method.outage(now);
-            self.stats.set_calls(name, outage.as_ref(), method.last_success, now);
+        let history = self.stats.calls.history();
+        for (method, last_success) in &history.last_success {
+            let outage = history.outage(method, now);
+            self.stats.set_calls(method, outage.as_ref(), *last_success, now);
             outages.extend(outage.map(|outage| Outage {
                 instance: self.instance(),
-                method: name.to_owned(),
                 since: whole_seconds(outage.since),
                 last_success: outage.last_success.map(whole_seconds),
+                last_attempt: outage.last_attempt.map(whole_seconds),
                 ..outage
             }));
         }

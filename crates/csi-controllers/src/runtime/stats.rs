@@ -40,6 +40,7 @@ pub(crate) struct Stats {
     last_success: Family<Labels<1>, Gauge>,
     waiting: Family<Labels<3>, Gauge>,
     stuck: Family<Labels<1>, Gauge>,
+    leader: Family<Labels<1>, Gauge>,
     queues: Family<Labels<1>, Gauge>,
     watches: Family<Labels<2>, Gauge>,
 }
@@ -76,6 +77,9 @@ impl Stats {
         registry.register("csi_controller_queue_length", text, queues.clone());
         let text = "Time since a watch stopped working; 0 while it works";
         registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
+        let leader = Family::default();
+        let text = "1 if this replica holds the Lease, and 0 if it is a backup";
+        registry.register("leader_election_master_status", text, leader.clone());
         let paused = Gauge::default();
         let text = "1 while the controllers wait for a driver that is not ready";
         registry.register("csi_controller_paused", text, paused.clone());
@@ -98,6 +102,7 @@ impl Stats {
             capacities,
             waiting,
             stuck,
+            leader,
             queues,
             watches,
         };
@@ -110,6 +115,10 @@ impl Stats {
 
     pub(crate) fn set_stuck(&self, controller: &str, is_stuck: bool) {
         self.stuck.get_or_create(&[("controller", controller.to_owned())]).set(is_stuck.into());
+    }
+
+    pub(crate) fn set_leader(&self, lease: &str, is_leader: bool) {
+        self.leader.get_or_create(&[("name", lease.to_owned())]).set(is_leader.into());
     }
 
     pub(crate) fn set_calls(

@@ -21,6 +21,7 @@ use crate::api::metadata::set_finalizer;
 use crate::api::objects::Api;
 use crate::api::snapshots::{Content, Kind};
 use crate::api::text::one_line;
+use crate::runtime::calls::{set_copy, set_namespace};
 use crate::runtime::context::Context;
 use crate::runtime::plugin::UNCERTAIN;
 use crate::runtime::queue::{Attempts, Worker};
@@ -40,7 +41,10 @@ impl Worker for Snapshots {
     async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
         let content = &self.contents().get(&id.key.name).await?;
         let id = &Id::of(content);
-        match content.next_step(&self.context.driver) {
+        let step = content.next_step(&self.context.driver);
+        set_namespace(content.spec.user.namespace.as_deref().unwrap_or_default());
+        set_copy(matches!(step, Step::Make(Source::New(_))));
+        match step {
             Step::Nothing | Step::Adopt => Ok(()),
             Step::Make(source) => {
                 attempts.begin(

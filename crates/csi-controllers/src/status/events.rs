@@ -17,6 +17,9 @@ const POD_WARNINGS: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff
 /// A mount that keeps failing has an event this often: the kubelet sends one in five minutes at least.
 pub(super) const REPEAT_SECONDS: i64 = 600;
 
+/// The longest backoff of Kubernetes' workload controllers is 1,000 s.
+const CREATION_RETRY_SECONDS: i64 = 1100;
+
 /// All events of an object that have the same reason and volume.
 #[derive(Clone, Default)]
 pub(super) struct Event {
@@ -42,7 +45,8 @@ pub(super) enum Rank {
     Generic,
     /// A controller has begun a call, or the driver is still busy with an earlier call (ABORTED).
     Busy,
-    /// An error or a timeout.
+    Timeout,
+    /// Any other error.
     Failure,
 }
 
@@ -51,10 +55,17 @@ impl Event {
     pub(super) fn relevance(&self) -> (Rank, Option<Timestamp>, bool) {
         let is_aborted =
             ["code = Aborted", "ABORTED"].iter().any(|code| self.message.contains(code));
-        let rank = match self.is_warning {
-            _ if self.reason.starts_with("External") => Rank::Generic,
-            true if !is_aborted => Rank::Failure,
-            _ => Rank::Busy,
+        let is_timeout = ["code = DeadlineExceeded", "DEADLINE_EXCEEDED"]
+            .iter()
+            .any(|code| self.message.contains(code));
+        let rank = if self.reason.starts_with("External") {
+            Rank::Generic
+        } else if !self.is_warning || is_aborted {
+            Rank::Busy
+        } else if is_timeout {
+            Rank::Timeout
+        } else {
+            Rank::Failure
         };
         (rank, self.sent, self.is_warning)
     }
@@ -173,6 +184,27 @@ pub(super) async fn recent_subjects(
         reader.objects(List::new(CORE, "events").namespace(namespace).fields(&fields), add).await?;
     }
     Ok(names)
+}
+
+/// Returns the latest `FailedCreate` of a workload, unless that event is too old to be repeated.
+pub(super) async fn failed_creation(
+    reader: &Reader,
+    workload: &Metadata,
+) -> Result<Option<String>, ReadError> {
+    let mut latest = None;
+    let add = |event: Object| {
+        let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
+        if event.reason == "FailedCreate" && event.involved_object.uid == workload.uid {
+            latest = latest.take().max(last.map(|time| (time, event.message)));
+        }
+    };
+    let fields = format!("involvedObject.uid={},reason=FailedCreate", workload.uid);
+    reader
+        .objects(List::new(CORE, "events").namespace(&workload.namespace).fields(&fields), add)
+        .await?;
+    let is_current =
+        |time: &Timestamp| reader.now().duration_since(*time).as_secs() <= CREATION_RETRY_SECONDS;
+    Ok(latest.filter(|(time, _)| is_current(time)).map(|(_, message)| message))
 }
 
 /// Takes the name out of `MountVolume.SetUp failed for volume "name" : cause`.

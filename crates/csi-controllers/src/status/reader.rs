@@ -52,6 +52,7 @@ pub(super) struct List<'a> {
     plural: &'static str,
     namespace: Option<&'a str>,
     fields: Option<&'a str>,
+    labels: Option<&'a str>,
     or_own: bool,
     with_labels: bool,
     is_custom: bool,
@@ -137,7 +138,16 @@ pub(super) struct Labels {
 impl<'a> List<'a> {
     pub(super) fn new(group: &'static str, plural: &'static str) -> Self {
         let (or_own, with_labels, is_custom) = (false, false, false);
-        Self { group, plural, namespace: None, fields: None, or_own, with_labels, is_custom }
+        Self {
+            group,
+            plural,
+            namespace: None,
+            fields: None,
+            labels: None,
+            or_own,
+            with_labels,
+            is_custom,
+        }
     }
 
     pub(super) fn namespace(self, namespace: &'a str) -> Self {
@@ -146,6 +156,10 @@ impl<'a> List<'a> {
 
     pub(super) fn fields(self, selector: &'a str) -> Self {
         Self { fields: Some(selector), ..self }
+    }
+
+    pub(super) fn labels(self, selector: &'a str) -> Self {
+        Self { labels: Some(selector), ..self }
     }
 
     /// Falls back to the namespace of the user's context if all namespaces are forbidden.
@@ -163,6 +177,7 @@ impl<'a> List<'a> {
         let path = format!("{}{namespace}/{}", self.group, self.plural);
         let query = ListParams {
             field_selector: self.fields.map(str::to_owned),
+            label_selector: self.labels.map(str::to_owned),
             continue_token: token,
             ..ListParams::default().limit(format.page_size)
         };

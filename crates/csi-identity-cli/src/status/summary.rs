@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use csi_controllers::status::{Driver, Identity, Node, NodeState, Operation, Pause, Waiting};
+use csi_controllers::status::{
+    Driver, Identity, Node, NodeState, Operation, Pause, Waiting, WorkloadFailure,
+};
 use serde::Serialize;
 
 /// Names that a sentence gives as examples.
@@ -40,7 +42,7 @@ impl<'a> Summary<'a> {
         });
         let unknown: Vec<_> = unknown.collect();
 
-        let mut problems = Vec::new();
+        let mut problems: Vec<_> = driver.workload_failures.iter().map(workload_failure).collect();
         let mut notes = differences(driver);
         let is_needed = is_named || !driver.storage_classes.is_empty();
         if driver.registered == Some(0) && driver.nodes.is_empty() && is_needed {
@@ -138,13 +140,38 @@ fn by_reason<'a, T>(
     reason: impl Fn(&'a T) -> &'a str,
 ) -> Vec<(String, Vec<&'a T>)> {
     let given = |it| Some(reason(it)).filter(|it| !it.is_empty()).unwrap_or("no reason given");
-    let mut groups = group(items, |it| given(it).to_owned());
+    most_common(group(items, |item| given(item).to_owned()))
+}
+
+/// Keeps the first groups, and joins the others.
+fn most_common<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<T>)> {
     if groups.len() > MAX_REASONS {
         let rest = groups.split_off(MAX_REASONS - 1);
         let reason = format!("{} other reasons, such as: {}", rest.len(), rest[0].0);
         groups.push((reason, rest.into_iter().flat_map(|(_, items)| items).collect()));
     }
     groups
+}
+
+/// Groups mounts whose errors differ only in paths, IDs and numbers. If that leaves too many groups, it groups
+/// them by the step and the gRPC code, which precede the driver's message.
+fn by_mount_error(mounts: Vec<&Waiting>) -> Vec<(String, Vec<&Waiting>)> {
+    let is_variable = |letter: char| letter == '/' || letter.is_ascii_digit();
+    let mut groups = group(mounts.clone(), |mount| {
+        let words = mount.reason.split(' ').filter(|word| !word.contains(is_variable));
+        words.collect::<String>()
+    });
+    if groups.len() > MAX_REASONS {
+        let start =
+            |mount: &Waiting| mount.reason.split(" desc = ").next().unwrap_or_default().to_owned();
+        groups = group(mounts.clone(), start);
+    }
+    let groups = groups.into_iter().map(|(_, mounts)| {
+        let example = &mounts[0].reason;
+        let is_same = mounts.iter().all(|mount| mount.reason == *example);
+        (if is_same { example.clone() } else { format!("for example, {example}") }, mounts)
+    });
+    most_common(groups.collect())
 }
 
 fn names(nodes: &[&Node]) -> String {
@@ -180,6 +207,17 @@ fn storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
     groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", names(&nodes)))
 }
 
+fn workload_failure(failure: &WorkloadFailure) -> String {
+    let WorkloadFailure { workload, pods, crashing_container, reason, .. } = failure;
+    let Some(pod) = &failure.pod else { return format!("{workload} {reason}") };
+    let (namespace, name) = pod.split_once('/').unwrap_or_default();
+    let others = if *pods > 1 { format!(" (and {} more)", pods - 1) } else { String::new() };
+    let advice = crashing_container.as_ref().map(|container| {
+        format!("; read `kubectl logs -n {namespace} {name} -c {container} --previous`")
+    });
+    format!("{workload}: pod {name}{others} does not run: {reason}{}", advice.unwrap_or_default())
+}
+
 /// One sentence for each method. With local volumes, many nodes may report it.
 fn outages(driver: &Driver) -> impl Iterator<Item = String> {
     let methods = group(driver.outages.iter().flatten(), |outage| &outage.method);
@@ -189,6 +227,7 @@ fn outages(driver: &Driver) -> impl Iterator<Item = String> {
         for outage in &outages[1..] {
             total.objects = total.objects.saturating_add(outage.objects);
             total.since = total.since.min(outage.since);
+            total.last_attempt = total.last_attempt.max(outage.last_attempt);
             total.last_success = total.last_success.max(outage.last_success);
         }
         format!("outage: {total}")
@@ -219,7 +258,11 @@ pub(super) fn stops_work(driver: &Driver, pause: &Pause) -> bool {
 
 /// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
 fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
-    let free = driver.leaders.iter().flatten().filter(|it| it.abandoned);
+    // A paused controller has released its Lease, and the pause has the cause.
+    let paused = || driver.pauses.iter().flatten().flat_map(|pause| &pause.controllers);
+    let leaders = driver.leaders.iter().flatten();
+    let free = leaders
+        .filter(move |leader| leader.abandoned && paused().all(|name| *name != leader.controller));
     free.filter(|it| ["provisioner", "attacher"].contains(&it.controller.as_str()))
         .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
 }
@@ -262,7 +305,11 @@ fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
             let node = it.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
             format!("{}{pod}{node}", it.name)
         };
-        for (reason, all) in by_reason(all, |it| &it.reason) {
+        let groups = match operation {
+            Operation::Mount => by_mount_error(all),
+            _ => by_reason(all, |waiting| &waiting.reason),
+        };
+        for (reason, all) in groups {
             let (plural, verb) = if all.len() == 1 { ("", "waits") } else { ("s", "wait") };
             let names = some_of(all.iter().map(name));
             let since = all.iter().filter_map(|it| it.since).min();

@@ -14,7 +14,6 @@ const UNKNOWN: &str = "?";
 /// Problems of all drivers below the table, and the characters of each. The reason comes last.
 const MAX_PROBLEMS: usize = 10;
 const MAX_LENGTH: usize = 480;
-const IMAGE: &str = concat!("ghcr.io/csi-identity/csi-identity:", env!("CARGO_PKG_VERSION"));
 
 /// Writes one line for each driver, and their problems.
 pub(super) fn write_table(
@@ -84,11 +83,19 @@ pub(super) fn write_details(
     write_section(out, "Unknown", &[&summary.unknown, unchecked].concat())?;
 
     let (node, name) = (node_to_examine(driver).unwrap_or("NODE"), &driver.name);
+    let image = driver.image.as_deref().filter(|image| is_plain(image)).unwrap_or("IMAGE");
     let command = format!(
-        "kubectl{flags} debug node/{node} -it --profile=sysadmin --image={IMAGE} \
+        "kubectl{flags} debug node/{node} -it --profile=sysadmin --image={image} \
          --arguments-only -- doctor {name}"
     );
-    writeln!(out, "\nTo examine a node:\n  {}", printable(&command))
+    let hint =
+        if image == "IMAGE" { ", with your own build of the image csi-identity" } else { "" };
+    writeln!(out, "\nTo examine a node{hint}:\n  {}", printable(&command))
+}
+
+/// Whether an image's name means nothing special to a shell.
+fn is_plain(image: &str) -> bool {
+    image.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter))
 }
 
 /// The node in the worst state that can still start a pod. A failing mount decides between equals.

@@ -13,10 +13,10 @@ fn with_report(report: &Value, time: &str) -> Cluster {
 
 #[test]
 fn an_outage_is_a_problem_until_its_report_expires() {
-    let outage = json!({"instance": "ctl-0", "method": "CreateVolume", "since": EARLIER, "objects": 2, "error": "full"});
+    let outage = json!({"instance": "ctl-0", "method": "CreateVolume", "since": EARLIER, "objects": 3, "last_attempt": NOW, "error": "full"});
     let report = json!({"outages": [outage]});
     let expected = format!(
-        "outage: CreateVolume has been failing in ctl-0 since {EARLIER} for 2 objects (no success yet): full"
+        "outage: CreateVolume has been failing in ctl-0 since {EARLIER} for 3 objects (last attempt {NOW}, no success yet): full"
     );
     with_report(&report, NOW).status("").expect(1, &[&expected]);
     with_report(&report, EARLIER).status(DRIVER).expect(0, &["Controllers: unknown"]);
@@ -41,16 +41,51 @@ fn a_pause_is_a_problem_unless_another_replica_works() {
 }
 
 #[test]
+fn a_paused_controller_is_not_also_reported_as_having_no_leader() {
+    let pause = json!({"instance": "ctl-0", "controllers": ["provisioner"], "since": NOW, "reason": "no socket"});
+    let mut cluster = with_report(&json!({"pause": pause}), NOW);
+    cluster.add_lease("disk-acme-io", EARLIER);
+    let problems = cluster.status("-o json").json()["drivers"][0]["problems"].take();
+    assert_eq!(problems.as_array().unwrap().len(), 1, "{problems}");
+}
+
+#[test]
+fn mounts_whose_errors_differ_only_in_their_volumes_are_one_line() {
+    for (names, causes, lines) in [
+        (["a/1", "a/2", "a/3", "a/4"], ["timed out"; 4], 1),
+        (["a/1", "a/2", "a/3", "a/4"], ["timed out", "timed out", "denied", "denied"], 2),
+        (["ann", "bob", "eve", "joe"], ["timed out"; 4], 1),
+    ] {
+        let mut cluster = Cluster::with_nodes(&["a"]);
+        for (index, (name, cause)) in names.iter().zip(causes).enumerate() {
+            let claim = format!("data-{index}");
+            cluster.add_volume(&claim);
+            let pod = &mut cluster.add_pod(&claim, Some("a"))["metadata"];
+            pod["name"] = json!(claim);
+            pod["uid"] = json!(format!("pod-{index}"));
+            let error = format!("rpc error: code = Internal desc = cannot mount {name} {cause}");
+            let message = format!("MountVolume.SetUp failed for volume \"pv-{claim}\" : {error}");
+            cluster.add_event(&format!("pod-{index}"), ["Warning", "FailedMount", &message], NOW)
+                ["count"] = json!(5);
+        }
+        let problems = cluster.status("-o json").json()["drivers"][0]["problems"].take();
+        assert_eq!(problems.as_array().unwrap().len(), lines, "{problems}");
+    }
+}
+
+#[test]
 fn the_most_informative_event_is_the_reason() {
     let generic = ["Normal", "ExternalProvisioning", "verify that the provisioner is running"];
     let running = ["Normal", "Provisioning", "Creating a volume"];
     let aborted = ["Warning", "ProvisioningFailed", "ABORTED: the volume is locked"];
     let timeout = ["Warning", "ProvisioningFailed", "DEADLINE_EXCEEDED: no response"];
+    let limited = ["Warning", "ProvisioningFailed", "UNAVAILABLE: rate limit exceeded"];
     for (old, new, expected) in [
         (running, &[generic][..], running),
         (aborted, &[running, generic], running),
         (generic, &[aborted, running], aborted),
         (timeout, &[running, aborted, generic], timeout),
+        (limited, &[timeout], limited),
     ] {
         let mut cluster = Cluster::with_nodes(&["a"]);
         cluster.add_event("data", old, EARLIER);

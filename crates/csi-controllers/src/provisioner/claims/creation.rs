@@ -16,6 +16,7 @@ use crate::api::objects::Api;
 use crate::provisioner::request::{CreateRequest, requested_bytes};
 use crate::provisioner::unfinished::ClaimState;
 use crate::provisioner::{nodes, references};
+use crate::runtime::calls;
 use crate::runtime::context::Context;
 use crate::runtime::plugin::UNCERTAIN;
 use crate::volumes::ownership::Owner;
@@ -36,6 +37,7 @@ impl Claims {
         let place = driver.node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
         events.normal(request.claim.clone(), "Provisioning", &note);
+        calls::set_copy(request.source.is_some());
         match plugin.call(plugin.controller().create_volume(call)).await {
             Ok(response) => Box::pin(self.save(request, response.volume.unwrap_or_default())).await,
             Err(error) => Box::pin(self.recover(request, error, is_retry)).await.map(|()| false),

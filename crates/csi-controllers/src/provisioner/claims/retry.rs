@@ -19,6 +19,7 @@ use crate::api::error::Error;
 use crate::api::names::SELECTED_NODE;
 use crate::provisioner::request::CreateRequest;
 use crate::provisioner::unfinished::ClaimState;
+use crate::runtime::calls;
 use crate::runtime::context::Context;
 use crate::runtime::queue::Attempts;
 use crate::volumes::ownership::Owner;
@@ -37,6 +38,9 @@ impl Claims {
         let Context { client, driver, .. } = &self.context;
         let class = self.classes.get(&request.class.name_any()).await.ok();
         let claim = self.read_claim(&request).await?.filter(|claim| needs_volume(claim, driver));
+        if claim.is_none() || class.is_none() {
+            calls::ignore();
+        }
         let state = self.unfinished.state(&request.id());
         let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
         let node = node.or_else(|| request.node.clone());

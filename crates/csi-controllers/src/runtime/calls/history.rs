@@ -1,8 +1,7 @@
 //! Decides from the results of calls whether the storage has an outage. No I/O and no clock.
 //!
-//! Each method is judged by itself, because a full pool still deletes volumes. An object counts
-//! only if no call of that method has begun after the object's first failure and succeeded. Otherwise
-//! the storage works, and the cause is in the object.
+//! A method has an outage if at least three objects from at least two namespaces have failed or hung since
+//! its last success. A clone, restore or snapshot that is only slow does not count.
 
 use std::collections::BTreeMap;
 
@@ -12,274 +11,250 @@ use tonic::Code;
 use crate::api::error::Error;
 use crate::api::outage::Outage;
 
-/// Retries get this time to succeed after the first failure.
+const MIN_OBJECTS: usize = 3;
+/// How long retries may take to succeed before an outage is reported.
 const TIME_FOR_RETRIES: SignedDuration = SignedDuration::from_secs(20);
 /// A call that runs longer hangs. Some charts set a timeout of hours.
 const LONGEST_CALL: SignedDuration = SignedDuration::from_secs(120);
-/// Rejections count from this many objects on, if they are not all in one namespace.
-const MANY_REJECTIONS: usize = 3;
-/// These blame the storage, whatever the code is. CephFS returns INVALID_ARGUMENT for a wrong key.
-const STORAGE_ERRORS: [&str; 9] = [
-    "pool is full",
-    "failed to get connection",
-    "failed to connect",
-    "connection refused",
-    "permission denied",
-    "operation not permitted",
-    "unauthorized",
-    "authentication fail",
-    "login fail",
-];
 
 #[derive(Debug, Default)]
-pub(crate) struct History(BTreeMap<&'static str, Method>);
-
-#[derive(Debug, Default)]
-pub(crate) struct Method {
-    pub(crate) last_success: Option<Timestamp>,
-    /// When the newest of the successful calls began.
-    proved_at: Option<Timestamp>,
-    /// The objects whose latest call runs or has failed.
+pub(crate) struct History {
+    /// When each method that was called has last succeeded.
+    pub(crate) last_success: BTreeMap<&'static str, Option<Timestamp>>,
+    /// The objects whose latest call runs or has failed, by the number of their `Subject`.
     objects: BTreeMap<u64, Object>,
+}
+
+/// What a call is made for.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Purpose {
+    /// The namespace of the PVC or VolumeSnapshot, which stands for a team.
+    pub(super) namespace: String,
+    /// Whether the call copies data, and may therefore take any time.
+    pub(super) is_copy: bool,
 }
 
 #[derive(Debug, Default)]
 struct Object {
-    namespace: String,
+    method: &'static str,
+    purpose: Purpose,
     running_since: Option<Timestamp>,
     failure: Option<Failure>,
 }
 
-#[derive(Debug)]
+/// The failed calls for one object.
+#[derive(Clone, Debug)]
 struct Failure {
-    kind: Kind,
+    /// The most informative error.
+    kind: ErrorKind,
     text: String,
-    /// The start and the end of the first failed call.
-    began: Timestamp,
-    ended: Timestamp,
+    /// When the first and the latest of the calls ended.
+    first: Timestamp,
     latest: Timestamp,
 }
 
-/// The most informative kind comes last.
+/// How much an error says about its cause, the least first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    /// The driver blames the request.
-    Rejection,
+enum ErrorKind {
+    /// ABORTED: the driver is still busy with an earlier call.
+    Busy,
     Timeout,
-    Error,
+    Other,
 }
 
 impl History {
     pub(super) fn begin(
         &mut self,
+        number: u64,
         method: &'static str,
-        object: u64,
-        namespace: &str,
+        purpose: Purpose,
         now: Timestamp,
     ) {
-        let object = self.0.entry(method).or_default().objects.entry(object).or_default();
-        namespace.clone_into(&mut object.namespace);
-        object.running_since = Some(now);
+        self.last_success.entry(method).or_default();
+        let earlier = self.objects.remove(&number).filter(|object| object.method == method);
+        let failure = earlier.and_then(|object| object.failure);
+        self.objects.insert(number, Object { method, purpose, running_since: Some(now), failure });
     }
 
-    pub(super) fn end(
-        &mut self,
-        method: &'static str,
-        object: u64,
-        error: Option<&Error>,
-        now: Timestamp,
-    ) {
-        let method = self.0.entry(method).or_default();
-        let Some(error) = error else {
-            method.last_success = Some(now);
-            let began = method.objects.remove(&object).and_then(|object| object.running_since);
-            method.proved_at = method.proved_at.max(began);
-            return;
+    pub(super) fn succeed(&mut self, number: u64, method: &'static str, now: Timestamp) {
+        self.last_success.insert(method, Some(now));
+        self.forget(number);
+    }
+
+    /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
+    pub(super) fn fail(&mut self, number: u64, error: &Error, now: Timestamp) -> Option<String> {
+        let object = self.objects.get_mut(&number)?;
+        object.running_since = None;
+        let kind = match error.code() {
+            Some(Code::Aborted) => ErrorKind::Busy,
+            Some(Code::DeadlineExceeded) => ErrorKind::Timeout,
+            _ => ErrorKind::Other,
         };
-        let object = method.objects.entry(object).or_default();
-        let began = object.running_since.take().unwrap_or(now);
-        let Some(kind) = Kind::of(error) else {
-            // Only a call that has timed out can still be in the way.
-            object.failure.take_if(|failure| failure.kind != Kind::Timeout);
-            return;
-        };
-        let is_alike = |old: &Failure| (old.kind == Kind::Rejection) == (kind == Kind::Rejection);
-        let first = object.failure.take().filter(is_alike);
-        let (began, ended) = first.map_or((began, now), |first| (first.began, first.ended));
-        object.failure = Some(Failure { kind, text: error.to_string(), began, ended, latest: now });
-    }
-
-    pub(super) fn forget(&mut self, object: u64) {
-        self.0.values_mut().for_each(|method| _ = method.objects.remove(&object));
-    }
-
-    /// Each method that was called.
-    pub(crate) fn methods(&self) -> impl Iterator<Item = (&'static str, &Method)> {
-        self.0.iter().map(|(name, method)| (*name, method))
-    }
-}
-
-impl Method {
-    /// The caller adds the names of the method and the instance.
-    pub(crate) fn outage(&self, now: Timestamp) -> Option<Outage> {
-        let is_current = |time: Timestamp| Some(time) > self.last_success;
-        let mut affected = Vec::new();
-        for object in self.objects.values() {
-            let (kind, text, began, is_overdue) = match (&object.failure, object.running_since) {
-                // While a pool fills up, some calls succeed after others have failed.
-                (Some(failure), _)
-                    if Some(failure.ended) > self.proved_at && is_current(failure.latest) =>
-                {
-                    let is_overdue = now.duration_since(failure.ended) >= TIME_FOR_RETRIES;
-                    (failure.kind, failure.text.as_str(), failure.began, is_overdue)
-                }
-                (None, Some(began))
-                    if is_current(began) && now.duration_since(began) >= LONGEST_CALL =>
-                {
-                    (Kind::Timeout, "no response yet", began, true)
-                }
-                _ => continue,
-            };
-            affected.push(Affected { namespace: &object.namespace, kind, text, began, is_overdue });
+        if object.purpose.is_copy && kind != ErrorKind::Other {
+            object.failure = None;
+            return None;
         }
-        let rejected = affected.iter().filter(|object| object.kind == Kind::Rejection);
-        let namespaces: Vec<_> = rejected.map(|object| object.namespace).collect();
-        if namespaces.len() < MANY_REJECTIONS
-            || namespaces.iter().all(|name| *name == namespaces[0])
-        {
-            affected.retain(|object| object.kind != Kind::Rejection);
+        let new = Failure { kind, text: error.to_string(), first: now, latest: now };
+        let failure = object.failure.get_or_insert(new.clone());
+        if kind >= failure.kind {
+            *failure = Failure { first: failure.first, ..new };
         }
-        affected.iter().find(|object| object.is_overdue)?;
-        let best = affected.iter().max_by_key(|object| (object.kind, object.began))?;
-        Some(Outage {
-            hanging: best.kind == Kind::Timeout,
-            since: affected.iter().map(|object| object.began).min()?,
-            objects: affected.len(),
-            last_success: self.last_success,
-            error: best.text.to_owned(),
-            ..Outage::default()
+        failure.latest = now;
+        (kind == ErrorKind::Timeout && failure.kind > kind).then(|| failure.text.clone())
+    }
+
+    pub(super) fn set_namespace(&mut self, number: u64, namespace: &str) {
+        if let Some(object) = self.objects.get_mut(&number) {
+            namespace.clone_into(&mut object.purpose.namespace);
+        }
+    }
+
+    pub(super) fn forget(&mut self, number: u64) {
+        self.objects.remove(&number);
+    }
+
+    /// Returns the outage of a method, without the name of the instance.
+    pub(crate) fn outage(&self, method: &str, now: Timestamp) -> Option<Outage> {
+        let last_success = *self.last_success.get(method)?;
+        let objects = self.objects.values().filter(|object| object.method == method);
+        let failed =
+            objects.filter_map(|object| Some((&object.purpose.namespace, object.failure(now)?)));
+        let (namespaces, failures): (Vec<_>, Vec<_>) =
+            failed.filter(|(_, failure)| Some(failure.latest) > last_success).unzip();
+        if failures.len() < MIN_OBJECTS || namespaces.iter().all(|name| *name == namespaces[0]) {
+            return None;
+        }
+        let since = failures.iter().map(|failure| failure.first).min().max(last_success)?;
+        let best = failures.iter().max_by_key(|failure| (failure.kind, failure.latest))?;
+        (now.duration_since(since) >= TIME_FOR_RETRIES).then(|| Outage {
+            instance: String::new(),
+            method: method.to_owned(),
+            hanging: best.kind != ErrorKind::Other,
+            since,
+            objects: failures.len(),
+            last_success,
+            last_attempt: failures.iter().map(|failure| failure.latest).max(),
+            error: best.text.clone(),
         })
     }
 }
 
-/// An object that counts for an outage.
-struct Affected<'a> {
-    namespace: &'a str,
-    kind: Kind,
-    text: &'a str,
-    began: Timestamp,
-    is_overdue: bool,
-}
-
-impl Kind {
-    /// None for ABORTED, which says nothing new. It follows a call that hangs, but healthy drivers
-    /// also return it until a clone is complete.
-    fn of(error: &Error) -> Option<Self> {
-        let text = error.to_string().to_lowercase();
-        Some(match error.code()? {
-            Code::Aborted => return None,
-            Code::DeadlineExceeded => Self::Timeout,
-            _ if STORAGE_ERRORS.iter().any(|words| text.contains(words)) => Self::Error,
-            Code::InvalidArgument
-            | Code::OutOfRange
-            | Code::ResourceExhausted
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::FailedPrecondition
-            | Code::Unimplemented => Self::Rejection,
-            _ => Self::Error,
-        })
+impl Object {
+    /// Returns the recorded failure. A call that hangs counts as a timeout, from the time when it began.
+    fn failure(&self, now: Timestamp) -> Option<Failure> {
+        let began = self.running_since.filter(|began| now.duration_since(*began) >= LONGEST_CALL);
+        let Some(began) = began else { return self.failure.clone() };
+        let text = "no response yet".to_owned();
+        let hanging = Failure { kind: ErrorKind::Timeout, text, first: began, latest: began };
+        let failure = self.failure.clone().unwrap_or(hanging);
+        (!self.purpose.is_copy).then_some(Failure { latest: began, ..failure })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use Code::{Aborted, DeadlineExceeded, Internal, InvalidArgument};
+    use Code::{Aborted, DeadlineExceeded, Internal, InvalidArgument, ResourceExhausted};
 
     use super::*;
 
     const CREATE: &str = "CreateVolume";
+    const SUCCESS: (u64, Code) = (99, Code::Ok);
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// One call ends in each second, from second 1 on. Objects 10 to 19 have their own namespace.
-    fn after(calls: &[(u64, Code, &str)]) -> History {
+    /// Each ten objects have their own namespace. The objects from 100 on are clones.
+    fn purpose(number: u64) -> Purpose {
+        Purpose { namespace: (number / 10).to_string(), is_copy: number >= 100 }
+    }
+
+    /// One call ends in each second, from second 1 on.
+    fn after(calls: &[(u64, Code)]) -> History {
         let mut history = History::default();
-        for (second, (object, code, text)) in (1..).zip(calls) {
-            history.begin(CREATE, *object, &(object / 10).to_string(), at(second - 1));
-            let error = (*code != Code::Ok).then(|| Error::Driver(*code, (*text).to_owned()));
-            history.end(CREATE, *object, error.as_ref(), at(second));
+        for (second, (number, code)) in (1..).zip(calls) {
+            history.begin(*number, CREATE, purpose(*number), at(second - 1));
+            match code {
+                Code::Ok => history.succeed(*number, CREATE, at(second)),
+                code => {
+                    drop(history.fail(*number, &Error::Driver(*code, String::new()), at(second)))
+                }
+            }
         }
         history
     }
 
-    fn outage(history: &History, second: i64) -> Option<Outage> {
-        history.0[CREATE].outage(at(second))
+    fn of_teams(code: Code) -> Vec<(u64, Code)> {
+        vec![(1, code), (2, code), (10, code)]
     }
 
     #[test]
-    fn which_results_are_an_outage() {
-        let invalid = |object| (object, InvalidArgument, "block mode is not supported");
-        let full = |object| (object, Internal, "pool is full");
-        let success = (9, Code::Ok, "");
-        let timeout = (1, DeadlineExceeded, "no response");
-        let aborted = (1, Aborted, "an operation already exists");
-        for (calls, expected) in [
-            (&[success, full(1)][..], Some((1, "pool is full"))),
-            (&[timeout, aborted, aborted], Some((1, "no response"))),
-            (&[full(2), timeout, invalid(3)], Some((2, "pool is full"))),
-            (&[(1, InvalidArgument, "rados: Permission denied")], Some((1, "Permission denied"))),
-            (&[invalid(1), invalid(2), invalid(10)], Some((3, "not supported"))),
-            (&[invalid(1), success, timeout], Some((1, "no response"))),
-            (&[invalid(1), invalid(1), invalid(1)], None),
-            (&[invalid(1), invalid(2), invalid(3)], None),
-            (&[aborted, aborted], None),
-            (&[full(1), aborted], None),
-            (&[(1, Code::ResourceExhausted, "pool is full")], Some((1, "full"))),
-            (&[(1, Code::ResourceExhausted, "1Pi is too large")], None),
-            (&[full(1), full(2), success], None),
-            (&[full(1), success, full(1)], None),
-            (&[timeout, invalid(1)], None),
-        ] {
-            match (outage(&after(calls), 900), expected) {
-                (None, None) => {}
-                (Some(found), Some((objects, text)))
-                    if found.objects == objects && found.error.ends_with(text) => {}
-                (found, _) => panic!("{calls:?}: {found:?}"),
-            }
+    fn three_objects_of_two_namespaces_are_an_outage_with_any_code() {
+        for code in (1..=16).map(Code::from) {
+            let outage = after(&of_teams(code)).outage(CREATE, at(900));
+            assert_eq!(outage.map(|outage| outage.objects), Some(3), "{code:?}");
         }
     }
 
     #[test]
-    fn an_outage_lasts_from_the_failed_retries_until_no_object_waits() {
-        let mut history = after(&[(9, Code::Ok, ""), (1, Internal, ""), (1, Internal, "")]);
-        history.end("DeleteVolume", 2, None, at(10));
-        assert_eq!(outage(&history, 21), None);
-        let found = outage(&history, 22).unwrap();
-        assert_eq!((found.since, found.last_success, found.hanging), (at(1), Some(at(1)), false));
-        history.forget(1);
-        assert_eq!(outage(&history, 22), None);
+    fn few_objects_one_team_slow_copies_and_failures_before_a_success_are_no_outage() {
+        for calls in [
+            vec![(1, Internal); 5],
+            vec![(1, Internal), (10, Internal)],
+            vec![(1, Internal), (2, Internal), (3, Internal), (4, InvalidArgument)],
+            vec![(100, DeadlineExceeded), (110, Aborted), (120, Internal), (120, Aborted)],
+            [of_teams(Internal), vec![SUCCESS]].concat(),
+        ] {
+            assert_eq!(after(&calls).outage(CREATE, at(900)), None, "{calls:?}");
+        }
     }
 
     #[test]
-    fn a_success_that_began_before_the_failures_hides_them_only_until_their_retry() {
-        let mut history = after(&[(1, Internal, "")]);
-        history.begin(CREATE, 2, "", at(0));
-        history.end(CREATE, 2, None, at(30));
-        assert_eq!(outage(&history, 31), None);
-        history.end(CREATE, 1, Some(&Error::Driver(Internal, String::new())), at(32));
-        assert!(outage(&history, 32).is_some());
+    fn copies_that_return_an_error_count() {
+        let history = after(&[(100, Internal), (110, Internal), (120, Internal)]);
+        assert!(history.outage(CREATE, at(900)).is_some());
     }
 
     #[test]
-    fn a_call_can_hang_before_its_timeout() {
-        let mut history = History::default();
-        history.begin(CREATE, 1, "", at(0));
-        assert_eq!(outage(&history, 119), None);
-        assert!(outage(&history, 120).unwrap().hanging);
-        history.end(CREATE, 2, None, at(121));
-        assert_eq!(outage(&history, 122), None);
+    fn an_outage_returns_when_the_objects_fail_again_after_a_success() {
+        let history = after(&[of_teams(Internal), vec![SUCCESS], of_teams(Internal)].concat());
+        assert_eq!(history.outage(CREATE, at(23)), None);
+        let outage = history.outage(CREATE, at(24)).unwrap();
+        assert_eq!((outage.since, outage.last_attempt), (at(4), Some(at(7))));
+    }
+
+    #[test]
+    fn an_outage_ends_when_an_object_is_gone_but_not_when_another_method_succeeds() {
+        let mut history = after(&of_teams(Internal));
+        history.succeed(50, "DeleteVolume", at(10));
+        assert!(history.outage(CREATE, at(21)).is_some());
+        history.forget(2);
+        assert_eq!(history.outage(CREATE, at(21)), None);
+    }
+
+    #[test]
+    fn a_timeout_does_not_replace_a_more_informative_error() {
+        let calls = [vec![(1, ResourceExhausted)], of_teams(DeadlineExceeded), of_teams(Aborted)];
+        let mut history = after(&calls.concat());
+        let outage = history.outage(CREATE, at(900)).unwrap();
+        assert!(outage.error.starts_with("RESOURCE_EXHAUSTED") && !outage.hanging, "{outage}");
+        let timeout = Error::Driver(DeadlineExceeded, String::new());
+        assert_eq!(history.fail(1, &timeout, at(10)), Some(outage.error));
+        assert_eq!(history.fail(2, &timeout, at(10)), None);
+    }
+
+    #[test]
+    fn calls_without_a_response_count_after_two_minutes_unless_they_copy() {
+        for (numbers, is_outage) in [([1, 2, 10], true), ([100, 101, 110], false)] {
+            let mut history = History::default();
+            numbers
+                .iter()
+                .for_each(|number| history.begin(*number, CREATE, purpose(*number), at(0)));
+            assert_eq!(history.outage(CREATE, at(119)), None);
+            assert_eq!(
+                history.outage(CREATE, at(120)).is_some_and(|outage| outage.hanging),
+                is_outage
+            );
+        }
     }
 }

@@ -72,6 +72,11 @@ impl Attempts {
         Ok(())
     }
 
+    /// Whether an earlier attempt for this object has begun a step.
+    pub(crate) fn has_begun(&self) -> bool {
+        !self.step.is_empty()
+    }
+
     /// The time since this step was first begun.
     pub(crate) fn age(&self) -> Duration {
         self.since.elapsed()

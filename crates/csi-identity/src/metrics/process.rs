@@ -1,0 +1,89 @@
+//! The `process_*` metrics that Prometheus' client libraries export, read from `/proc`.
+
+use std::fmt::Write;
+use std::fs;
+
+/// The unit of the times in `/proc/self/stat`. Linux keeps it at this value for its users.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Appends the metrics that can be read. Without `/proc`, there are none.
+pub(super) fn write(text: &mut String) {
+    let [stat, status, limits, system] = ["self/stat", "self/status", "self/limits", "stat"]
+        .map(|file| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default());
+    let seconds = |field| Some(stat_field(&stat, field)? / TICKS_PER_SECOND);
+    let bytes = |name| Some(number_after(&status, name)? * 1024.0);
+    let cpu = seconds(14).zip(seconds(15)).map(|(user, kernel)| user + kernel);
+    let start = number_after(&system, "btime").zip(seconds(22)).map(|(boot, later)| boot + later);
+    let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
+    for (name, kind, help, value) in [
+        ("cpu_seconds_total", "counter", "User and system CPU time", cpu),
+        ("resident_memory_bytes", "gauge", "Resident memory", bytes("VmRSS:")),
+        ("virtual_memory_bytes", "gauge", "Virtual memory", bytes("VmSize:")),
+        ("open_fds", "gauge", "Open file descriptors", open_files),
+        (
+            "max_fds",
+            "gauge",
+            "Limit of open file descriptors",
+            number_after(&limits, "Max open files"),
+        ),
+        ("start_time_seconds", "gauge", "Start time since the Unix epoch", start),
+    ] {
+        // A driver may export these metrics itself, and a name must not appear twice.
+        let name = format!("process_{name}");
+        if let Some(value) = value
+            && !text.contains(&format!("\n{name}"))
+        {
+            _ = writeln!(text, "# HELP {name} {help}.\n# TYPE {name} {kind}\n{name} {value}");
+        }
+    }
+}
+
+/// Returns a field of `/proc/PID/stat`, counted from 1 as in proc(5). The second field, which is the name of
+/// the process, can contain spaces and parentheses.
+fn stat_field(stat: &str, field: usize) -> Option<f64> {
+    let (_, from_third) = stat.rsplit_once(") ")?;
+    from_third.split(' ').nth(field - 3)?.parse().ok()
+}
+
+/// Returns the first number in the line that starts with a name.
+fn number_after(text: &str, name: &str) -> Option<f64> {
+    let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
+    rest.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn the_metrics_describe_this_process_and_are_not_repeated() {
+        let mut text = String::from("\nprocess_open_fds 7\n");
+        write(&mut text);
+        let value = |name| number_after(&text, name).expect(name);
+        let age = UNIX_EPOCH.elapsed().unwrap().as_secs_f64() - value("process_start_time_seconds");
+        assert!((-2.0..3600.0).contains(&age), "{text}");
+        assert!(
+            (1e6..value("process_virtual_memory_bytes"))
+                .contains(&value("process_resident_memory_bytes"))
+        );
+        assert!(
+            value("process_cpu_seconds_total") <= 1024.0 * (age + 2.0)
+                && value("process_max_fds") > 7.0
+        );
+        assert_eq!(text.matches("process_open_fds").count(), 1);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn the_name_of_the_process_does_not_shift_the_fields(name in "[() a1]{0,15}", ticks: u32) {
+            prop_assert_eq!(stat_field(&format!("1 ({name}) S {ticks} 0"), 4), Some(ticks.into()));
+        }
+    }
+}
