@@ -58,6 +58,9 @@ pub(crate) struct Switch {
     /// Assume this version of Kubernetes, to replace sidecars that can use an older API
     #[arg(long, value_name = "VERSION", value_parser = kube_version)]
     kube_version: Option<Version>,
+    /// Give each controller a metrics port, from this number upwards, such as 9850 [default: none]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
+    metrics_port: Option<u16>,
     /// Print the result in this format
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     format: Format,
@@ -102,6 +105,7 @@ impl Switch {
         options.keep = self.keep;
         options.no_in_tree_volumes = self.no_in_tree_volumes;
         options.kube_version = self.kube_version;
+        options.metrics_port = self.metrics_port;
         options.format = match self.format {
             Format::Manifests => switch::Format::Manifests,
             Format::Kustomize => switch::Format::Kustomize,

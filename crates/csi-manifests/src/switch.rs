@@ -9,6 +9,7 @@ mod config;
 mod documents;
 mod in_tree;
 mod kustomize;
+mod metrics;
 mod permissions;
 mod platform;
 mod pod;
@@ -23,6 +24,7 @@ use serde_json::Value;
 
 pub use self::config::Config;
 pub use self::documents::Documents;
+use self::metrics::Ports;
 use self::pod::Pod;
 use self::summary::{Notes, Summary};
 use crate::image::{job_named, parse_version};
@@ -56,6 +58,8 @@ pub struct Options {
     pub no_in_tree_volumes: bool,
     /// The version of the cluster, which decides whether the cluster has the APIs that we use.
     pub kube_version: Option<Version>,
+    /// The first port to try for the metrics of each controller. Without it, no port is added.
+    pub metrics_port: Option<u16>,
     /// What the documents contain afterwards.
     pub format: Format,
 }
@@ -93,12 +97,17 @@ pub fn switch(
     let mut after = before.clone();
     let mut added = Vec::new();
     let mut notes_by_position = Vec::new();
+    let mut ports = Ports::new(&installation, options.metrics_port);
     for workload in &installation.workloads {
         let position = positions[&ptr::from_ref(workload.object)];
         let pod = Pod { installation: &installation, workload, options, validate };
         let mut notes = Notes::default();
         let config_map = pod.switch(&mut after[position], &mut notes).map_err(about(workload))?;
         added.extend(config_map);
+        if pod::why_left_out(workload, options).is_none() {
+            let driver = installation.driver_of(workload).name;
+            ports.add(&mut after[position], driver, &mut notes).map_err(about(workload))?;
+        }
         notes_by_position.push((position, notes));
     }
 

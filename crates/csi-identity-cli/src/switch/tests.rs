@@ -2,6 +2,7 @@
 
 mod doubts;
 mod kustomize;
+mod metrics;
 
 use clap::Parser;
 use proptest::prelude::*;

@@ -69,12 +69,11 @@ fn image_tests(old: &Value, new: &Value) -> Value {
 }
 
 fn merge_patch(old: &Value, new: &Value) -> Value {
-    json!({
-        "apiVersion": old["apiVersion"],
-        "kind": old["kind"],
-        "metadata": {"name": name(old)},
-        "spec": difference("spec", &old["spec"], &new["spec"]),
-    })
+    let mut patch = json!({"apiVersion": old["apiVersion"], "kind": old["kind"]});
+    patch["metadata"] = changed_fields(&old["metadata"], &new["metadata"]).into();
+    patch["metadata"]["name"] = name(old).into();
+    patch["spec"] = changed_fields(&old["spec"], &new["spec"]).into();
+    patch
 }
 
 /// Returns the part of a strategic merge patch for one changed field.
@@ -112,6 +111,7 @@ fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
 fn merge_key(list: &str) -> Option<&'static str> {
     match list {
         "containers" | "initContainers" | "env" | "volumes" => Some("name"),
+        "ports" => Some("containerPort"),
         "volumeMounts" => Some("mountPath"),
         _ => None,
     }

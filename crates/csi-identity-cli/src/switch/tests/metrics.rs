@@ -1,0 +1,53 @@
+//! `--metrics-port`
+
+use serde_json::{Value, json};
+
+use super::{ATTACHER, LIVENESS, PROVISIONER, chart, switch, words};
+use crate::Command;
+
+/// Returns the declared port of a container, after checking that our image listens there.
+fn metrics_port(container: &Value) -> u64 {
+    let port = container["ports"][0]["containerPort"].as_u64().unwrap();
+    let cli = crate::sidecars::parse(words(container).into_iter().map(Into::into)).unwrap();
+    let Command::Agent(agent) = cli.command else { unreachable!() };
+    let addresses = [agent.options.http_endpoint, agent.options.metrics_endpoint];
+    assert!(addresses.contains(&Some(format!(":{port}"))), "{container}");
+    port
+}
+
+#[test]
+fn without_the_flag_the_summary_names_the_controllers_that_have_no_port() {
+    let output =
+        switch(&chart(&[PROVISIONER, &format!("{ATTACHER} --http-endpoint=:8080"), LIVENESS]), "");
+    output.says("no metrics port in c0, so");
+}
+
+#[test]
+fn each_controller_gets_a_port_that_its_pod_does_not_use() {
+    let input = chart(&[
+        format!("{PROVISIONER} --http-endpoint=:9807"),
+        format!("{ATTACHER} --metrics-address=:9810"),
+        LIVENESS.to_owned(),
+    ]);
+    let output = switch(&input, "--metrics-port=9807");
+    let [provisioner, attacher, liveness] = output.containers() else { unreachable!() };
+    assert_eq!([provisioner, attacher].map(metrics_port), [9809, 9811]);
+    assert!(liveness["ports"].is_null());
+    let labels = &output.object("Deployment")["spec"]["template"]["metadata"]["labels"];
+    assert_eq!(*labels, json!({"csi-identity/driver": "disk.acme.io"}));
+}
+
+#[test]
+fn pods_in_the_host_network_get_ports_that_no_other_such_pod_uses() {
+    let first = chart(&[PROVISIONER]) + "   hostNetwork: true\n";
+    let second =
+        first[first.find("kind: Deployment").unwrap()..].replace("{name: acme}", "{name: other}");
+    let exporter = "{kind: DaemonSet, metadata: {name: a}, spec: {template: {spec: \
+        {hostNetwork: true, containers: [{name: a, args: ['--listen=:9850']}]}}}}";
+    let output = switch(&format!("{first}---\n{second}---\n{exporter}\n"), "--metrics-port=9850");
+    let deployments = output.objects.iter().filter(|object| object["kind"] == "Deployment");
+    let ports = deployments
+        .map(|object| metrics_port(&object["spec"]["template"]["spec"]["containers"][0]));
+    assert_eq!(Vec::from_iter(ports), [9851, 9852]);
+    output.says("needs a spare node");
+}
