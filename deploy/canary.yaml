@@ -1,19 +1,20 @@
 # Creates, mounts and deletes a small volume every ten minutes, so that an idle cluster notices a storage outage.
-# Replace the StorageClass in the last lines with one that has `reclaimPolicy: Delete`. See docs/readiness.md.
+# Replace the StorageClass in the last lines with one that has `reclaimPolicy: Delete`. Without internet access,
+# also replace the image with any image that has `dd`. See docs/readiness.md.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: storage-canary
 spec:
   schedule: "*/10 * * * *"
-  # The Job has no deadline. During an outage, one PVC keeps waiting, and no others pile up.
-  concurrencyPolicy: Forbid
-  # Otherwise Kubernetes counts all runs that a long outage has prevented.
+  # A stuck run must not prevent later runs.
+  concurrencyPolicy: Replace
+  # Otherwise Kubernetes counts all runs that were missed.
   startingDeadlineSeconds: 300
   jobTemplate:
     spec:
-      # The PVC is deleted together with its pod.
-      ttlSecondsAfterFinished: 0
+      # The PVC is deleted together with its pod. The CronJob needs a moment to record the success.
+      ttlSecondsAfterFinished: 30
       template:
         spec:
           restartPolicy: OnFailure

@@ -10,22 +10,20 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from harness import cluster, leftovers, loop
-from harness.cluster import DATA, NODE, WORK, api, kubectl, shell, until
+from harness.cluster import DATA, NODE, api, kubectl, shell, until
 from harness.objects import PODS, volume_of
 from harness.pages import ROOT, blocks
 from harness.processes import Failure
+from harness.prometheus import FOLDER, alerts, define_resources, get, query, relabel_configs, start
 from harness.workloads import create, execute, take_snapshot, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("loop_driver")
 
 SMALL = Path("/var/lib/disks/small")
-FOLDER = WORK / "prometheus"
-PROMETHEUS = "127.0.0.1:9090"
 OPERATOR = "/apis/monitoring.coreos.com/v1/namespaces/kube-system"
 JOB = "kube-system/loop"
 VALUES = [
@@ -45,28 +43,15 @@ touch /tmp/failed; sleep infinity"""
 @pytest.fixture
 def prometheus(afterwards):
     """The driver with the pool `small`, and a Prometheus that has scraped it."""
-    for kind in ("PodMonitor", "PrometheusRule"):
-        define(kind)
-    afterwards.callback(kubectl, "delete crd podmonitors.monitoring.coreos.com prometheusrules.monitoring.coreos.com")
-    kubectl("wait --for=condition=Established crd --all --timeout=60s")
-    shell(f"mkdir -p {SMALL} {FOLDER}; mount -t tmpfs -o size=512M tmpfs {SMALL}")
-    afterwards.callback(shutil.rmtree, FOLDER)
+    define_resources(afterwards)
+    shell(f"mkdir -p {SMALL}; mount -t tmpfs -o size=512M tmpfs {SMALL}")
     afterwards.callback(shell, f"umount {SMALL}; rmdir {SMALL}")
     loop.upgrade(*VALUES)
     afterwards.callback(loop.upgrade)
     afterwards.callback(leftovers.nothing_is_left)
     afterwards.callback(leftovers.delete_workloads)
 
-    # JSON is YAML.
-    (FOLDER / "rules.yaml").write_text(json.dumps(api(f"{OPERATOR}/prometheusrules/loop")["spec"]))
-    kubelet = {"job_name": "kubelet", "scheme": "https", "tls_config": {"insecure_skip_verify": True}}
-    kubelet |= {"scrape_interval": "5s", "static_configs": [{"targets": [f"{cluster.ADDRESS}:10250"]}]}
-    config = {"global": {"evaluation_interval": "1s"}, "rule_files": ["rules.yaml"]}
-    (FOLDER / "config.yaml").write_text(json.dumps(config | {"scrape_configs": [scrape_config(), kubelet]}))
-    options = [f"--config.file={FOLDER}/config.yaml", f"--storage.tsdb.path={FOLDER}/data"]
-    server = cluster.run("prometheus", *options, f"--web.listen-address={PROMETHEUS}", log="prometheus")
-    afterwards.callback(cluster.terminate, server)
-    until("Prometheus is ready", is_ready, 60)
+    start(afterwards, api(f"{OPERATOR}/prometheusrules/loop")["spec"], scrape_config())
     until("both pools are up", lambda: len(query(f'csi_loop_pool_up{{node="{NODE}"}} == 1')) == 2, 60)
     expect_alerts()
 
@@ -174,16 +159,6 @@ def du(*paths):
     return int(cluster.output(["du", "--block-size=1", "--summarize", "--total", *paths]).split()[-2])
 
 
-def define(kind):
-    """A CRD of the Prometheus Operator, without its schema."""
-    plural = f"{kind.lower()}s"
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    spec = {"group": "monitoring.coreos.com", "scope": "Namespaced", "names": {"kind": kind, "plural": plural}}
-    spec |= {"versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}]}
-    definition = {"metadata": {"name": f"{plural}.monitoring.coreos.com"}, "spec": spec}
-    api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-
-
 def scrape_config():
     """What the operator makes of the PodMonitor."""
     [endpoint] = api(f"{OPERATOR}/podmonitors/loop")["spec"]["podMetricsEndpoints"]
@@ -191,12 +166,11 @@ def scrape_config():
     [port] = [it["containerPort"] for it in pod["spec"]["containers"][0]["ports"] if it["name"] == endpoint["port"]]
     labels = {"namespace": "kube-system", "pod": pod["metadata"]["name"]}
     labels["__meta_kubernetes_pod_node_name"] = pod["spec"]["nodeName"]
-    rules = [{key.replace("Label", "_label"): it[key] for key in it} for it in endpoint["relabelings"]]
     return {
         "job_name": JOB,
         "scrape_interval": endpoint["interval"],
         "static_configs": [{"targets": [f"{pod['status']['podIP']}:{port}"], "labels": labels}],
-        "relabel_configs": rules,
+        "relabel_configs": relabel_configs(endpoint),
     }
 
 
@@ -208,32 +182,12 @@ def driver_pod():
     return pod
 
 
-def is_ready():
-    with suppress(OSError):
-        return get(f"{PROMETHEUS}/-/ready")
-
-
-def alerts():
-    """Those that are pending or firing, by name. The default pool is on the machine's disk, which others may fill."""
-    found = json.loads(get(f"{PROMETHEUS}/api/v1/alerts"))["data"]["alerts"]
-    return {it["labels"]["alertname"]: it for it in found if it["labels"].get("pool") != "default"}
-
-
 def expect_alerts(*names):
     with suppress(Failure):
         until("the alerts", lambda: alerts().keys() == set(names), 60)
     assert alerts().keys() == set(names)
 
 
-def query(expression):
-    return json.loads(get(f"{PROMETHEUS}/api/v1/query?{urlencode({'query': expression})}"))["data"]["result"]
-
-
 def value(expression):
     [series] = query(expression)
     return float(series["value"][1])
-
-
-def get(address):
-    with build_opener(ProxyHandler({})).open(f"http://{address}", timeout=10) as response:
-        return response.read().decode()

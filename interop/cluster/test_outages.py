@@ -1,18 +1,22 @@
 """The promises of docs/readiness.md while the storage is down."""
 
+import os
 import socket
+import subprocess
 import time
 
 import pytest
 
-from harness import leftovers, scripted, status
+from harness import cluster, leftovers, scripted, status
 from harness.cluster import NODE, api, kubectl, shell, until
-from harness.objects import CLAIMS, PODS, attachments, is_registered
+from harness.objects import CLAIMS, PODS, VOLUMES, attachments, is_registered
 from harness.pages import ROOT
 from harness.scripted import NAME, NetworkDriver
 from harness.workloads import create, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("no_driver", "viewer")
+
+IMAGE = "example.org/tools:1"
 
 
 class DiskDriver(NetworkDriver):
@@ -29,19 +33,40 @@ def test_canary_reveals_an_outage_of_an_idle_cluster():
     driver.start()
     driver.fail(scripted.INTERNAL)
     assert status.status(NAME).returncode == 0
+    cluster.import_image(IMAGE, ["busybox"])
+    failed = run_canary("10s")
+    assert failed.returncode == 1 and "as the test wants it" in failed.stderr, failed.stderr
     canary = (ROOT / "deploy/canary.yaml").read_text().replace("STORAGE_CLASS", "scripted").replace("*/10", "*")
-    kubectl("apply -f -", input=canary.replace("busybox:1.37", "busybox\n              imagePullPolicy: Never"))
-    [outage] = status.wait_for_report(NAME, "an outage", lambda report: report["outages"], 120)["outages"]
-    assert (outage["method"], outage["objects"]) == ("CreateVolume", 1)
-    kubectl("""patch cronjob storage-canary --patch '{"spec": {"suspend": true}}'""")
+    kubectl("apply -f -", input=canary.replace("busybox:1.37", IMAGE))
+    report = status.wait_for_report(NAME, "a stuck PVC", lambda report: "storage-canary" in str(report["problems"]), 90)
+    assert "as the test wants it" in str(report["problems"]) and not report["outages"]
+    stuck = jobs()
+    until("a later run replaces the stuck run", lambda: jobs() and not jobs() & stuck, 90)
 
     driver.work()
-    status.wait_for_report(NAME, "the outage ends", lambda report: not report["outages"], 90)
-    until("the Job completes", lambda: "storage-canary" in kubectl("get events --field-selector=reason=Completed"), 90)
-    until("its volume is deleted", lambda: not api(CLAIMS)["items"] and not driver.volumes(), 90)
+    until("a success", lambda: kubectl("get cronjob storage-canary --output=jsonpath={.status.lastSuccessfulTime}"), 120)
+    assert run_canary("90s").returncode == 0
     kubectl("delete cronjob storage-canary")
+    until("the volumes are deleted", lambda: not api(CLAIMS)["items"] and not api(VOLUMES)["items"], 90)
+    # The scripted error comes after the work, so the failed runs have left unfinished volumes.
+    for name in driver.volumes():
+        (scripted.DIR / "volumes" / name).unlink()
     leftovers.nothing_is_left()
     driver.stop()
+
+
+def run_canary(timeout):
+    folder = cluster.WORK / "canary"
+    folder.mkdir(exist_ok=True)
+    (folder / "kubectl").write_text(f'#!/bin/sh\nexec {" ".join(map(str, cluster.KUBECTL))} "$@"')
+    (folder / "kubectl").chmod(0o755)
+    command = [ROOT / "deploy/run-canary", "scripted", IMAGE, timeout]
+    environment = os.environ | {"PATH": f"{folder}:{os.environ['PATH']}"}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+def jobs():
+    return set(kubectl("get jobs --output=name").split())
 
 
 def test_node_drains_after_the_driver_has_restarted_during_an_outage():

@@ -7,13 +7,13 @@ from threading import Event
 
 import pytest
 
-from harness import scripted
+from harness import scripted, status
 from harness.cluster import WORK, api, kubectl, until
 from harness.objects import CLAIMS, EVENTS, VOLUMES
 from harness.switching import IMAGE, SIDECARS, User, expect_controllers, pods
 from harness.workloads import count, create, execute, wait_until_ready
 
-pytestmark = pytest.mark.usefixtures("no_driver")
+pytestmark = pytest.mark.usefixtures("no_driver", "viewer")
 
 # The file stays open, so that it does not come back when the test deletes it.
 WRITE = "i=0; while true; do i=$((i + 1)); echo $i; sleep 0.1; done > /data/count"
@@ -68,6 +68,9 @@ def test_way_back_after_two_attempts_with_a_wrong_image(helm, kind, afterwards):
     for _ in range(2):
         user.follow("helm upgrade", "--wait --timeout=8s", fails=True)
     [broken] = until("a pod cannot pull the image", pods_without_image, 60)
+    report = status.status(scripted.NAME)
+    assert report.returncode == 1 and f"pod {broken} does not run" in report.stdout, report.stdout
+    assert "cannot get its image localhost:1/csi-identty:1" in report.stdout
 
     user.follow("helm rollback")
     if kind == "StatefulSet":
@@ -79,6 +82,7 @@ def test_way_back_after_two_attempts_with_a_wrong_image(helm, kind, afterwards):
     user.environment["IMAGE"] = IMAGE
     user.follow("helm upgrade")
     expect_controllers(True, "switched")
+    until("status suggests our image", lambda: f"--image={IMAGE} " in status.status(scripted.NAME).stdout)
 
 
 @pytest.mark.parametrize("helm", [3, 4])

@@ -20,6 +20,68 @@ tests:
               summary: Calls to a CSI driver keep failing or hanging.
               description: No CreateVolume of disk on a succeeds. `csi-identity status` shows the error.
 
+  - name: all replicas of a controller are paused
+    interval: 1m
+    input_series:
+      - {series: 'csi_controller_paused{job="disk", container="provisioner", instance="a"}', values: 1x10}
+      - {series: 'csi_controller_paused{job="disk", container="provisioner", instance="b"}', values: 1x10}
+      - {series: 'csi_controller_paused{job="disk", container="attacher", instance="c"}', values: 1x10}
+      - {series: 'csi_controller_paused{job="disk", container="attacher", instance="d"}', values: 0x10}
+    alert_rule_test:
+      - alertname: CSIControllersPaused
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disk, container: provisioner}
+            exp_annotations:
+              summary: The controllers of a CSI driver wait for their driver.
+              description: >-
+                No replica of provisioner in disk is working. `csi-identity status` shows the reason, and the
+                container whose log to read.
+
+  - name: mounts hang on one node, fail briefly on the second, and mostly work on the third
+    interval: 1m
+    input_series:
+      - series: csi_operations_seconds_count{driver_name="disk", node="a", method_name="/csi.v1.Node/NodeStageVolume", grpc_status_code="DeadlineExceeded"}
+        values: 1 2x3 3x3 4x3 5x3
+      - series: csi_operations_seconds_count{driver_name="disk", node="a", method_name="/csi.v1.Node/NodeGetVolumeStats", grpc_status_code="Internal"}
+        values: 0+5x16
+      - series: csi_operations_seconds_count{driver_name="disk", node="b", method_name="/csi.v1.Node/NodeStageVolume", grpc_status_code="Internal"}
+        values: 1 7 8x14
+      - series: csi_operations_seconds_count{driver_name="disk", node="c", method_name="/csi.v1.Node/NodePublishVolume", grpc_status_code="Aborted"}
+        values: 0+1x16
+      - series: csi_operations_seconds_count{driver_name="disk", node="c", method_name="/csi.v1.Node/NodePublishVolume", grpc_status_code="OK"}
+        values: 0+20x16
+    alert_rule_test:
+      - alertname: CSIMountsFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, driver_name: disk, node: a, method_name: /csi.v1.Node/NodeStageVolume}
+            exp_annotations:
+              summary: A CSI driver fails to mount volumes.
+              description: >-
+                Most calls of /csi.v1.Node/NodeStageVolume to disk on a fail. `csi-identity status` shows the pods
+                and the error.
+
+  - name: one canary has never succeeded, one works, and one is suspended
+    interval: 1m
+    input_series:
+      - {series: 'kube_cronjob_created{namespace="never", cronjob="storage-canary"}', values: 0x40}
+      - {series: 'kube_cronjob_created{namespace="works", cronjob="storage-canary"}', values: 0x40}
+      - {series: 'kube_cronjob_status_last_successful_time{namespace="works", cronjob="storage-canary"}', values: 0+60x40}
+      - {series: 'kube_cronjob_created{namespace="off", cronjob="storage-canary"}', values: 0x40}
+      - {series: 'kube_cronjob_spec_suspend{namespace="off", cronjob="storage-canary"}', values: 1x40}
+    alert_rule_test:
+      - {alertname: CSICanaryFailing, eval_time: 30m}
+      - alertname: CSICanaryFailing
+        eval_time: 37m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: never, cronjob: storage-canary}
+            exp_annotations:
+              summary: The storage canary has not succeeded for half an hour.
+              description: >-
+                The CronJob never/storage-canary cannot write to a new volume. Run `csi-identity status`, and
+                describe the canary's pod.
+
   - name: not ready
     interval: 1m
     input_series:

@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,11 @@ CASES = Path(__file__).with_name("rules.yaml")
 def test_promtool_accepts_the_rules(command):
     ended = subprocess.run(["promtool", *command], capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+def test_the_rules_for_any_driver_are_those_of_the_chart():
+    spec = (ROOT / "deploy/monitoring/rules.yaml").read_text().partition("\nspec:\n")[2]
+    assert RULES[0].read_text().endswith("\n" + textwrap.dedent(spec))
 
 
 def test_each_alert_is_tested_and_explained():

@@ -1,5 +1,5 @@
-# Prometheus rules for any CSI driver that runs with `csi-identity agent`, or is built with the library.
-# They need no changes. To limit them to one driver, replace each job=~".+" with its job.
+# Prometheus rules for any CSI driver that runs with csi-identity. They need no changes.
+# To limit them to one driver, replace job=~".+" with its job, and driver_name=~".+" with its name.
 groups:
   - name: csi-driver
     rules:
@@ -13,6 +13,55 @@ groups:
           description: >-
             No {{ $labels.method }} of {{ $labels.job }} on {{ or $labels.node $labels.instance }} succeeds.
             `csi-identity status` shows the error.
+
+      # Another replica takes over from a paused leader, so this fires only if all replicas are paused.
+      - alert: CSIControllersPaused
+        expr: min by (job, namespace, container) (csi_controller_paused{job=~".+"}) == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The controllers of a CSI driver wait for their driver.
+          description: >-
+            No replica of {{ $labels.container }} in {{ $labels.job }} is working. `csi-identity status` shows the
+            reason, and the container whose log to read.
+
+      # The kubelet's own metric covers every driver. It has no namespaces, so one team's mistake looks like an
+      # outage. A hanging mount is retried after about four minutes.
+      - alert: CSIMountsFailing
+        expr: >-
+          sum by (driver_name, instance, node, method_name) (increase(csi_operations_seconds_count{
+            driver_name=~".+", method_name=~".*/Node(Stage|Publish)Volume", grpc_status_code!="OK"}[6m])) > 0
+          unless
+          sum by (driver_name, instance, node, method_name) (increase(csi_operations_seconds_count{
+            driver_name=~".+", grpc_status_code="OK"}[6m]))
+          > sum by (driver_name, instance, node, method_name) (increase(csi_operations_seconds_count{
+            driver_name=~".+", grpc_status_code!="OK"}[6m]))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A CSI driver fails to mount volumes.
+          description: >-
+            Most calls of {{ $labels.method_name }} to {{ $labels.driver_name }} on
+            {{ or $labels.node $labels.instance }} fail. `csi-identity status` shows the pods and the error.
+
+      # Needs kube-state-metrics. A CronJob that has never succeeded counts from its creation.
+      - alert: CSICanaryFailing
+        expr: >-
+          time() - (
+            max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{cronjob=~"storage-canary.*"})
+            or max by (namespace, cronjob) (kube_cronjob_created{cronjob=~"storage-canary.*"})
+          ) > 30 * 60
+          unless on (namespace, cronjob) kube_cronjob_spec_suspend == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The storage canary has not succeeded for half an hour.
+          description: >-
+            The CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} cannot write to a new volume. Run
+            `csi-identity status`, and describe the canary's pod.
 
       - alert: CSIDriverNotReady
         expr: csi_plugin_ready{job=~".+"} == 0
