@@ -24,7 +24,7 @@ def test_helm_upgrade_without_the_post_renderer_after_a_failed_switch(afterwards
     user.run("helm upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values")
     assert sidecars(template()) == [(name, False) for name in SIDECARS]
     # The page's repair for the command that Helm has kept
-    user.run("helm rollback $RELEASE 2 -n $NAMESPACE")
+    user.run("helm rollback $RELEASE 2 -n $NAMESPACE", fails=True)
     user.follow("helm rollback")
     assert not [container for container in template()["containers"] if "command" in container]
     expect_controllers(False, "restored")

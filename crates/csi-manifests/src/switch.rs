@@ -104,7 +104,7 @@ pub fn switch(
         let mut notes = Notes::default();
         let config_map = pod.switch(&mut after[position], &mut notes).map_err(about(workload))?;
         added.extend(config_map);
-        if pod::why_left_out(workload, options).is_none() {
+        if pod::why_left_out(&installation, workload, options).is_none() {
             let driver = installation.driver_of(workload).name;
             ports.add(&mut after[position], driver, &mut notes).map_err(about(workload))?;
         }
@@ -116,7 +116,7 @@ pub fn switch(
     let switched = Installation::new(&after, None);
     for (position, mut notes) in notes_by_position {
         let workload = Workload::new(&after[position]);
-        if pod::why_left_out(&workload, options).is_none() {
+        if pod::why_left_out(&switched, &workload, options).is_none() {
             let driver = switched.driver_of(&workload);
             let roles = permissions::missing(&rbac, driver, &workload, options, &mut notes);
             added.extend(roles.map_err(about(&workload))?);

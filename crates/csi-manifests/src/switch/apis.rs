@@ -75,7 +75,8 @@ impl Subject<'_> {
         // The builds of AWS use v1beta1 if the cluster lacks v1.
         let has_fallback = match self.container.variable("ENABLE_VAC_FALLBACK") {
             Setting::Given(value) => value != "false",
-            Setting::Absent | Setting::Hidden => false,
+            Setting::Hidden => true,
+            Setting::Absent => false,
         };
         let mut classes = self.installation.objects.of_kind("VolumeAttributesClass");
         let has_older_class = classes.any(|class| class["apiVersion"] != "storage.k8s.io/v1");

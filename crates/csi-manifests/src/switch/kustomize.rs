@@ -1,8 +1,8 @@
 //! Writes the changes of the workloads as a kustomize Component.
 //!
-//! Each changed workload gets two patches. The first only tests that the sidecars still have the images
-//! whose defaults we have added, so that an upgraded chart fails to build instead of getting wrong defaults.
-//! The second is a strategic merge patch with the changed fields.
+//! Each changed workload gets two patches. The first only tests that the sidecars still have their names, and
+//! the images and commands that we replace. So a changed chart fails to build instead of getting wrong defaults
+//! or outdated flags. The second is a strategic merge patch with the changed fields.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use super::pod::CONTAINER_LISTS;
 use crate::objects::{entries, label, name, namespace};
 
 const HEADER: &str = "\
-# Generate this file again when a sidecar's image or the list of containers changes.
+# Generate this file again when a sidecar's image or command, or the list of containers changes.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 ";
@@ -27,7 +27,7 @@ pub(super) fn component(before: &[Value], after: &[Value], has_added: bool) -> i
     let mut patches = String::new();
     for (old, new) in before.iter().zip(after).filter(|(old, new)| old != new) {
         let target = target(old, before);
-        for patch in [image_tests(old, new), merge_patch(old, new)] {
+        for patch in [container_tests(old, new), merge_patch(old, new)] {
             patches += &format!("  - target: {target}\n    patch: |\n");
             for line in to_yaml(&patch)?.lines() {
                 patches += &format!("      {line}\n");
@@ -51,17 +51,22 @@ fn target(workload: &Value, all: &[Value]) -> String {
     format!("{{{fields}}}")
 }
 
-/// Returns a JSON patch that fails unless each changed container has its old image and position.
-fn image_tests(old: &Value, new: &Value) -> Value {
+/// Returns a JSON patch that fails unless each changed container has its old position, name, image and command.
+fn container_tests(old: &Value, new: &Value) -> Value {
     let pod = if old["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
     let mut tests = Vec::new();
     for list in CONTAINER_LISTS {
         let path = format!("{pod}/{list}");
         let [old, new] = [old, new].map(|object| object.pointer(&path).map_or(&[][..], entries));
         for (index, (old, new)) in old.iter().zip(new).enumerate() {
-            if old != new {
-                let path = format!("{path}/{index}/image");
-                tests.push(json!({"op": "test", "path": path, "value": old["image"]}));
+            if old == new {
+                continue;
+            }
+            for field in ["image", "name", "command"] {
+                let path = format!("{path}/{index}/{field}");
+                if let Some(value) = old.get(field) {
+                    tests.push(json!({"op": "test", "path": path, "value": value}));
+                }
             }
         }
     }

@@ -3,7 +3,9 @@
 use serde_json::Value;
 
 use crate::image::Image;
+use crate::installation::Installation;
 use crate::objects::{entries, text};
+use crate::sidecars::Job;
 use crate::workload::Workload;
 
 /// The architectures of our images.
@@ -12,7 +14,7 @@ const SUPPORTED: [&str; 2] = ["amd64", "arm64"];
 const UNSUPPORTED: [&str; 7] = ["arm", "armhf", "armv7", "ppc64le", "s390x", "riscv64", "loong64"];
 
 /// Returns the reason if our image cannot run on the nodes that a pod is meant for.
-pub(super) fn obstacle(workload: &Workload<'_>) -> Option<String> {
+pub(super) fn obstacle(installation: &Installation<'_>, workload: &Workload<'_>) -> Option<String> {
     let has_windows_binary = workload.container_specs().any(|container| {
         text(&container["command"][0]).ends_with(".exe")
             || container["securityContext"]["windowsOptions"]["hostProcess"] == true
@@ -24,12 +26,33 @@ pub(super) fn obstacle(workload: &Workload<'_>) -> Option<String> {
     {
         return Some("csi-identity does not run on Windows".to_owned());
     }
-    let architectures = selected_values(workload, "arch");
-    let has_supported = architectures.iter().any(|architecture| SUPPORTED.contains(architecture));
-    if architectures.is_empty() || has_supported {
+    if let Some(architectures) = unsupported_architectures(workload) {
+        return Some(format!("csi-identity has no image for {architectures}"));
+    }
+    if !selected_values(workload, "arch").is_empty() {
         return None;
     }
-    Some(format!("csi-identity has no image for {}", architectures.join(", ")))
+    // The controllers of a driver for one architecture rarely select it.
+    let workloads = installation.driver_of(workload).workloads();
+    let node_pods = workloads.filter(|other| other.doing(Job::Registrar).next().is_some());
+    let linux_pods = node_pods.filter(|other| !other.is_for_windows());
+    let architectures: Option<Vec<_>> = linux_pods.map(unsupported_architectures).collect();
+    let architecture = architectures?.pop()?;
+    Some(format!(
+        "the driver's node pods run only on {architecture}; if this pod runs on amd64 or arm64, \
+         give it a nodeSelector for kubernetes.io/arch"
+    ))
+}
+
+/// Names the architectures of a pod that excludes all of ours.
+fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
+    let excluded: Vec<_> = affinity_values(workload, "arch", "NotIn").collect();
+    if SUPPORTED.iter().all(|architecture| excluded.contains(architecture)) {
+        return Some("architectures other than amd64 and arm64".to_owned());
+    }
+    let selected = selected_values(workload, "arch");
+    let has_supported = selected.iter().any(|architecture| SUPPORTED.contains(architecture));
+    (!selected.is_empty() && !has_supported).then(|| selected.join(", "))
 }
 
 /// Returns a warning if a pod names other architectures next to ours.

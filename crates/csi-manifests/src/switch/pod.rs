@@ -31,8 +31,8 @@ impl<'a> Pod<'a> {
         object: &mut Value,
         notes: &mut Notes,
     ) -> Result<Option<Value>, String> {
-        let Self { workload, options, .. } = self;
-        if let Some(reason) = why_left_out(workload, options) {
+        let Self { installation, workload, options, .. } = self;
+        if let Some(reason) = why_left_out(installation, workload, options) {
             notes.unchanged.push(format!("stays: {reason}"));
             return Ok(None);
         }
@@ -182,8 +182,12 @@ impl<'a> Pod<'a> {
 }
 
 /// Returns the reason if no container of a workload may change.
-pub(super) fn why_left_out(workload: &Workload<'_>, options: &Options) -> Option<String> {
-    if let Some(reason) = platform::obstacle(workload) {
+pub(super) fn why_left_out(
+    installation: &Installation<'_>,
+    workload: &Workload<'_>,
+    options: &Options,
+) -> Option<String> {
+    if let Some(reason) = platform::obstacle(installation, workload) {
         return Some(reason);
     }
     let is_excluded = is_node_pod(workload) && !options.nodes;

@@ -112,6 +112,7 @@ fn a_pod_for_another_platform_stays() {
     for (input, reason) in [
         (with_affinity("os", "linux, windows"), "Windows"),
         (with_affinity("arch", "s390x"), "no image for s390x"),
+        (with_affinity("arch", "amd64, arm64").replace(": In,", ": NotIn,"), "other than amd64"),
         (chart(&[ATTACHER]) + "   nodeSelector: {beta.kubernetes.io/os: windows}", "Windows"),
         (chart(&[format!("{ATTACHER} | command: [csi-attacher.exe]")]), "Windows"),
         (chart(&["csi-attacher-ppc64le:v4.0.0"]), "no image for ppc64le"),
@@ -121,4 +122,16 @@ fn a_pod_for_another_platform_stays() {
     let mixed = switch(&with_affinity("arch", "amd64, s390x"), "");
     assert_eq!(mixed.containers()[0]["image"], IMAGE);
     mixed.says("may be scheduled to s390x");
+}
+
+#[test]
+fn the_controllers_stay_if_the_node_pods_need_another_architecture_unless_they_select_ours() {
+    let node_pods = "\n---\nkind: DaemonSet\nmetadata: {name: node}\nspec: {template: {spec: {\
+        nodeSelector: {kubernetes.io/arch: ppc64le}, \
+        containers: [{name: registrar, image: 'csi-node-driver-registrar:v2.17.0'}]}}}\n";
+    let output = switch(&(chart(&[ATTACHER]) + node_pods), "");
+    assert_eq!(output.containers()[0]["image"], ATTACHER);
+    output.says("node pods run only on ppc64le");
+    let on_amd64 = chart(&[ATTACHER]) + "   nodeSelector: {kubernetes.io/arch: amd64}" + node_pods;
+    assert_eq!(switch(&on_amd64, "").containers()[0]["image"], IMAGE);
 }

@@ -45,6 +45,15 @@ fn the_patches_have_only_the_changes_and_the_added_objects_follow() {
 }
 
 #[test]
+fn the_patches_test_the_name_and_the_command_that_they_rely_on() {
+    let input = chart(&["csi-attacher:v4.0.0 | command: [/csi-attacher, --v=5]"]);
+    let component = &run(&input, "--format=kustomize").unwrap().objects[0];
+    let tests = yaml(component["patches"][0]["patch"].as_str().unwrap());
+    let values: Vec<_> = tests.as_array().unwrap().iter().map(|test| &test["value"]).collect();
+    assert_eq!(json!(values), json!(["csi-attacher:v4.0.0", "c0", ["/csi-attacher", "--v=5"]]));
+}
+
+#[test]
 fn an_input_that_is_already_patched_is_an_error_because_its_patches_would_be_empty() {
     let switched = switch(&chart(&[PROVISIONER]), "").text;
     let error = run(&switched, "--format=kustomize").err().unwrap();
