@@ -247,11 +247,14 @@ pub async fn read(
         let absent_from = driver.and(nodes.as_ref()).map(|it| it.other_than(&own));
         let classes = classes.iter().filter(|(_, class)| class.provisioner == name);
         let storage_classes: Vec<_> = classes.map(|(class, _)| class.clone()).collect();
-        let mut namespaces = declared.remove(&name).unwrap_or_default();
+        let csi_driver = declared.remove(&name).unwrap_or_default();
+        let annotated =
+            NAMESPACE_ANNOTATIONS.iter().filter_map(|key| csi_driver.annotations.get(*key));
+        let mut namespaces: BTreeSet<_> = annotated.cloned().collect();
         namespaces
             .extend(nodes.as_mut().and_then(|it| it.namespaces.remove(&name)).unwrap_or_default());
         let is_needed = driver.is_some() || !storage_classes.is_empty();
-        let installation = apps.of_driver(&reader, &name, &names, &namespaces).await?;
+        let installation = apps.of_driver(&reader, &name, &csi_driver, &names, &namespaces).await?;
         let mut workload_failures = Vec::new();
         for app in &installation.apps {
             workload_failures.extend(startup::failures(&reader, app).await?);
@@ -294,21 +297,14 @@ pub async fn read(
     Ok(Report { drivers, unchecked: reader.finish()? })
 }
 
-/// The CSIDriver objects, each with the namespaces that it names.
-async fn declared_drivers(
-    reader: &Reader,
-) -> Result<BTreeMap<String, BTreeSet<String>>, ReadError> {
+/// Returns the metadata of each CSIDriver, by its name.
+async fn declared_drivers(reader: &Reader) -> Result<BTreeMap<String, Metadata>, ReadError> {
     #[derive(Deserialize)]
     struct CsiDriver {
         metadata: Metadata,
     }
     let mut names = BTreeMap::new();
-    let add = |CsiDriver { mut metadata }| {
-        let namespaces =
-            NAMESPACE_ANNOTATIONS.iter().filter_map(|key| metadata.annotations.remove(*key));
-        let namespaces = namespaces.collect();
-        names.insert(metadata.name, namespaces);
-    };
+    let add = |CsiDriver { metadata }| drop(names.insert(metadata.name.clone(), metadata));
     reader.objects(List::new(STORAGE, "csidrivers"), add).await?;
     Ok(names)
 }

@@ -186,21 +186,23 @@ pub(super) async fn recent_subjects(
     Ok(names)
 }
 
-/// Returns the latest `FailedCreate` of a workload, unless that event is too old to be repeated.
-pub(super) async fn failed_creation(
+/// Returns the message of an object's latest event with one of these reasons, unless that event is too old to
+/// be repeated.
+pub(super) async fn latest_warning(
     reader: &Reader,
-    workload: &Metadata,
+    object: &Metadata,
+    reasons: &[&str],
 ) -> Result<Option<String>, ReadError> {
     let mut latest = None;
     let add = |event: Object| {
         let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
-        if event.reason == "FailedCreate" && event.involved_object.uid == workload.uid {
+        if reasons.contains(&&*event.reason) && event.involved_object.uid == object.uid {
             latest = latest.take().max(last.map(|time| (time, event.message)));
         }
     };
-    let fields = format!("involvedObject.uid={},reason=FailedCreate", workload.uid);
+    let fields = format!("involvedObject.uid={},type=Warning", object.uid);
     reader
-        .objects(List::new(CORE, "events").namespace(&workload.namespace).fields(&fields), add)
+        .objects(List::new(CORE, "events").namespace(&object.namespace).fields(&fields), add)
         .await?;
     let is_current =
         |time: &Timestamp| reader.now().duration_since(*time).as_secs() <= CREATION_RETRY_SECONDS;

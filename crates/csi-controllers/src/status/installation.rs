@@ -4,6 +4,9 @@
 //! the kubelet's plugin directories as `hostPath` volumes. Any user can write such a template, while only
 //! administrators can run its pods. So a workload counts only in a namespace that the CSIDriver names, or
 //! where such pods run, unless there is no such namespace.
+//!
+//! A node plugin that names no driver belongs to the CSIDriver of its Helm release. Without Helm, it belongs
+//! to the only driver that no node plugin names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,10 +100,11 @@ impl Apps {
         &mut self,
         reader: &Reader,
         driver: &str,
+        csi_driver: &Metadata,
         drivers: &BTreeSet<String>,
         declared: &BTreeSet<String>,
     ) -> Result<Installation<'_>, ReadError> {
-        let mut own: Vec<_> = self.node_plugins.iter().filter(|app| app.mentions(driver)).collect();
+        let mut own = node_plugins_of(&self.node_plugins, driver, csi_driver, drivers);
         let running = own.iter().filter(|app| app.counts.existing > 0);
         let mut namespaces = declared.clone();
         namespaces.extend(running.map(|app| app.metadata.namespace.clone()));
@@ -206,6 +210,34 @@ pub(super) async fn plugin_namespaces(
     };
     reader.objects(List::new(CORE, "pods").fields(&format!("spec.nodeName={node}")), add).await?;
     Ok(namespaces)
+}
+
+fn node_plugins_of<'a>(
+    all: &'a [App],
+    driver: &str,
+    csi_driver: &Metadata,
+    drivers: &BTreeSet<String>,
+) -> Vec<&'a App> {
+    let is_named = |driver: &str| all.iter().any(|app| app.mentions(driver));
+    if is_named(driver) {
+        return all.iter().filter(|app| app.mentions(driver)).collect();
+    }
+    let is_only_unnamed = drivers.iter().all(|other| other == driver || is_named(other));
+    let is_own = |app: &&App| match helm_release(csi_driver) {
+        Some(release) => helm_release(&app.metadata) == Some(release),
+        None => is_only_unnamed,
+    };
+    let has_registrar = |app: &&App| {
+        app.containers().any(|container| has_flag(container, "-kubelet-registration-path"))
+    };
+    let unnamed = all.iter().filter(|app| !drivers.iter().any(|driver| app.mentions(driver)));
+    unnamed.filter(has_registrar).filter(is_own).collect()
+}
+
+/// Returns the namespace and the name of the Helm release that has created an object.
+fn helm_release(object: &Metadata) -> Option<(&String, &String)> {
+    let annotation = |key| object.annotations.get(key);
+    annotation("meta.helm.sh/release-namespace").zip(annotation("meta.helm.sh/release-name"))
 }
 
 async fn read_controllers(reader: &Reader, namespace: &str) -> Result<Vec<App>, ReadError> {

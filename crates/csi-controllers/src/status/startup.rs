@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::events::failed_creation;
+use super::events::latest_warning;
 use super::installation::App;
 use super::objects::{Condition, Object, is_recent};
 use super::reader::{CORE, List, ReadError, Reader};
@@ -26,6 +26,8 @@ const IMAGE_REASONS: [&str; 5] = [
 ];
 /// The kubelet's reasons for a container that it is still starting.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+/// The kubelet's events for a pod that it cannot prepare, for example because a ConfigMap is missing.
+const SETUP_EVENTS: [&str; 2] = ["FailedMount", "FailedCreatePodSandBox"];
 
 /// Why pods of a driver's own DaemonSet, Deployment or StatefulSet do not run.
 #[derive(Clone, Debug, Serialize)]
@@ -99,7 +101,7 @@ pub(super) async fn failures(
     let workload = format!("{} {}", app.kind, app.metadata.key());
     let mut refusal = app.replica_failure.clone();
     if app.kind != "Deployment" && app.counts.existing < app.counts.desired {
-        refusal = failed_creation(reader, &app.metadata).await?;
+        refusal = latest_warning(reader, &app.metadata, &["FailedCreate"]).await?;
     }
     failures.extend(refusal.map(|message| WorkloadFailure {
         workload: workload.clone(),
@@ -109,28 +111,22 @@ pub(super) async fn failures(
         reason: format!("cannot create its pods: {message}"),
     }));
     for (name, count) in unready_pods(reader, app).await? {
-        let explain = |pod: Pod| {
-            if pod.metadata.name == name
-                && let Some((crashing_container, reason)) = pod.explain(app, reader.now())
-            {
-                let pod = Some(pod.metadata.key());
-                let workload = workload.clone();
-                failures.push(WorkloadFailure {
-                    workload,
-                    pod,
-                    pods: count,
-                    crashing_container,
-                    reason,
-                });
-            }
-        };
         let fields = format!("metadata.name={name}");
-        reader
-            .objects(
-                List::new(CORE, "pods").namespace(&app.metadata.namespace).fields(&fields),
-                explain,
-            )
-            .await?;
+        let list = List::new(CORE, "pods").namespace(&app.metadata.namespace).fields(&fields);
+        let mut pods = Vec::new();
+        reader.objects(list, |pod: Pod| pods.push(pod)).await?;
+        let Some(pod) = pods.iter().find(|pod| pod.metadata.name == name) else { continue };
+        let cause = match pod.explain(app, reader.now()) {
+            None => pod.setup_failure(reader).await?.map(|reason| (None, reason)),
+            cause => cause,
+        };
+        failures.extend(cause.map(|(crashing_container, reason)| WorkloadFailure {
+            workload: workload.clone(),
+            pod: Some(pod.metadata.key()),
+            pods: count,
+            crashing_container,
+            reason,
+        }));
     }
     Ok(failures)
 }
@@ -156,6 +152,19 @@ async fn unready_pods(reader: &Reader, app: &App) -> Result<Vec<(String, usize)>
 }
 
 impl Pod {
+    /// Returns why the kubelet has not started any container of a pod that is not new.
+    async fn setup_failure(&self, reader: &Reader) -> Result<Option<String>, ReadError> {
+        let mut containers = self.status.container_statuses.iter();
+        if self.metadata.deletion_timestamp.0.is_some()
+            || is_recent(self.metadata.creation_timestamp.0, reader.now())
+            || !containers.all(|container| container.state.waiting.is_some())
+        {
+            return Ok(None);
+        }
+        let warning = latest_warning(reader, &self.metadata, &SETUP_EVENTS).await?;
+        Ok(warning.map(|message| format!("it cannot start: {message}")))
+    }
+
     /// Returns the crashing container, if that is the cause, and the reason why the pod does not run.
     fn explain(&self, app: &App, now: Timestamp) -> Option<(Option<String>, String)> {
         if self.metadata.deletion_timestamp.0.is_some() {

@@ -34,7 +34,7 @@ fn app(name: &str, pod: &Value, status: &Value) -> Value {
 fn with_pod(status: &Value) -> Cluster {
     let mut cluster = installed();
     cluster.last("deployments")["status"]["readyReplicas"] = json!(0);
-    let metadata = json!({"namespace": "storage", "name": "ctl-0", "creationTimestamp": EARLIER});
+    let metadata = json!({"namespace": "storage", "name": "ctl-0", "uid": "ctl-0", "creationTimestamp": EARLIER});
     cluster.add(
         "pods",
         json!({"cells": ["ctl-0", "Pending", "0/2", "0"], "metadata": metadata, "status": status}),
@@ -63,6 +63,31 @@ fn an_image_that_cannot_be_pulled_is_named_with_its_pod_and_is_not_suggested() {
 }
 
 #[test]
+fn a_node_plugin_without_the_name_belongs_to_the_driver_of_its_helm_release_or_to_the_only_driver()
+{
+    let release = |name| json!({"meta.helm.sh/release-namespace": "storage", "meta.helm.sh/release-name": name});
+    for (of_driver, has_other_driver, code) in [
+        (release("acme"), true, 1),
+        (release("other"), false, 0),
+        (json!({}), false, 1),
+        (json!({}), true, 0),
+    ] {
+        let status = json!({"containerStatuses": [waiting("provisioner", "ImagePullBackOff")]});
+        let mut cluster = with_pod(&status);
+        let daemon_set = cluster.last("daemonsets");
+        daemon_set["metadata"]["annotations"] = release("acme");
+        let pod = &mut daemon_set["spec"]["template"]["spec"];
+        pod["volumes"][0]["hostPath"]["path"] = json!("/var/lib/kubelet/plugins/short");
+        pod["containers"][0]["args"] = json!(["--kubelet-registration-path=/short/csi.sock"]);
+        cluster.add("csidrivers", json!({"metadata": {"name": DRIVER, "annotations": of_driver}}));
+        if has_other_driver {
+            cluster.add("csidrivers", json!({"metadata": {"name": "other.acme.io"}}));
+        }
+        cluster.status(DRIVER).expect(code, &[]);
+    }
+}
+
+#[test]
 fn if_the_driver_and_a_sidecar_crash_the_log_of_the_driver_is_named() {
     let containers = ["provisioner", "driver"].map(|name| waiting(name, "CrashLoopBackOff"));
     let cluster = with_pod(&json!({"containerStatuses": containers}));
@@ -81,6 +106,16 @@ fn a_pod_that_is_starting_is_no_problem_but_one_without_a_node_is() {
     with_pod(&json!({"conditions": [refusal]}))
         .status("")
         .expect(1, &["cannot be scheduled: no free ports"]);
+}
+
+#[test]
+fn a_pod_that_waits_for_a_volume_shows_the_event_of_the_kubelet() {
+    let mut cluster =
+        with_pod(&json!({"containerStatuses": [waiting("driver", "ContainerCreating")]}));
+    cluster.add_event("ctl-0", ["Warning", "FailedMount", "configmap ceph not found"], NOW);
+    cluster
+        .status("")
+        .expect(1, &["pod ctl-0 does not run: it cannot start: configmap ceph not found"]);
 }
 
 #[test]
