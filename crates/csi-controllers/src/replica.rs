@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use crate::api::client::Server;
 use crate::api::events::Events;
+use crate::api::names::object_name;
 use crate::api::watch::{Pace, Session};
 use crate::config::{Config, Deployment};
 use crate::provisioner::Provisioner;
@@ -86,7 +87,7 @@ impl Replica {
                 () = self.stopped() => return,
                 driver = presence.driver(|_| true) => driver,
             };
-            let lease = controller.lease(&driver.name);
+            let lease = object_name(&controller.lease(&driver.name));
             self.stats.set_leader(&lease, false);
             let is_provisioner = *controller == Controller::Provisioner;
             let has_orphans = is_provisioner && self.provisioner.has_orphans();

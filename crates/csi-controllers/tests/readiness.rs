@@ -1,5 +1,7 @@
 //! Outages are reported. With `--gate-on-readiness`, a driver that is not ready gets no new work.
 
+use std::time::Duration;
+
 use csi_controllers::{Controller, status};
 use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
 use serde_json::json;
@@ -105,6 +107,14 @@ async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_th
         (Status::resource_exhausted("quota"), |cluster| cluster.delete_claim("shop")),
     ];
     let (one_team, _) = start_with_failing_claims(Status::internal("too large"), &["shop"]).await;
+    let without_secret = cluster::start(Controller::Provisioner).await;
+    let parameters = json!({
+        "csi.storage.k8s.io/provisioner-secret-name": "deleted",
+        "csi.storage.k8s.io/provisioner-secret-namespace": "default",
+    });
+    without_secret.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    NAMESPACES.iter().for_each(|namespace| create_claim_in(&without_secret, namespace));
+    without_secret.run_controllers();
     let mut running = Vec::new();
     for (error, end) in cases {
         running.push((start_with_failing_claims(error.clone(), &NAMESPACES).await, error, end));
@@ -119,6 +129,7 @@ async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_th
         cluster.wait_for_event("ControllerHealth", "no longer").await;
         assert_eq!(status_of(&cluster).await.outages, Some(Vec::new()));
     }
+    without_secret.wait_for_event("ControllerHealth", "CreateVolume has been failing").await;
     assert_eq!(one_team.events("ControllerHealth"), [""; 0]);
     let claims = status_of(&one_team).await.claims.unwrap();
     assert!(claims[0].stuck && claims[0].reason.contains("too large"), "{claims:?}");
@@ -129,13 +140,14 @@ async fn attachments_and_detachments_count_in_the_namespaces_of_their_pvcs() {
     let mut running = Vec::new();
     for method in ["ControllerPublishVolume", "ControllerUnpublishVolume"] {
         let cluster =
-            start_failing(Controller::Attacher, Status::resource_exhausted("rate limit")).await;
+            start_failing(Controller::Attacher, Status::resource_exhausted("cannot detach")).await;
         for name in NAMESPACES {
+            cluster.add_node(name, "a");
             let csi = json!({"driver": driver::NAME, "volumeHandle": name});
             let claim = json!({"namespace": name, "name": name});
             let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": csi, "claimRef": claim});
             cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
-            let spec = json!({"attacher": driver::NAME, "nodeName": "node-1", "source": {"persistentVolumeName": name}});
+            let spec = json!({"attacher": driver::NAME, "nodeName": name, "source": {"persistentVolumeName": name}});
             let metadata = json!({"name": name, "finalizers": ["external-attacher/disk-acme-io"]});
             cluster.api.put("volumeattachments", json!({"metadata": metadata, "spec": spec}));
             if method == "ControllerUnpublishVolume" {
@@ -163,9 +175,10 @@ async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() 
 async fn a_driver_that_never_responds_is_a_pause() {
     let mut cluster = Cluster::start().await;
     let socket = cluster.plugin.endpoint.path();
+    eventually("the socket exists", || socket.exists()).await;
     std::fs::remove_file(socket).unwrap();
     let _silent = tokio::net::UnixListener::bind(socket).unwrap();
-    cluster.set("--timeout=5m");
+    cluster.settings.timeout = Some(Duration::from_secs(300));
     cluster.run_with_agent().await.wait_for("/metrics", "\ncsi_controller_paused 1").await;
 }
 

@@ -156,5 +156,5 @@ async fn metrics_of_a_plugin_show_all_calls_to_it_and_what_was_added() {
         );
         assert!(text.lines().any(|it| it == line), "{line}\n{text}");
     }
-    assert!(text.ends_with("\ndisk_pools 2\ndisk_copies 3\n"), "{text}");
+    assert!(text.contains("\ndisk_pools 2\ndisk_copies 3\n"), "{text}");
 }

@@ -44,7 +44,7 @@ impl Calls {
     pub(crate) fn subject(&self, namespace: &str) -> Arc<Subject> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let purpose = Purpose { namespace: namespace.to_owned(), is_copy: false };
+        let purpose = Purpose { namespace: namespace.to_owned(), ..Purpose::default() };
         let state = Mutex::new(SubjectState { purpose, ..SubjectState::default() });
         Arc::new(Subject { calls: self.clone(), number, state })
     }
@@ -93,6 +93,11 @@ pub(crate) fn has_namespace() -> bool {
     SUBJECT.try_with(|subject| !subject.state.lock().purpose.namespace.is_empty()).unwrap_or(false)
 }
 
+/// Sets the node that the next calls attach to or detach from.
+pub(crate) fn set_node(node: &str) {
+    _ = SUBJECT.try_with(|subject| subject.state.lock().purpose.node = Some(node.to_owned()));
+}
+
 /// Sets whether the next calls copy data, so that being slow is not a failure.
 pub(crate) fn set_copy(is_copy: bool) {
     _ = SUBJECT.try_with(|subject| subject.state.lock().purpose.is_copy = is_copy);
@@ -125,9 +130,17 @@ pub(crate) fn succeed(method: &'static str) {
 }
 
 /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
-pub(crate) fn fail(error: &Error) -> Option<String> {
+pub(crate) fn fail(error: &Error, has_response: bool) -> Option<String> {
     let record = |subject: &Arc<Subject>| {
-        subject.calls.history().fail(subject.number, error, Timestamp::now())
+        subject.calls.history().fail(subject.number, error, has_response, Timestamp::now())
     };
     SUBJECT.try_with(record).ok()?
+}
+
+/// Records a call that cannot be made without its Secret. One Secret often serves all namespaces.
+pub(crate) fn fail_without_secret(method: &'static str, error: &Error) {
+    if matches!(error, Error::Failed(_) | Error::Forbidden(_)) {
+        begin(method);
+        fail(error, false);
+    }
 }

@@ -190,9 +190,9 @@ impl Plugin {
         let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
         let method = response.trim_end_matches("Response");
         calls::begin(method);
-        let failed = |code, message: String| {
+        let failed = |code, message: String, has_response| {
             let error = Error::Driver(code, message.clone());
-            Err(match calls::fail(&error) {
+            Err(match calls::fail(&error, has_response) {
                 Some(earlier) => {
                     Error::Driver(code, format!("{message}; the last error was {earlier}"))
                 }
@@ -210,11 +210,12 @@ impl Plugin {
                 answer = &mut answer => break answer,
                 () = &mut is_abandoned => {
                     let message = "no response, and another process now owns the socket";
-                    return failed(Code::Unavailable, message.to_owned());
+                    return failed(Code::Unavailable, message.to_owned(), false);
                 }
                 () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
             }
         };
+        let has_response = matches!(&answer, Ok(Ok(Err(status))) if status.source().is_none());
         let (code, message) = match answer {
             Ok(Ok(Ok(answer))) => {
                 tracing::debug!(method, took = ?start.elapsed(), "driver responded");
@@ -234,7 +235,7 @@ impl Plugin {
             Ok(Err(_)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
             Err(_) => (Code::DeadlineExceeded, format!("no response within {limit:?}")),
         };
-        failed(code, message)
+        failed(code, message, has_response)
     }
 
     /// Asks how much free space there is for one volume of a class.

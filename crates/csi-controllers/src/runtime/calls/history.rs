@@ -1,7 +1,8 @@
 //! Decides from the results of calls whether the storage has an outage. No I/O and no clock.
 //!
 //! A method has an outage if at least three objects from at least two namespaces have failed or hung since
-//! its last success. A clone, restore or snapshot that is only slow does not count.
+//! its last success. Attachments of a single node do not count, nor do clones, restores and snapshots that
+//! are only slow.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,8 @@ pub(crate) struct History {
 pub(super) struct Purpose {
     /// The namespace of the PVC or VolumeSnapshot, which stands for a team.
     pub(super) namespace: String,
+    /// The node of an attach or detach.
+    pub(super) node: Option<String>,
     /// Whether the call copies data, and may therefore take any time.
     pub(super) is_copy: bool,
 }
@@ -48,6 +51,8 @@ struct Failure {
     /// The most informative error.
     kind: ErrorKind,
     text: String,
+    /// Whether a later call has timed out, so that the cause may be another by now.
+    is_outdated: bool,
     /// When the first and the latest of the calls ended.
     first: Timestamp,
     latest: Timestamp,
@@ -58,6 +63,8 @@ struct Failure {
 enum ErrorKind {
     /// ABORTED: the driver is still busy with an earlier call.
     Busy,
+    NoResponse,
+    /// The driver has returned an error at the deadline.
     Timeout,
     Other,
 }
@@ -82,25 +89,34 @@ impl History {
     }
 
     /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
-    pub(super) fn fail(&mut self, number: u64, error: &Error, now: Timestamp) -> Option<String> {
+    pub(super) fn fail(
+        &mut self,
+        number: u64,
+        error: &Error,
+        has_response: bool,
+        now: Timestamp,
+    ) -> Option<String> {
         let object = self.objects.get_mut(&number)?;
         object.running_since = None;
         let kind = match error.code() {
             Some(Code::Aborted) => ErrorKind::Busy,
-            Some(Code::DeadlineExceeded) => ErrorKind::Timeout,
+            Some(Code::DeadlineExceeded) if has_response => ErrorKind::Timeout,
+            Some(Code::DeadlineExceeded) => ErrorKind::NoResponse,
             _ => ErrorKind::Other,
         };
         if object.purpose.is_copy && kind != ErrorKind::Other {
             object.failure = None;
             return None;
         }
-        let new = Failure { kind, text: error.to_string(), first: now, latest: now };
+        let new = Failure::new(kind, error.to_string(), now);
         let failure = object.failure.get_or_insert(new.clone());
         if kind >= failure.kind {
             *failure = Failure { first: failure.first, ..new };
         }
         failure.latest = now;
-        (kind == ErrorKind::Timeout && failure.kind > kind).then(|| failure.text.clone())
+        let hides_error = kind != ErrorKind::Busy && kind < failure.kind;
+        failure.is_outdated |= hides_error;
+        hides_error.then(|| failure.text.clone())
     }
 
     pub(super) fn set_namespace(&mut self, number: u64, namespace: &str) {
@@ -117,15 +133,19 @@ impl History {
     pub(crate) fn outage(&self, method: &str, now: Timestamp) -> Option<Outage> {
         let last_success = *self.last_success.get(method)?;
         let objects = self.objects.values().filter(|object| object.method == method);
-        let failed =
-            objects.filter_map(|object| Some((&object.purpose.namespace, object.failure(now)?)));
-        let (namespaces, failures): (Vec<_>, Vec<_>) =
+        let failed = objects.filter_map(|object| Some((&object.purpose, object.failure(now)?)));
+        let (purposes, failures): (Vec<_>, Vec<_>) =
             failed.filter(|(_, failure)| Some(failure.latest) > last_success).unzip();
-        if failures.len() < MIN_OBJECTS || namespaces.iter().all(|name| *name == namespaces[0]) {
+        let first = purposes.first()?;
+        let is_one_team = purposes.iter().all(|other| other.namespace == first.namespace);
+        let is_one_node =
+            purposes.iter().all(|other| other.node.is_some() && other.node == first.node);
+        if failures.len() < MIN_OBJECTS || is_one_team || is_one_node {
             return None;
         }
         let since = failures.iter().map(|failure| failure.first).min().max(last_success)?;
         let best = failures.iter().max_by_key(|failure| (failure.kind, failure.latest))?;
+        let note = if best.is_outdated { " (later calls timed out)" } else { "" };
         (now.duration_since(since) >= TIME_FOR_RETRIES).then(|| Outage {
             instance: String::new(),
             method: method.to_owned(),
@@ -134,8 +154,14 @@ impl History {
             objects: failures.len(),
             last_success,
             last_attempt: failures.iter().map(|failure| failure.latest).max(),
-            error: best.text.clone(),
+            error: format!("{}{note}", best.text),
         })
+    }
+}
+
+impl Failure {
+    fn new(kind: ErrorKind, text: String, time: Timestamp) -> Self {
+        Self { kind, text, is_outdated: false, first: time, latest: time }
     }
 }
 
@@ -144,8 +170,7 @@ impl Object {
     fn failure(&self, now: Timestamp) -> Option<Failure> {
         let began = self.running_since.filter(|began| now.duration_since(*began) >= LONGEST_CALL);
         let Some(began) = began else { return self.failure.clone() };
-        let text = "no response yet".to_owned();
-        let hanging = Failure { kind: ErrorKind::Timeout, text, first: began, latest: began };
+        let hanging = Failure::new(ErrorKind::NoResponse, "no response yet".to_owned(), began);
         let failure = self.failure.clone().unwrap_or(hanging);
         (!self.purpose.is_copy).then_some(Failure { latest: began, ..failure })
     }
@@ -166,7 +191,7 @@ mod tests {
 
     /// Each ten objects have their own namespace. The objects from 100 on are clones.
     fn purpose(number: u64) -> Purpose {
-        Purpose { namespace: (number / 10).to_string(), is_copy: number >= 100 }
+        Purpose { namespace: (number / 10).to_string(), node: None, is_copy: number >= 100 }
     }
 
     /// One call ends in each second, from second 1 on.
@@ -176,9 +201,12 @@ mod tests {
             history.begin(*number, CREATE, purpose(*number), at(second - 1));
             match code {
                 Code::Ok => history.succeed(*number, CREATE, at(second)),
-                code => {
-                    drop(history.fail(*number, &Error::Driver(*code, String::new()), at(second)))
-                }
+                code => drop(history.fail(
+                    *number,
+                    &Error::Driver(*code, String::new()),
+                    true,
+                    at(second),
+                )),
             }
         }
         history
@@ -237,10 +265,24 @@ mod tests {
         let calls = [vec![(1, ResourceExhausted)], of_teams(DeadlineExceeded), of_teams(Aborted)];
         let mut history = after(&calls.concat());
         let outage = history.outage(CREATE, at(900)).unwrap();
-        assert!(outage.error.starts_with("RESOURCE_EXHAUSTED") && !outage.hanging, "{outage}");
+        assert_eq!(outage.error, "RESOURCE_EXHAUSTED:  (later calls timed out)");
         let timeout = Error::Driver(DeadlineExceeded, String::new());
-        assert_eq!(history.fail(1, &timeout, at(10)), Some(outage.error));
-        assert_eq!(history.fail(2, &timeout, at(10)), None);
+        assert_eq!(history.fail(1, &timeout, true, at(10)).unwrap(), "RESOURCE_EXHAUSTED: ");
+        assert_eq!(history.fail(2, &timeout, true, at(10)), None);
+        // The driver's own text at the deadline says more than no response.
+        assert_eq!(history.fail(2, &timeout, false, at(11)), Some(timeout.to_string()));
+    }
+
+    #[test]
+    fn attachments_are_an_outage_only_on_several_nodes() {
+        for (last_node, is_outage) in [("a", false), ("b", true)] {
+            let mut history = History::default();
+            for (number, node) in [(1, "a"), (10, "a"), (20, last_node)] {
+                let purpose = Purpose { node: Some(node.to_owned()), ..purpose(number) };
+                history.begin(number, CREATE, purpose, at(0));
+            }
+            assert_eq!(history.outage(CREATE, at(900)).is_some(), is_outage);
+        }
     }
 
     #[test]
