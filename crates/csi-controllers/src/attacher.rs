@@ -7,7 +7,7 @@ mod node_ids;
 mod record;
 mod release;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use csi_identity::ControllerCapability;
@@ -22,6 +22,7 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::comparison::Finding;
 use self::disks::Disks;
 use self::node_ids::NodeIds;
 use self::record::Disk;
@@ -43,7 +44,7 @@ use crate::volumes::{access, secrets};
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let attachments = Arc::new(Attachments {
         context: context.clone(),
-        lost: Mutex::default(),
+        findings: Mutex::default(),
         cache: Mutex::default(),
         node_ids: NodeIds::default(),
         disks: Disks::watch(&context.driver, comparison::is_possible(&context.driver), watches),
@@ -70,18 +71,22 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
 enum Step {
     Nothing,
     Attach,
+    /// A lost volume is attached again, although the call has failed. One last call asks for the publish
+    /// context, which may have changed.
+    Refresh,
     Detach,
 }
 
-fn next_step(attachment: &VolumeAttachment, driver: &Driver, is_lost: bool) -> Step {
+fn next_step(attachment: &VolumeAttachment, driver: &Driver, finding: Option<Finding>) -> Step {
     if !driver.owns_attachment(attachment) {
         return Step::Nothing;
     }
     if attachment.metadata.deletion_timestamp.is_none() {
-        // A call that timed out may have attached a lost volume, with another publish context.
-        let has_error = attachment.status.as_ref().is_some_and(|it| it.attach_error.is_some());
-        let is_done = is_attached(attachment) && !is_lost && !has_error;
-        return if is_done { Step::Nothing } else { Step::Attach };
+        return match (is_attached(attachment), finding) {
+            (false, _) | (true, Some(Finding::Lost)) => Step::Attach,
+            (true, Some(Finding::Completed)) if has_error(attachment) => Step::Refresh,
+            (true, _) => Step::Nothing,
+        };
     }
     // Without it, the volume has never been attached, or is detached by now.
     let is_protected = attachment.finalizers().contains(&finalizer(driver));
@@ -92,6 +97,13 @@ fn is_attached(attachment: &VolumeAttachment) -> bool {
     attachment.status.as_ref().is_some_and(|status| status.attached)
 }
 
+/// Whether the status shows an error of the attach, or of the detach after a deletion.
+fn has_error(attachment: &VolumeAttachment) -> bool {
+    let is_deleted = attachment.metadata.deletion_timestamp.is_some();
+    let Some(status) = &attachment.status else { return false };
+    if is_deleted { status.detach_error.is_some() } else { status.attach_error.is_some() }
+}
+
 /// Keeps a VolumeAttachment until its volume is detached, and a PersistentVolume as long as one needs
 /// it.
 fn finalizer(driver: &Driver) -> String {
@@ -100,8 +112,8 @@ fn finalizer(driver: &Driver) -> String {
 
 struct Attachments {
     context: Context,
-    /// Attachments that are there for Kubernetes, but were not for the driver at the last comparison.
-    lost: Mutex<HashSet<Id>>,
+    /// The VolumeAttachments that disagreed with ListVolumes at the last comparison.
+    findings: Mutex<HashMap<Id, Finding>>,
     cache: Mutex<Cache<VolumeAttachment>>,
     node_ids: NodeIds,
     disks: Disks,
@@ -114,14 +126,19 @@ impl Worker for Attachments {
         let cached = self.cache.lock().take(&id.key);
         let attachment = match cached {
             Cached::NeedsWork(attachment) => attachment,
-            Cached::NeedsNothing if !self.lost.lock().contains(id) => return Ok(()),
+            Cached::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
             _ => Box::new(self.attachments().get(&id.key.name).await?),
         };
+        calls::set_node(&attachment.spec.node_name);
         let finished = match self.next_step(&attachment) {
             Step::Nothing => attachment,
             Step::Attach => {
                 attempts.begin("attach", &attachment.metadata.uid)?;
                 self.attach(&attachment).await?
+            }
+            Step::Refresh => {
+                attempts.begin("attach", &attachment.metadata.uid)?;
+                Box::pin(self.refresh(&attachment)).await?
             }
             Step::Detach => {
                 attempts.begin("detach", &attachment.metadata.uid)?;
@@ -129,10 +146,10 @@ impl Worker for Attachments {
             }
         };
         // The response to our write can show a deletion that came during the call.
-        if next_step(&finished, &self.context.driver, false) != Step::Detach {
+        if next_step(&finished, &self.context.driver, None) != Step::Detach {
             self.cache.lock().finish(&finished);
         }
-        self.lost.lock().remove(id);
+        self.findings.lock().remove(id);
         Ok(())
     }
 
@@ -153,7 +170,18 @@ impl Worker for Attachments {
 
 impl Attachments {
     fn next_step(&self, attachment: &VolumeAttachment) -> Step {
-        next_step(attachment, &self.context.driver, self.lost.lock().contains(&Id::of(attachment)))
+        let finding = self.findings.lock().get(&Id::of(attachment)).copied();
+        next_step(attachment, &self.context.driver, finding)
+    }
+
+    /// Attaches a volume that is attached already. Some drivers refuse that, so the error ends either way.
+    async fn refresh(&self, attachment: &VolumeAttachment) -> Result<Box<VolumeAttachment>, Error> {
+        match self.attach(attachment).await {
+            Err(Error::Driver(..)) => {
+                self.save(&Id::of(attachment), json!({"attachError": null})).await
+            }
+            result => result,
+        }
     }
 
     /// Returns the attachment after the last write.
@@ -182,13 +210,16 @@ impl Attachments {
         let node_id = self.node_ids.get(&self.context, node).await?;
         let node_id =
             node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
+        let secrets = secrets::read(client, csi.controller_publish_secret_ref.as_ref())
+            .await
+            .inspect_err(|error| calls::fail_without_secret("ControllerPublishVolume", error))?;
         let request = ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle,
             volume_capability: Some(access::capability(&volume, driver, &config.default_fstype)?),
             node_id,
             readonly: csi.read_only == Some(true)
                 && driver.can(ControllerCapability::PublishReadonly),
-            secrets: secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await?,
+            secrets,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
         self.protect(attachment, &Disk::of(&volume)?, &request.node_id).await?;

@@ -222,7 +222,7 @@ settings! {
         /// Set the timeout of ControllerModifyVolume [default: --timeout]
         #[arg(long, value_name = "TIME", value_parser = interval)]
         modify_timeout: Option<Duration>,
-        /// If the driver refuses to expand a volume that is in use, retry only when no pod uses the volume
+        /// If the driver refuses an expansion with FAILED_PRECONDITION, retry when no pod uses the volume, or after --retry-interval-max
         #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
         handle_volume_inuse_error: bool,
     }

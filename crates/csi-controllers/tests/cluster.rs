@@ -324,7 +324,9 @@ async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
 
 #[tokio::test]
 async fn the_error_of_an_attached_volume_is_cleared_by_a_successful_call() {
-    let cluster = start_with_attachment().await;
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
+    cluster.driver.attach("data", "id of node-1");
     let status = json!({"attached": true, "attachError": {"message": "no response within 15s"}});
     cluster.api.patch("volumeattachments", "a", &json!({"status": status}));
     cluster.run_controllers();

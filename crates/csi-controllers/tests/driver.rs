@@ -43,6 +43,8 @@ struct State {
     /// The last ones that came with a call.
     secrets: HashMap<String, String>,
     errors: VecDeque<Status>,
+    /// The size at which the storage stops expanding without an error.
+    size_limit: Option<i64>,
     /// Whether each page of the next listing of volumes announces another page.
     has_endless_list: bool,
     /// What the last calls had in `grpc-timeout`, `max_entries` and `snapshot_ids`.
@@ -89,7 +91,7 @@ impl Driver {
         (driver, stop)
     }
 
-    /// Lets the next calls of CreateVolume fail.
+    /// Lets the next calls fail. A deletion or detach takes only the error `cannot delete` or `cannot detach`.
     pub(crate) fn fail(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
@@ -130,6 +132,15 @@ impl Driver {
     /// Detaches a volume without updating its VolumeAttachment.
     pub(crate) fn detach(&self, volume: &str) {
         self.lock().attached.remove(volume).unwrap();
+    }
+
+    /// Attaches a volume without a call, as a cloud does after the call's timeout.
+    pub(crate) fn attach(&self, volume: &str, node_id: &str) {
+        self.lock().attached.insert(volume.to_owned(), node_id.to_owned());
+    }
+
+    pub(crate) fn limit_size(&self, bytes: i64) {
+        self.lock().size_limit = Some(bytes);
     }
 
     /// The next listing of volumes never reaches its last page.
@@ -208,6 +219,9 @@ impl Controller for Driver {
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let mut state = self.lock();
         state.calls.push("DeleteVolume");
+        if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot delete") {
+            return Err(error);
+        }
         state.volumes.remove(&request.get_ref().volume_id);
         Ok(Response::new(DeleteVolumeResponse {}))
     }
@@ -230,6 +244,9 @@ impl Controller for Driver {
     ) -> Result<Response<ControllerUnpublishVolumeResponse>, Status> {
         let mut state = self.lock();
         state.calls.push("ControllerUnpublishVolume");
+        if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot detach") {
+            return Err(error);
+        }
         let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
             request.into_inner();
         state.attached.retain(|volume, node| *volume != volume_id || *node != node_id);
@@ -243,6 +260,7 @@ impl Controller for Driver {
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
         let mut state = self.lock();
+        state.calls.push("ListVolumes");
         state.seen.insert("max_entries", request.get_ref().max_entries.to_string());
         let entries = state.attached.iter().map(|(volume, node)| list_volumes_response::Entry {
             volume: Some(Volume { volume_id: volume.clone(), ..Volume::default() }),
@@ -323,6 +341,7 @@ impl Controller for Driver {
         }
         // It has only whole GiB.
         let capacity_bytes = ((required_bytes + (1 << 30) - 1) >> 30) << 30;
+        let capacity_bytes = capacity_bytes.min(self.lock().size_limit.unwrap_or(i64::MAX));
         let node_expansion_required = false;
         let answer = ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required };
         Ok(Response::new(answer))

@@ -193,7 +193,7 @@ async fn a_size_that_is_corrected_during_the_call_counts() {
 async fn a_volume_in_use_waits_for_its_pod() {
     for waits in [true, false] {
         let mut cluster = start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
-        cluster.set(&format!("--retry-interval-max=20ms --handle-volume-inuse-error={waits}"));
+        cluster.set(&format!("--retry-interval-start=20ms --handle-volume-inuse-error={waits}"));
         let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
         cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
         cluster.driver.fail([Status::failed_precondition("in use")]);
@@ -204,6 +204,49 @@ async fn a_volume_in_use_waits_for_its_pod() {
             cluster.api.patch("pods", "job", &json!({"status": {"phase": "Succeeded"}}));
         }
         eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
+    }
+}
+
+#[tokio::test]
+async fn a_refused_expansion_is_retried_after_the_longest_backoff_or_a_restart_although_its_pod_runs()
+ {
+    for restarts in [false, true] {
+        let mut cluster = start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
+        let longest = if restarts { "5m" } else { "500ms" };
+        cluster.set(&format!("--retry-interval-start=20ms --retry-interval-max={longest}"));
+        let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
+        cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
+        cluster.driver.fail([Status::failed_precondition("the volume has a snapshot")]);
+        let controllers = cluster.run_controllers();
+        if restarts {
+            cluster.wait_for_event("VolumeResizeFailed", "while pod job uses it").await;
+            controllers.abort();
+            cluster.run_controllers();
+        }
+        eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
+    }
+}
+
+#[tokio::test]
+async fn a_short_expansion_is_an_error_until_the_user_lowers_the_request() {
+    let cluster = start_with(&[ControllerCapability::ExpandVolume], "5Gi").await;
+    cluster.driver.limit_size(2 << 30);
+    cluster.run_controllers();
+    cluster.wait_for_event("VolumeResizeFailed", "of 5Gi, but the driver reports 2Gi").await;
+    assert_eq!(progress(&cluster, "data").1, "1Gi");
+    assert_eq!(cluster.claim("data")["status"]["capacity"]["storage"], "1Gi");
+    let less = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &less);
+    eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("2Gi"))).await;
+}
+
+#[tokio::test]
+async fn a_pv_gets_the_reported_size_if_that_is_smaller_and_the_requested_size_for_0() {
+    for (reported, expected) in [(512 << 20, "512Mi"), (0, "5Gi")] {
+        let cluster = start_with(&[ControllerCapability::ExpandVolume], "5Gi").await;
+        cluster.driver.limit_size(reported);
+        cluster.run_controllers();
+        eventually(expected, || progress(&cluster, "data").1 == expected).await;
     }
 }
 

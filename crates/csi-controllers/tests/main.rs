@@ -19,6 +19,7 @@ mod nodes;
 mod outages;
 mod readiness;
 mod replacements;
+mod retries;
 mod settings;
 mod snapshots;
 mod status;

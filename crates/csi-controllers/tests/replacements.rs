@@ -74,6 +74,21 @@ async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
 }
 
 #[tokio::test]
+async fn an_unfinished_attach_of_external_attacher_on_a_stopped_node_is_reported_with_its_volume() {
+    let cluster = start_with_attachment().await;
+    let metadata = json!({
+        "finalizers": ["external-attacher/disk-acme-io"],
+        "annotations": {"csi.alpha.kubernetes.io/node-id": "id of node-1"},
+    });
+    cluster.api.patch("volumeattachments", "a", &json!({"metadata": metadata}));
+    cluster.api.delete("csinodes", "node-1");
+    cluster.run_controllers();
+    assert!(detach(&cluster, "a").await.is_empty());
+    let warning = format!("{LEAK}, because the previous attacher never finished");
+    cluster.wait_for_event("PossibleLeak", &warning).await;
+}
+
+#[tokio::test]
 async fn the_secret_of_another_drivers_pv_is_never_sent() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);

@@ -214,15 +214,19 @@ async fn an_imported_member_keeps_its_id_and_its_group() {
 }
 
 #[tokio::test]
-async fn a_lost_snapshot_does_not_become_ready_and_can_be_deleted() {
-    let cluster = start(|content| {
+async fn a_lost_snapshot_is_taken_again_only_after_an_edit_and_can_be_deleted() {
+    let mut cluster = start(|content| {
         content["metadata"]["labels"][BEING_CREATED] = json!("yes");
         content["status"] = json!({"snapshotHandle": "lost", "readyToUse": false});
     })
     .await;
+    cluster.set("--retry-interval-start=1ms --retry-interval-max=1ms");
     cluster.run_controllers();
     cluster.wait_for_event("SnapshotCreationFailed", "snapshot lost, got id of snapshot-1").await;
     assert_eq!(content(&cluster)["status"]["readyToUse"], false);
+    cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"labels": {"retry": "1"}}}));
+    eventually("another call", || cluster.driver.count("CreateSnapshot") > 1).await;
     delete(&cluster);
     eventually("the content is gone", || content(&cluster).is_null()).await;
+    assert_eq!(cluster.driver.count("CreateSnapshot"), 2);
 }

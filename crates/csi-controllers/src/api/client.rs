@@ -32,7 +32,7 @@ pub use self::kubeconfig::find_cluster;
 use self::login::Login;
 use self::proxy::Proxy;
 use self::slots::Slots;
-pub(crate) use self::throttle::Throttle;
+pub(crate) use self::throttle::{Throttle, mark_retry};
 use self::tls::Tls;
 use self::transport::{Purpose, Transport};
 

@@ -1,5 +1,7 @@
-//! Attaches volumes again that somebody has detached behind the back of Kubernetes, as people do in the
-//! console of a cloud.
+//! Compares the VolumeAttachments with ListVolumes.
+//!
+//! That finds volumes that somebody has detached in the console of a cloud, and calls that have worked
+//! after their timeout. A finding only decides when the worker calls the driver. It never detaches.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::disks::Disks;
 use super::record::HANDLE;
-use super::{Attachments, is_attached};
+use super::{Attachments, has_error, is_attached};
 use crate::Controller;
 use crate::api::error::Error;
 use crate::api::index::Index;
@@ -27,6 +29,15 @@ use crate::runtime::queue::Queue;
 use crate::runtime::watch::Watches;
 use crate::volumes::driver::Driver;
 
+/// How ListVolumes disagrees with a VolumeAttachment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Finding {
+    /// The volume is attached for Kubernetes, but not for the driver.
+    Lost,
+    /// The attach or detach has an error, but has worked in the storage.
+    Completed,
+}
+
 /// What the watches show, so that a comparison costs no request.
 struct WatchedObjects {
     attachments: Index<Arc<Expected>>,
@@ -35,13 +46,23 @@ struct WatchedObjects {
     node_ids: Index<Box<str>>,
 }
 
-/// An attachment that the driver should have.
+/// A VolumeAttachment that is attached, or whose call has failed.
 struct Expected {
     uid: Option<String>,
+    state: State,
     volume: Volume,
     node: Box<str>,
     /// What the attachment has recorded.
     node_id: Option<Box<str>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum State {
+    Attached,
+    /// The volume was lost, and attaching it again has failed.
+    ReattachFailed,
+    AttachFailed,
+    DetachFailed,
 }
 
 enum Volume {
@@ -70,18 +91,27 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
             if context.presence.check_ready().is_err() {
                 continue;
             }
-            match known.find_lost(context).await {
-                Ok(lost) => {
-                    attachments.lost.lock().clone_from(&lost);
-                    for id in lost {
-                        tracing::warn!(attachment = %id.key, "the driver has lost an attachment");
-                        queue.add(id);
-                    }
-                }
+            match known.compare(context).await {
+                Ok(findings) => act_on(findings, &attachments, &queue),
                 Err(error) => tracing::warn!("cannot compare the attached volumes: {error}"),
             }
         }
     });
+}
+
+fn act_on(findings: HashMap<Id, Finding>, attachments: &Attachments, queue: &Queue) {
+    let earlier = std::mem::replace(&mut *attachments.findings.lock(), findings.clone());
+    for (id, finding) in findings {
+        if finding == Finding::Lost {
+            tracing::warn!(attachment = %id.key, "the driver has lost an attachment");
+        }
+        // If the calls keep failing although the list shows success, they need their backoff.
+        if finding == Finding::Completed && earlier.get(&id) != Some(&finding) {
+            queue.end_backoff(id);
+        } else {
+            queue.add(id);
+        }
+    }
 }
 
 impl WatchedObjects {
@@ -102,21 +132,27 @@ impl WatchedObjects {
         Self { attachments, disks, node_ids }
     }
 
-    /// The attachments that are there for Kubernetes, but not for the driver.
-    async fn find_lost(&self, context: &Context) -> Result<HashSet<Id>, Error> {
+    async fn compare(&self, context: &Context) -> Result<HashMap<Id, Finding>, Error> {
         // In the other order, volumes that are attached meanwhile would seem to be lost.
         let before = self.attachments.values();
         let published = list_volumes(context).await?;
-        let before: HashSet<_> = before.iter().map(|expected| &expected.uid).collect();
-        let mut lost = HashSet::new();
+        let before: HashSet<_> =
+            before.iter().map(|expected| (&expected.uid, expected.state)).collect();
+        let mut findings = HashMap::new();
         self.attachments.for_each(|name, expected| {
-            if before.contains(&expected.uid)
-                && self.is_published(expected, &context.driver, &published) == Some(false)
-            {
-                lost.insert(Id { uid: expected.uid.clone(), ..Id::named(name) });
+            if !before.contains(&(&expected.uid, expected.state)) {
+                return;
             }
+            let is_published = self.is_published(expected, &context.driver, &published);
+            let finding = match (expected.state, is_published) {
+                (State::Attached | State::ReattachFailed, Some(false)) => Finding::Lost,
+                (State::AttachFailed | State::ReattachFailed, Some(true))
+                | (State::DetachFailed, Some(false)) => Finding::Completed,
+                _ => return,
+            };
+            findings.insert(Id { uid: expected.uid.clone(), ..Id::named(name) }, finding);
         });
-        Ok(lost)
+        Ok(findings)
     }
 
     /// None if the disk or the machine is unknown.
@@ -128,8 +164,9 @@ impl WatchedObjects {
     ) -> Option<bool> {
         // Another machine may have the name of the node by now.
         let node_id = self.node_ids.get(&expected.node);
-        let node_id =
-            node_id.or(expected.node_id.clone().filter(|_| !self.node_ids.is_complete()))?;
+        // A disk can be detached from a deleted node, but not attached to it.
+        let trusts_record = expected.state == State::DetachFailed || !self.node_ids.is_complete();
+        let node_id = if trusts_record { node_id.or(expected.node_id.clone()) } else { node_id }?;
         let handle = String::from(match &expected.volume {
             Volume::Handle(handle) => handle.clone(),
             Volume::Pv(name) => self.handle_of(name)?,
@@ -152,12 +189,19 @@ impl WatchedObjects {
 
 impl Expected {
     fn of(attachment: &VolumeAttachment, driver: &Driver) -> Option<Self> {
-        if !is_attached(attachment)
-            || attachment.metadata.deletion_timestamp.is_some()
-            || !driver.owns_attachment(attachment)
-        {
+        if !driver.owns_attachment(attachment) {
             return None;
         }
+        let is_deleted = attachment.metadata.deletion_timestamp.is_some();
+        // The annotation is written before the first call.
+        let was_called = attachment.annotations().contains_key(NODE_ID);
+        let state = match (is_deleted, is_attached(attachment), has_error(attachment)) {
+            (true, _, true) => State::DetachFailed,
+            (false, true, false) => State::Attached,
+            (false, true, true) => State::ReattachFailed,
+            (false, false, true) if was_called => State::AttachFailed,
+            _ => return None,
+        };
         let [handle, node_id]: [Option<Box<str>>; 2] =
             [HANDLE, NODE_ID].map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
         let source = &attachment.spec.source;
@@ -166,7 +210,7 @@ impl Expected {
         let pv = source.persistent_volume_name.as_deref().unwrap_or_default();
         let volume = handle.map_or_else(|| Volume::Pv(pv.into()), Volume::Handle);
         let node = attachment.spec.node_name.as_str().into();
-        Some(Self { uid: attachment.uid(), volume, node, node_id })
+        Some(Self { uid: attachment.uid(), state, volume, node, node_id })
     }
 }
 

@@ -19,8 +19,6 @@ use crate::runtime::calls;
 use crate::runtime::context::Context;
 use crate::volumes::{access, secrets};
 
-const COPY: &str = "this VolumeAttachment may be a copy from another cluster";
-
 impl Attachments {
     /// Returns the VolumeAttachment as it is afterwards, unless it is gone.
     pub(super) async fn detach(
@@ -95,7 +93,7 @@ impl Attachments {
         let mut earlier = record::node_ids(attachment);
         earlier.retain(|node_id| node_id != current);
         let reason =
-            if record::may_be_copy(attachment) { COPY } else { "the node has another ID now" };
+            record::why_it_may_be_copy(attachment).unwrap_or("the node has another ID now");
         self.report_leak(attachment, Some(disk), &earlier, reason);
     }
 
@@ -128,22 +126,23 @@ impl Attachments {
         let disk = self.disk_of_pv(attachment).await?;
         let registered = self.node_ids.get(&self.context, node).await?;
         let recorded = attachment.annotations().get(NODE_ID);
-        let reason = match (disk, registered, Disk::recorded(attachment)) {
-            (Some(disk), Some(node_id), _) => return Ok(Some((disk, node_id))),
-            _ if record::may_be_copy(attachment) => COPY,
-            (Some(disk), None, _) => {
+        let doubt = record::why_it_may_be_copy(attachment);
+        let (disk, reason) = match (disk, registered, doubt, Disk::recorded(attachment)) {
+            (Some(disk), Some(node_id), ..) => return Ok(Some((disk, node_id))),
+            (disk, _, Some(doubt), _) => (disk, doubt),
+            (Some(disk), None, None, _) => {
                 let unknown = || format!("node {node} was deleted, and its node ID is unknown");
                 return Ok(Some((disk, recorded.ok_or_else(unknown)?.clone())));
             }
             // The machine is still this cluster's node, so the deletion speaks for that machine.
-            (None, Some(node_id), Some(disk)) if recorded == Some(&node_id) => {
+            (None, Some(node_id), None, Some(disk)) if recorded == Some(&node_id) => {
                 return Ok(Some((disk, node_id)));
             }
-            (None, ..) => "the PV was deleted or replaced",
+            (None, ..) => (None, "the PV was deleted or replaced"),
         };
         let mut machines = record::node_ids(attachment);
         machines.extend(machines.is_empty().then(|| format!("node {node}")));
-        self.report_leak(attachment, None, &machines, reason);
+        self.report_leak(attachment, disk.as_ref(), &machines, reason);
         Ok(None)
     }
 

@@ -67,14 +67,19 @@ pub(super) fn changes(
     wanted
 }
 
-/// Whether the annotations may have been written for another object, such as one in another cluster.
-pub(super) fn may_be_copy(attachment: &VolumeAttachment) -> bool {
+/// Says why the annotations may have been written for another object, such as one in another cluster.
+pub(super) fn why_it_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
     let annotations = attachment.annotations();
-    match annotations.get(UID) {
-        Some(uid) => Some(uid) != attachment.metadata.uid.as_ref(),
-        // external-attacher and older releases record no UID. A copy is created without the status.
-        None => annotations.contains_key(NODE_ID) && !super::is_attached(attachment),
+    if let Some(uid) = annotations.get(UID) {
+        let is_copy = Some(uid) != attachment.metadata.uid.as_ref();
+        return is_copy.then_some("this VolumeAttachment may be a copy from another cluster");
     }
+    // external-attacher and older releases record no UID. A copy is created without the status.
+    let is_unconfirmed = annotations.contains_key(NODE_ID) && !super::is_attached(attachment);
+    is_unconfirmed.then_some(
+        "the previous attacher never finished this attach, so the VolumeAttachment may be a copy \
+         from another cluster",
+    )
 }
 
 /// All machines that the annotations name.

@@ -31,9 +31,8 @@ use crate::volumes::driver::{DRIVER_LABEL, Driver};
 use crate::volumes::secrets::{self, Values};
 use crate::volumes::space::Change;
 
-/// A volume is released a moment before the kubelet has unmounted it.
+/// A local volume is released a moment before the kubelet has unmounted it.
 const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
-const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// While the watch lists the PVs.
 const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Usually a change comes first.
@@ -159,7 +158,7 @@ impl Worker for Deletion {
             Step::Delete => {
                 attempts.begin("delete", &id.uid)?;
                 calls::set_namespace(access::claim_namespace(&volume));
-                self.delete(&volume, attempts).await?;
+                self.delete(&volume).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });
                 let parameters = DeleteParams { preconditions, ..DeleteParams::default() };
@@ -177,12 +176,8 @@ impl Worker for Deletion {
 
 impl Deletion {
     /// Deletes a volume in the driver, unless another PV needs the volume.
-    async fn delete(
-        &self,
-        volume: &PersistentVolume,
-        attempts: &mut Attempts,
-    ) -> Result<(), Error> {
-        let Context { client, plugin, stats, presence, space, events, .. } = &self.context;
+    async fn delete(&self, volume: &PersistentVolume) -> Result<(), Error> {
+        let Context { client, driver, plugin, stats, presence, space, events, .. } = &self.context;
         presence.check_ready()?;
         let (start, csi) = (Instant::now(), access::csi_source(volume)?);
         let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
@@ -213,9 +208,10 @@ impl Deletion {
         let request = DeleteVolumeRequest { volume_id: csi.volume_handle.clone(), secrets };
         if let Err(error) = plugin.call(plugin.controller().delete_volume(request)).await {
             if error.code() == Some(Code::FailedPrecondition)
+                && driver.node().is_some()
                 && is_just_released(volume, Timestamp::now())
             {
-                return Err(attempts.wait(UNMOUNT_POLL_INTERVAL));
+                return Err(Error::Pending("the volume may still be mounted"));
             }
             stats.deleted.fail(&labels);
             return Err(format!("{error}{missing}").into());

@@ -63,6 +63,9 @@ pub(super) struct CreateRequest {
     /// older releases lack this proof.
     #[serde(default)]
     pub(super) never_had_pv: bool,
+    /// The driver's response, while its PV could not be written.
+    #[serde(skip)]
+    pub(super) created: Option<Arc<Volume>>,
 }
 
 /// Whether a PVC waits for a new volume.
@@ -127,6 +130,7 @@ impl CreateRequest {
             annotations: Arc::new(annotations),
             earlier: Vec::new(),
             never_had_pv: true,
+            created: None,
         })
     }
 

@@ -17,7 +17,7 @@ use tonic::Code;
 
 use self::claim::{
     OLD_SIZE, Progress, actual, capacity, has_expanded, is_finished, is_refused_by_node,
-    is_used_by, next_size, patch, was_in_use,
+    is_used_by, next_size, patch,
 };
 use super::bound::{self, find_volume, patch_status, patch_volume, save_result};
 use crate::api::error::Error;
@@ -110,7 +110,9 @@ impl Worker for Expansion {
 impl Expansion {
     async fn call_driver(&self, job: Job<'_>, attempts: &mut Attempts) -> Result<(), Error> {
         let Context { client, driver, plugin, config, .. } = &self.context;
-        if config.handle_volume_inuse_error && was_in_use(job.claim) {
+        // The code can also mean a passing condition, so the driver is asked again from time to time.
+        let refusal = attempts.recent_driver_error(config.longest_backoff);
+        if config.handle_volume_inuse_error && refusal == Some(Code::FailedPrecondition) {
             self.check_unused(job.claim).await?;
         }
         let csi = access::csi_source(job.volume)?;
@@ -124,7 +126,11 @@ impl Expansion {
         let has_secret = !request.secrets.is_empty();
         let job = Job { claim: &self.begin(job).await?, ..job };
         let error = match plugin.call(plugin.controller().controller_expand_volume(request)).await {
+            Ok(answer) if (1..required_bytes).contains(&answer.capacity_bytes) => {
+                return Box::pin(self.fail_as_too_small(job, answer.capacity_bytes)).await;
+            }
             Ok(answer) => {
+                // Some drivers report 0.
                 let size = &from_bytes(answer.capacity_bytes.max(required_bytes));
                 return self.finish(Job { size, ..job }, answer.node_expansion_required).await;
             }
@@ -143,6 +149,23 @@ impl Expansion {
             _ => self.save(job, Progress::Failed(&error.to_string())).await?,
         }
         Err(error)
+    }
+
+    /// Reports that the driver has returned less than the requested size.
+    ///
+    /// The PV does not grow to that size, because the user could then no longer lower the request to it.
+    async fn fail_as_too_small(&self, job: Job<'_>, reported_bytes: i64) -> Result<(), Error> {
+        let reported = from_bytes(reported_bytes);
+        if capacity(job.volume).and_then(to_bytes) > Some(reported_bytes) {
+            let change = json!({"spec": {"capacity": {"storage": reported}}});
+            patch_volume(&self.context.client, job.volume, change).await?;
+        }
+        let reason = format!(
+            "expected a volume of {}, but the driver reports {} after the expansion",
+            job.size.0, reported.0
+        );
+        self.save(job, Progress::Failed(&reason)).await?;
+        Err(reason.into())
     }
 
     /// Fails while a pod uses a claim.
@@ -171,7 +194,8 @@ impl Expansion {
             result => result?,
         }
         user.map_or(Ok(()), |pod| {
-            Err(format!("the driver cannot expand the volume while pod {pod} uses it").into())
+            let refusal = "the driver has refused to expand the volume (FAILED_PRECONDITION)";
+            Err(format!("{refusal}; retrying only rarely while pod {pod} uses it").into())
         })
     }
 

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) use self::attempts::Attempts;
 use self::attempts::Backoff;
 use self::schedule::Schedule;
+use crate::api::client::mark_retry;
 use crate::api::error::Error;
 use crate::api::key::Id;
 use crate::runtime::context::Context;
@@ -112,6 +113,11 @@ impl Queue {
         self.change(|schedule| schedule.wake(id, Instant::now()));
     }
 
+    /// Looks at an object at once, because the cause of its failures may be gone.
+    pub(crate) fn end_backoff(&self, id: Id) {
+        self.change(|schedule| schedule.end_backoff(id, Instant::now()));
+    }
+
     /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
     pub(crate) fn wake_detached_volumes(&self, watches: &mut Watches) {
         let queue = self.clone();
@@ -141,22 +147,31 @@ impl Queue {
         let first = config.retry_interval_start;
         let backoff = Backoff { first, longest: config.longest_backoff };
         let mut running = JoinSet::new();
+        // Retries can be slow, so some workers stay free for objects that have not failed.
+        let max_retries = workers - workers / 4;
+        let mut retries = 0;
         let mut length = Length { gauge: self.0.stats.queue_length(W::NAME), own: 0 };
         loop {
             length.set(self.0.schedule.lock().len());
             while running.len() < workers {
                 let guard = busy.enter().await;
-                let Some((id, attempts)) = self.0.schedule.lock().begin(Instant::now()) else {
-                    break;
-                };
+                let next = self.0.schedule.lock().begin(Instant::now(), retries < max_retries);
+                let Some((id, attempts, is_retry)) = next else { break };
+                retries += usize::from(is_retry);
                 let work = self.clone().attempt(Arc::clone(&worker), id, attempts, backoff);
-                running.spawn(work.map(|()| drop(guard)));
+                running.spawn(mark_retry(is_retry, work).map(move |()| {
+                    drop(guard);
+                    is_retry
+                }));
             }
-            let due = self.0.schedule.lock().next_due().filter(|_| running.len() < workers);
+            let due = self.0.schedule.lock().next_due(retries < max_retries);
+            let is_waiting = due.is_some() && running.len() < workers;
             tokio::select! {
-                Some(_) = running.join_next() => {}
+                Some(was_retry) = running.join_next() => {
+                    retries -= usize::from(was_retry.unwrap_or(false));
+                }
                 () = self.0.changed.notified() => {}
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if is_waiting => {}
                 () = presence.recovered() => self.change(|it| it.end_backoffs(Instant::now())),
             }
         }

@@ -47,16 +47,18 @@ impl Worker for Snapshots {
         match step {
             Step::Nothing | Step::Adopt => Ok(()),
             Step::Make(source) => {
-                attempts.begin(
-                    if matches!(source, Source::New(_)) { "create" } else { "check" },
-                    &id.uid,
-                )?;
+                let is_creation = matches!(source, Source::New(_));
+                attempts.begin(if is_creation { "create" } else { "check" }, &id.uid)?;
                 let response = match source {
                     Source::New(volumes) => self.create(content, volumes).await?,
                     Source::Existing(handle) => self.check(content, handle).await?,
                 };
                 if let Err(reason) = content.check_ids(&response) {
                     self.unmark(content).await?;
+                    // Each retry might take one more snapshot.
+                    if is_creation {
+                        attempts.give_up();
+                    }
                     return Err(reason.into());
                 }
                 let saved = self.patch_status(id, content.status_for(&response)).await;

@@ -1,13 +1,26 @@
 //! Limits the rate of requests.
 //!
-//! Requests for Leases and watches are never throttled.
+//! Requests for Leases and watches are never throttled. The retries of all failing objects wait in one
+//! line, and only the first of them competes for a token. So a healthy object never waits for more than
+//! one retry, and the limit still holds for all requests together.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio::time::Instant;
+
+tokio::task_local! {
+    /// Whether this task works on an object whose last attempt has failed.
+    static IS_RETRY: bool;
+}
+
+/// Marks the requests in `work` as those of a retry, or of a first attempt.
+pub(crate) fn mark_retry<F: Future>(is_retry: bool, work: F) -> impl Future<Output = F::Output> {
+    IS_RETRY.scope(is_retry, work)
+}
 
 /// A token bucket. Clones share the tokens.
 #[derive(Clone, Debug)]
@@ -16,6 +29,8 @@ pub(crate) struct Throttle {
     burst: u32,
     /// When the bucket is full again.
     full_at: Arc<Mutex<Instant>>,
+    /// Held by the one retry that waits for a token.
+    retry_line: Arc<AsyncMutex<()>>,
 }
 
 impl Throttle {
@@ -23,7 +38,13 @@ impl Throttle {
     pub(crate) fn new(per_second: Option<f64>, burst: NonZeroU32) -> Option<Self> {
         let per_second = per_second.map(|it| if it == 0.0 { 5.0 } else { it })?;
         let interval = Duration::try_from_secs_f64(per_second.recip()).ok()?;
-        Some(Self { interval, burst: burst.get(), full_at: Arc::new(Instant::now().into()) })
+        let full_at = Arc::new(Instant::now().into());
+        Some(Self { interval, burst: burst.get(), full_at, retry_line: Arc::default() })
+    }
+
+    /// Waits until a retry is the first in its line. Returns None at once for other requests.
+    pub(super) async fn wait_behind_retries(&self) -> Option<MutexGuard<'_, ()>> {
+        if IS_RETRY.try_get().unwrap_or(false) { Some(self.retry_line.lock().await) } else { None }
     }
 
     /// Takes a token. Returns how long the request has to wait for it.

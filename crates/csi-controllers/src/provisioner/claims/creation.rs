@@ -29,7 +29,9 @@ impl Claims {
         let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
         presence.check_ready()?;
         let mut call = request.to_csi(driver, config)?;
-        call.secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
+        let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await;
+        call.secrets =
+            secrets.inspect_err(|error| calls::fail_without_secret("CreateVolume", error))?;
         let id = request.id();
         let is_retry = self.unfinished.has(&id);
         self.bypass_cache(&id);
@@ -114,7 +116,11 @@ impl Claims {
     }
 
     /// Saves a new volume in the API server, where Kubernetes binds it to the PVC.
-    async fn save(&self, request: &Arc<CreateRequest>, created: Volume) -> Result<bool, Error> {
+    pub(super) async fn save(
+        &self,
+        request: &Arc<CreateRequest>,
+        created: Volume,
+    ) -> Result<bool, Error> {
         let Context { client, driver, events, space, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
@@ -131,7 +137,7 @@ impl Claims {
             let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
             return self.report_leak(request, Some(&id), &reason).await.map(|()| false);
         }
-        let volume = match self.new_pv(request, created) {
+        let volume = match self.new_pv(request, created.clone()) {
             Ok(volume) => volume,
             Err(reason) if id.is_empty() || self.saved(name).await?.is_some() => {
                 return Err(reason.into());
@@ -144,8 +150,12 @@ impl Claims {
             }
         };
         space.add(Change::of(&volume));
-        let may_have_pv =
-            Arc::new(CreateRequest { never_had_pv: false, ..CreateRequest::clone(request) });
+        let created = Some(Arc::new(created));
+        let may_have_pv = Arc::new(CreateRequest {
+            never_had_pv: false,
+            created,
+            ..CreateRequest::clone(request)
+        });
         self.unfinished.add(may_have_pv).await?;
         match Api::<PersistentVolume>::all(client.clone()).add(volume).await {
             Ok(()) => {}

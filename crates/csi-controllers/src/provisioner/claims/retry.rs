@@ -55,6 +55,12 @@ impl Claims {
                 return self.report_leak(&request, None, reason).await.map(|()| false);
             }
         }
+        // Only the PV is missing, and a driver that is not idempotent would create another volume.
+        if let Some(created) = request.created.take()
+            && claim.is_some()
+        {
+            return Box::pin(self.save(&Arc::new(request), Arc::unwrap_or_clone(created))).await;
+        }
         // A namespace that is being deleted has lost PVC and secret, and waits for the source.
         if request.source.as_ref().is_some_and(|it| it.is_here)
             && let Err(error @ Error::Failed(_)) =

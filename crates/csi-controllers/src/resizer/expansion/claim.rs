@@ -79,12 +79,6 @@ pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity)
     state(claim) == Some("NodeResizeInfeasible") && is_allocated(claim, size)
 }
 
-/// Whether the driver has answered that it does not expand a volume in use.
-pub(super) fn was_in_use(claim: &PersistentVolumeClaim) -> bool {
-    let message = conditions::find(claim, RESIZE_ERROR).and_then(|it| it.message.as_deref());
-    message.is_some_and(|it| it.starts_with("FAILED_PRECONDITION"))
-}
-
 /// Whether a pod of the same namespace has the volume on a node.
 pub(super) fn is_used_by(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
     let (spec, phase) = (&pod.data["spec"], &pod.data["status"]["phase"]);

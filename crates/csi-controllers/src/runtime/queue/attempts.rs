@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::api::error::Error;
 use crate::runtime::calls::Subject;
@@ -16,6 +17,7 @@ const RETRY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
 /// user sees them when they have lasted this long.
 const TRANSIENT_FOR: Duration = Duration::from_secs(18);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backoff {
@@ -37,6 +39,8 @@ pub(crate) struct Attempts {
     paused_until: Instant,
     /// A hash of the last error, until the next attempt begins.
     reported: Option<u64>,
+    /// The driver's latest error in this step, and its time. Forgotten when a pause is skipped.
+    driver_error: Option<(Code, Instant)>,
     /// Keeps the failed calls on record for as long as the object waits.
     pub(super) subject: Option<Arc<Subject>>,
 }
@@ -53,6 +57,7 @@ impl Default for Attempts {
             limit: Duration::MAX,
             paused_until: now,
             reported: None,
+            driver_error: None,
             subject: None,
         }
     }
@@ -77,6 +82,12 @@ impl Attempts {
         !self.step.is_empty()
     }
 
+    /// Returns the driver's latest error in this step, if it is younger than `max_age`.
+    pub(crate) fn recent_driver_error(&self, max_age: Duration) -> Option<Code> {
+        let (code, time) = self.driver_error?;
+        (time.elapsed() < max_age).then_some(code)
+    }
+
     /// The time since this step was first begun.
     pub(crate) fn age(&self) -> Duration {
         self.since.elapsed()
@@ -99,6 +110,11 @@ impl Attempts {
         self.paused_until = self.paused_until.max(Instant::now() + pause);
     }
 
+    /// Stops retrying this step, until somebody edits the object or the driver has restarted.
+    pub(crate) fn give_up(&mut self) {
+        self.pause_for(YEAR);
+    }
+
     /// Limits the backoff of this step.
     pub(crate) fn retry_within(&mut self, limit: Duration) {
         self.limit = limit;
@@ -108,14 +124,19 @@ impl Attempts {
         self.step
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
     pub(super) fn paused_until(&self) -> Instant {
         self.paused_until
     }
 
     /// Lets the next attempt begin at once, if it waits because of a failure.
     pub(super) fn skip_pause(&mut self) {
-        if self.failures > 0 {
+        if self.has_failed() {
             self.paused_until = Instant::now();
+            self.driver_error = None;
         }
     }
 
@@ -138,6 +159,9 @@ impl Attempts {
             | Error::Driver(..)
             | Error::Failed(_) => {
                 self.report_at = None;
+                if let Some(code) = error.code() {
+                    self.driver_error = Some((code, Instant::now()));
+                }
                 // A report can change the object, which causes another look at it.
                 let text = hash(&error.to_string());
                 if self.reported.replace(text) == Some(text) && Instant::now() < self.paused_until {

@@ -1,4 +1,7 @@
 //! Which object is next. A state machine without I/O.
+//!
+//! An object waits, or a worker runs for it. Objects that have failed wait in a line of their own. If
+//! both lines have an object that is due, they take turns, so that neither can block the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,9 +19,15 @@ const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Schedule {
     by_uid: bool,
     entries: BTreeMap<Arc<Id>, Entry>,
-    /// The keys of the entries that wait, in the order of their turns.
-    waiting: BTreeSet<(Instant, Arc<Id>)>,
+    /// The waiting entries that have not failed.
+    fresh: Line,
+    retries: Line,
+    /// Whether the last turn went to `fresh`.
+    is_turn_of_retries: bool,
 }
+
+/// The keys of entries that wait, in the order of their turns.
+type Line = BTreeSet<(Instant, Arc<Id>)>;
 
 struct Entry {
     /// The latest object with this key.
@@ -47,7 +56,8 @@ impl State {
 impl Schedule {
     /// Without `by_uid`, objects with the same name count as one.
     pub(super) fn new(by_uid: bool) -> Self {
-        Self { by_uid, entries: BTreeMap::new(), waiting: BTreeSet::new() }
+        let [fresh, retries] = Default::default();
+        Self { by_uid, entries: BTreeMap::new(), fresh, retries, is_turn_of_retries: false }
     }
 
     pub(super) fn add(&mut self, id: Id, now: Instant) {
@@ -56,7 +66,7 @@ impl Schedule {
             entry.id = Arc::clone(&id);
             return self.wake(&id, now);
         }
-        self.waiting.insert((now, Arc::clone(&id)));
+        self.fresh.insert((now, Arc::clone(&id)));
         let state = State::Waiting { due: now, attempts: None };
         self.entries.insert(Arc::clone(&id), Entry { id, state, fingerprint: None, edited: None });
     }
@@ -77,9 +87,12 @@ impl Schedule {
         match &mut entry.state {
             State::Running { has_changed, .. } => *has_changed = true,
             State::Waiting { due, .. } if *due > now => {
-                let old = std::mem::replace(due, now);
-                self.waiting.remove(&(old, Arc::clone(&key)));
-                self.waiting.insert((now, key));
+                let old = (std::mem::replace(due, now), Arc::clone(&key));
+                for line in [&mut self.fresh, &mut self.retries] {
+                    if line.remove(&old) {
+                        line.insert((now, Arc::clone(&key)));
+                    }
+                }
             }
             State::Waiting { .. } => {}
         }
@@ -89,7 +102,15 @@ impl Schedule {
         self.ids().iter().for_each(|id| self.wake(id, now));
     }
 
-    /// The cause of the failures is gone.
+    /// Like `add`, and the object's backoff ends.
+    pub(super) fn end_backoff(&mut self, id: Id, now: Instant) {
+        self.add(id.clone(), now);
+        if let Some((_, entry)) = self.find(&id) {
+            entry.state.shorten_backoff(Attempts::end_backoff);
+        }
+    }
+
+    /// Ends the backoff of all objects, because the cause of their failures is gone.
     pub(super) fn end_backoffs(&mut self, now: Instant) {
         self.entries
             .values_mut()
@@ -102,22 +123,36 @@ impl Schedule {
         let Some((key, entry)) = self.find(id) else { return false };
         let State::Waiting { due, .. } = entry.state else { return false };
         self.entries.remove(&key);
-        self.waiting.remove(&(due, key))
+        let place = (due, key);
+        self.fresh.remove(&place) || self.retries.remove(&place)
     }
 
-    pub(super) fn next_due(&self) -> Option<Instant> {
-        self.waiting.first().map(|(due, _)| *due)
+    pub(super) fn next_due(&self, may_retry: bool) -> Option<Instant> {
+        let retry = if may_retry { self.retries.first() } else { None };
+        self.fresh.first().into_iter().chain(retry).map(|(due, _)| *due).min()
     }
 
-    /// The next object whose turn has come. It does not come again before [`Self::end`].
-    pub(super) fn begin(&mut self, now: Instant) -> Option<(Arc<Id>, Attempts)> {
-        self.next_due().filter(|due| *due <= now)?;
-        let entry = self.entries.get_mut(&self.waiting.pop_first()?.1)?;
+    /// Returns the next object whose turn has come, and whether that turn is a retry. The object does not
+    /// come again before [`Self::end`].
+    pub(super) fn begin(
+        &mut self,
+        now: Instant,
+        may_retry: bool,
+    ) -> Option<(Arc<Id>, Attempts, bool)> {
+        let is_due = |line: &Line| line.first().is_some_and(|(due, _)| *due <= now);
+        let is_retry = match (is_due(&self.fresh), may_retry && is_due(&self.retries)) {
+            (false, false) => return None,
+            (true, true) => self.is_turn_of_retries,
+            (_, is_retry_due) => is_retry_due,
+        };
+        self.is_turn_of_retries = !is_retry;
+        let line = if is_retry { &mut self.retries } else { &mut self.fresh };
+        let entry = self.entries.get_mut(&line.pop_first()?.1)?;
         let running = State::Running { has_changed: false, afterwards: None };
         let State::Waiting { attempts, .. } = std::mem::replace(&mut entry.state, running) else {
             unreachable!("only entries that wait have a turn");
         };
-        Some((Arc::clone(&entry.id), *attempts.unwrap_or_default()))
+        Some((Arc::clone(&entry.id), *attempts.unwrap_or_default(), is_retry))
     }
 
     /// Ends a turn, with the attempts if there is more to do.
@@ -132,8 +167,10 @@ impl Schedule {
             Some(attempts) => attempts.paused_until(),
             None => return drop(self.entries.remove(&key)),
         };
+        let has_failed = attempts.as_ref().is_some_and(Attempts::has_failed);
         entry.state = State::Waiting { due, attempts: attempts.map(Box::new) };
-        self.waiting.insert((due, key));
+        let line = if has_failed { &mut self.retries } else { &mut self.fresh };
+        line.insert((due, key));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -155,13 +192,14 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::queue::attempts::Backoff;
 
     fn id(name: &str, uid: &str) -> Id {
         Id { uid: Some(uid.to_owned()), ..Id::named(name) }
     }
 
     fn begin_all(schedule: &mut Schedule, now: Instant) -> Vec<Id> {
-        std::iter::from_fn(|| Some(Id::clone(&schedule.begin(now)?.0))).collect()
+        std::iter::from_fn(|| Some(Id::clone(&schedule.begin(now, true)?.0))).collect()
     }
 
     #[test]
@@ -179,6 +217,25 @@ mod tests {
             schedule.end(afterwards, None, now);
             assert_eq!(schedule.ids().len(), meanwhile);
         }
+    }
+
+    #[test]
+    fn new_objects_and_overdue_retries_take_turns() {
+        let now = Instant::now();
+        let later = now + Duration::from_secs(60);
+        let mut schedule = Schedule::new(false);
+        for name in ["failed-1", "failed-2", "failed-3"] {
+            schedule.add(id(name, ""), now);
+            let (id, mut attempts, _) = schedule.begin(now, true).unwrap();
+            let pause = Duration::from_secs(30);
+            attempts.fail(&"offline".into(), now, Backoff { first: pause, longest: pause });
+            schedule.end(&id, Some(attempts), now);
+        }
+        assert!(schedule.begin(later, false).is_none() && schedule.next_due(false).is_none());
+        schedule.add(id("new-1", ""), later);
+        schedule.add(id("new-2", ""), later);
+        let names = ["failed-1", "new-1", "failed-2", "new-2", "failed-3"];
+        assert_eq!(begin_all(&mut schedule, later), names.map(|name| id(name, "")));
     }
 
     #[test]
