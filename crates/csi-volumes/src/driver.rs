@@ -325,6 +325,9 @@ pub trait Attachment: Volumes {
     /// to other nodes. For [`Remote`](crate::Remote) storage, it also skips the method if the
     /// volume is not attached at all.
     ///
+    /// The volume is idle, unless it has stayed [busy](Volume::busy) for half of the call and lists the
+    /// node: a detach can end an attach that is stuck. If the backend refuses that, pass on its error.
+    ///
     /// # Errors
     ///
     /// UNAVAILABLE if the outcome is unknown. Return `Ok` if the volume is not attached, for example
@@ -382,7 +385,8 @@ pub trait Modification: Volumes {
     type Attributes: DeserializeOwned + Send + Sync;
 
     /// Sets the attributes of a volume. The service also calls this method for a new volume whose
-    /// PVC has a VolumeAttributesClass.
+    /// PVC has a VolumeAttributesClass, even if the creating method has used
+    /// [`NewVolume::attributes`].
     ///
     /// The service cannot see attributes, so retries reach this method even with
     /// [`Remote`](crate::Remote) storage. Wait for the result, and succeed if the volume already

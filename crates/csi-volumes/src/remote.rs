@@ -68,6 +68,10 @@ impl Remote {
     ///
     /// If the outcome of a change is unknown, the next call for that volume first waits this long.
     /// The first calls of a process also wait, because another process may have made changes.
+    ///
+    /// Within the lag, lookups may go back in time. The service repeats a lookup that contradicts one
+    /// of its changes. So a change that undoes another, such as an attach right after a detach from the
+    /// same node, ends only after the lag.
     pub fn lag(mut self, lag: Duration) -> Self {
         self.lag = lag;
         self

@@ -1,7 +1,12 @@
 //! What a driver is asked for.
 
-use csi_identity::proto::csi::v1::Topology;
+use std::collections::HashMap;
 
+use csi_identity::proto::csi::v1::Topology;
+use serde::de::DeserializeOwned;
+use tonic::Status;
+
+use crate::parameters::parse;
 use crate::{Access, Origin, Snapshot, Volume};
 
 /// A volume that the driver has to create. The service has validated all fields.
@@ -15,6 +20,8 @@ pub struct NewVolume<P = ()> {
     pub size: u64,
     /// The parameters of the StorageClass.
     pub parameters: P,
+    /// The parameters of the PVC's VolumeAttributesClass, which [`attributes`](Self::attributes) parses.
+    pub mutable_parameters: HashMap<String, String>,
     /// The filesystem of a disk, in lower case. `None` for a raw block volume or a directory.
     pub fs_type: Option<String>,
     /// Each way in which the volume will be used.
@@ -40,6 +47,7 @@ impl<P> NewVolume<P> {
             name: name.into(),
             size,
             parameters,
+            mutable_parameters: HashMap::new(),
             fs_type: None,
             access: Vec::new(),
             origin: Origin::Empty,
@@ -47,6 +55,20 @@ impl<P> NewVolume<P> {
             unfinished: None,
             idempotency_token: String::new(),
         }
+    }
+
+    /// Returns the attributes of the PVC's VolumeAttributesClass, or `None` if it has no attributes.
+    ///
+    /// Pass them to a backend that takes them at creation, so that refused attributes leave no volume.
+    /// The service still calls [`modify_volume`](crate::Modification::modify_volume) afterwards.
+    ///
+    /// # Errors
+    ///
+    /// INVALID_ARGUMENT if they do not fit `A`. The service has checked that they fit
+    /// [`Modification::Attributes`](crate::Modification::Attributes).
+    pub fn attributes<A: DeserializeOwned>(&self) -> Result<Option<A>, Status> {
+        let has_attributes = !self.mutable_parameters.is_empty();
+        has_attributes.then(|| parse(&self.mutable_parameters, &[])).transpose()
     }
 }
 

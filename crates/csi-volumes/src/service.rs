@@ -11,6 +11,7 @@ mod modification;
 mod names;
 mod objects;
 mod outcome;
+mod recent;
 mod snapshots;
 mod supervisor;
 mod unconfirmed;
@@ -32,7 +33,8 @@ use self::attachment::Attachments;
 use self::listing::Listing;
 use self::modification::Attributes;
 use self::names::Names;
-use self::objects::{Object, usable};
+use self::objects::usable;
+use self::recent::RecentEffects;
 use self::snapshots::AnySnapshots;
 use self::supervisor::Supervisor;
 use self::unconfirmed::UnconfirmedChanges;
@@ -118,6 +120,7 @@ pub struct ControllerService<V: Volumes> {
     remote: Option<Remote>,
     supervisor: Supervisor,
     unconfirmed: UnconfirmedChanges,
+    recent: RecentEffects,
     names: Names,
     attachments: Attachments,
     listing: Listing,
@@ -141,6 +144,7 @@ impl<V: Volumes> ControllerService<V> {
             remote: None,
             supervisor: Supervisor::default(),
             unconfirmed: UnconfirmedChanges::new(Duration::ZERO),
+            recent: RecentEffects::default(),
             names: Names::default(),
             attachments: Attachments::default(),
             listing: Listing::default(),
@@ -158,7 +162,9 @@ impl<V: Volumes> ControllerService<V> {
     /// Declares that the storage is behind an API that can be slow, lag and hang; see [`Remote`].
     pub fn remote(mut self, remote: Remote) -> Self {
         self.supervisor.time_limit = Some(remote.time_limit);
-        Self { unconfirmed: UnconfirmedChanges::new(remote.lag), remote: Some(remote), ..self }
+        self.unconfirmed = UnconfirmedChanges::new(remote.lag);
+        self.recent = RecentEffects::new(remote.lag);
+        Self { remote: Some(remote), ..self }
     }
 
     /// Expands volumes. Volumes in use are expanded too, unless [`Plugin::volume_expansion`] says
@@ -272,7 +278,7 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<ValidateVolumeCapabilitiesResponse, Status> {
         let id = &request.volume_id;
-        let volume = usable(id, Volume::find(self, id, call).await?)?;
+        let volume = usable(id, self.find::<Volume>(id, call).await?)?;
         let check = async {
             if !request.parameters.is_empty() {
                 self.parameters(&request.parameters)?;

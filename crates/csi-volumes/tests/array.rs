@@ -35,6 +35,10 @@ pub(crate) struct State {
     pub(crate) starts_unfinished: bool,
     /// Whether an attach leaves the volume busy.
     pub(crate) attaches_slowly: bool,
+    /// Whether a detach makes a busy volume idle.
+    pub(crate) detach_ends_attach: bool,
+    /// What the next lookups return instead of the current volume, the last first.
+    pub(crate) stale_lookups: Vec<Option<Volume>>,
     /// For the next attaches, after they have worked.
     pub(crate) attach_errors: Vec<Status>,
     /// For each detach, which then changes nothing.
@@ -110,7 +114,8 @@ impl Volumes for Array {
 
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status> {
         self.enter("find", call).await;
-        Ok(self.0.lock().volumes.get(id).cloned())
+        let mut state = self.0.lock();
+        Ok(state.stale_lookups.pop().unwrap_or_else(|| state.volumes.get(id).cloned()))
     }
 
     async fn create_volume(&self, new: &NewVolume<Class>, call: &Call) -> Result<Volume, Status> {
@@ -174,6 +179,9 @@ impl Attachment for Array {
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
         self.enter("detach", call).await;
         self.0.lock().detach_error.clone().map_or(Ok(()), Err)?;
+        if self.0.lock().detach_ends_attach {
+            self.edit(volume, |volume| *volume = Volume::finished(&volume.id, volume.size));
+        }
         self.edit(volume, |it| it.nodes.get_or_insert_default().retain(|it| it != node));
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! A randomized test: the example's driver on a simulated cloud, called as the sidecars call it.
 //!
-//! The cloud is slow, lags, loses responses, returns 429, hangs and fails, while calls overlap and the
+//! The cloud is slow, lags, shows older states again, loses responses, returns 429, hangs and fails, while calls overlap and the
 //! driver is killed. Zones are full, secrets are wrong, machines are deleted, and an operator imports
 //! and renames volumes. The test checks that each name has one volume or snapshot, that nothing in use
 //! is detached or deleted, that each leak is reported, that work makes progress, and that error codes

@@ -222,3 +222,62 @@ async fn a_busy_volume_does_not_hold_up_its_node() {
     assert_fails(busy, Code::Aborted, "not yet idle");
     assert_eq!(seconds, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_that_is_stuck_in_its_attach_gets_the_detach() {
+    let remote = Remote::default().lag(Duration::from_secs(1));
+    for remote in [remote.clone(), remote.one_call_per_node()] {
+        let array = Array::with_volume();
+        array.0.lock().attaches_slowly = true;
+        array.0.lock().detach_ends_attach = true;
+        let service = array.service().remote(remote);
+        assert_fails(attach(&service, "fast/a", "node-1").await, Code::Aborted, "not yet attached");
+        assert_fails(detach(&service, "node-2").await, Code::Aborted, "not yet idle");
+        assert_eq!(array.count("detach"), 0);
+
+        array.0.lock().detach_error = Some(Status::failed_precondition("locked"));
+        assert_fails(detach(&service, "node-1").await, Code::Aborted, "idle; detach: locked");
+        array.0.lock().detach_error = None;
+        detach(&service, "node-1").await.unwrap();
+        assert_eq!(array.count("detach"), 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_detach_is_sent_once_and_succeeds_only_when_the_volume_is_idle() {
+    let array = Array::with_volume();
+    let service = array.remote();
+    array.0.lock().attaches_slowly = true;
+    assert_fails(attach(&service, "fast/a", "node-1").await, Code::Aborted, "not yet attached");
+    let detaching = array.0.lock().volumes["fast/a"].clone();
+    for _ in 0..2 {
+        assert_fails(detach(&service, "node-1").await, Code::Aborted, "not yet idle");
+        array.0.lock().volumes.insert("fast/a".into(), detaching.clone());
+    }
+    assert_eq!(array.count("detach"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_lookup_after_a_detach_does_not_count_as_an_attach() {
+    let array = Array::with_volume();
+    let service = array.service().remote(Remote::default().lag(Duration::from_secs(5)));
+    attach(&service, "fast/a", "node-1").await.unwrap();
+    sleep(Duration::from_secs(6)).await;
+    let attached = array.0.lock().volumes.get("fast/a").cloned();
+    detach(&service, "node-1").await.unwrap();
+    array.0.lock().stale_lookups = vec![attached];
+    attach(&service, "fast/a", "node-1").await.unwrap();
+    assert_eq!(array.count("attach"), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_lookup_after_a_creation_does_not_count_as_a_deletion() {
+    let array = Array::default();
+    array.0.lock().ids = Some(HashMap::new());
+    let service = array.service().remote(Remote::default().lag(Duration::from_secs(5)));
+    let create = async || service.create_volume(within_15_s(in_pool("a"))).await.unwrap();
+    let first = create().await.into_inner();
+    array.0.lock().stale_lookups = vec![None; 2];
+    assert_eq!(create().await.into_inner(), first);
+    assert_eq!(array.0.lock().volumes.len(), 1);
+}

@@ -5,7 +5,7 @@ Like a real cloud, it chooses the IDs, works in the background, and allows two v
 Each request needs the header `Authorization: Bearer TOKEN`.
 
   GET    /volumes, /snapshots      one page of a list; the query can have `name` and `page`
-  POST   /volumes                  {"name", "size", "zone", "snapshot", "labels", "token"}
+  POST   /volumes                  {"name", "size", "zone", "iops", "snapshot", "labels", "token"}
   POST   /snapshots                {"name", "volume", "token"}; `token` is an idempotency token
   GET    /volumes/ID, /snapshots/ID
   DELETE /volumes/ID, /snapshots/ID
@@ -223,6 +223,7 @@ class Cloud:
         else:
             size, zone, seconds = data["size"], data["zone"], self.options.create_seconds
             require(zone in self.zones.values(), 400, f"no server is in zone {zone}")
+            require((data.get("iops") or 0) <= MAX_IOPS, 400, f"a volume can have at most {MAX_IOPS} IOPS")
             source = self.find("snapshots", data["snapshot"]) if data.get("snapshot") else None
             if source and self.options.restore_ignores_size:
                 size = source.size
@@ -231,6 +232,7 @@ class Cloud:
             require(size >= source.size, 400, f"the size is less than the size of {source.id}")
         id, labels = f"{kind[:3]}-{secrets.token_hex(6)}", data.get("labels", {})
         item = Item(kind, id, data["name"], size, zone, data.get("snapshot"), data.get("volume"), labels)
+        item.iops = data.get("iops")
         self.disks.create(id, size, source.id if source else None)
         self.items[id] = item
         outcome = "error" if self.options.failing_creations else "available"

@@ -113,8 +113,9 @@ impl Volumes for Cloud {
 
     async fn create_volume(&self, new: &New, call: &Call) -> Result<Volume> {
         let zone = new.topologies.first().and_then(|place| place.segments.get(ZONE));
+        let iops = new.attributes::<Speed>()?.map(|speed| speed.iops);
         let body = json!({
-            "name": new.name, "token": new.idempotency_token, "size": new.size,
+            "name": new.name, "token": new.idempotency_token, "size": new.size, "iops": iops,
             "zone": zone.unwrap_or(&self.zone), "snapshot": new.origin.id(),
             "labels": {"record": if new.origin == Origin::Empty { "blank" } else { "used" }},
         });

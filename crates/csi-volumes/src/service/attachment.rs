@@ -1,11 +1,12 @@
-//! ControllerPublishVolume and ControllerUnpublishVolume.
+//! ControllerPublishVolume, and the locks and lookups that ControllerUnpublishVolume needs too.
+
+mod detach;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::{
     ControllerPublishVolumeRequest, ControllerPublishVolumeResponse,
-    ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse,
 };
 use csi_identity::{Lock, Locks};
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use tonic::{Code, Status};
 
 use super::objects::{Object, State, usable};
 use super::outcome::{is_final, is_refusal};
+use super::recent::Effect;
 use super::{ControllerService, implemented};
 use crate::{Access, Call, Volume, Volumes};
 
@@ -33,6 +35,8 @@ pub(super) struct Attachments {
     has_context: Mutex<Option<bool>>,
     /// The volume and node of each attach with an unknown outcome, unless the storage is remote.
     unknown: Mutex<HashSet<[String; 2]>>,
+    /// The volume and node of each detach that the backend has accepted and not finished, and since when.
+    running_detaches: Mutex<HashMap<[String; 2], Instant>>,
 }
 
 impl<V: Volumes> ControllerService<V> {
@@ -49,7 +53,9 @@ impl<V: Volumes> ControllerService<V> {
         call.volume_context = request.volume_context;
         let access = self.kind.access(&request.volume_capability.unwrap_or_default(), "")?;
         let _locks = self.lock_attachment(id, node, access.is_multi_node(), call).await?;
-        let (_node_lock, volume) = self.lock_node(id, node, call).await?;
+        let volume = self.current(id, call).await?;
+        let (_node_lock, volume) = self.lock_node(id, volume, node, call).await?;
+        self.attachments.running_detaches.lock().remove(&pair(id, node));
         let volume = with_context(usable(id, volume)?, call);
         self.check_access(std::slice::from_ref(&access), Some(&volume), call).await?;
         let nodes = self.nodes(&volume, call).await?;
@@ -62,46 +68,6 @@ impl<V: Volumes> ControllerService<V> {
             None => self.attach_directly(&volume, node, &access, is_repeated, call).await?,
         };
         Ok(ControllerPublishVolumeResponse { publish_context })
-    }
-
-    pub(super) async fn detach(
-        &self,
-        request: ControllerUnpublishVolumeRequest,
-        call: &Call,
-    ) -> Result<ControllerUnpublishVolumeResponse, Status> {
-        let driver = implemented(&self.attachment)?;
-        let (id, node) = (&request.volume_id, &request.node_id);
-        let is_parallel = self.kind.is_multi_node() && !node.is_empty();
-        let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
-        let (_node_lock, volume) = self.lock_node(id, node, call).await?;
-        // After NOT_FOUND, the VolumeAttachment of a deleted volume would stay.
-        let Some(volume) = volume else {
-            return Ok(ControllerUnpublishVolumeResponse {});
-        };
-        let mut nodes = self.nodes_if_present(&volume, call).await?;
-        let is_detached = nodes.is_empty();
-        nodes.retain(|attached| attached == node || node.is_empty());
-        // The driver may have the rest of an interrupted attach to remove.
-        if is_detached && !node.is_empty() && self.remote.is_none() {
-            nodes.push(node.clone());
-        }
-        for node in &nodes {
-            let work = async {
-                match driver.detach_volume(&volume, node, call).await {
-                    Err(error) if error.code() != Code::NotFound => Err(error),
-                    Err(_) if is_detached => Ok(()),
-                    Err(error) if self.remote.is_some() => {
-                        self.check_not_listed(id, node, error, call).await
-                    }
-                    result => result,
-                }
-            };
-            let confirm = async { self.wait_for_node(id, node, false, call).await.map(drop) };
-            self.track_change(node, id, self.change("detach_volume", id, call, work, confirm))
-                .await?;
-            self.attachments.unknown.lock().remove(&[id.clone(), node.clone()]);
-        }
-        Ok(ControllerUnpublishVolumeResponse {})
     }
 
     /// Fails with FAILED_PRECONDITION if the volume is attached.
@@ -119,34 +85,19 @@ impl<V: Volumes> ControllerService<V> {
         if let Some(nodes) = &volume.nodes {
             return Ok(nodes.clone());
         }
-        let lookup = implemented(&self.attachment)?.attached_nodes(volume, call);
-        self.supervisor.lookup("attached_nodes", &volume.id, call, lookup).await
-    }
-
-    /// NOT_FOUND from a detach means success, unless the backend still lists a deleted machine.
-    async fn check_not_listed(
-        &self,
-        id: &str,
-        node: &str,
-        error: Status,
-        call: &Call,
-    ) -> Result<(), Status> {
-        let Some(volume) = self.current::<Volume>(id, call).await? else { return Ok(()) };
-        if self.nodes_if_present(&volume, call).await?.iter().all(|attached| attached != node) {
-            return Ok(());
-        }
-        Err(Status::not_found(format!(
-            "{}; {id} is still attached to node {node}; if that machine is deleted, remove the \
-             attachment in the backend",
-            error.message()
-        )))
+        let (driver, id) = (implemented(&self.attachment)?, &volume.id);
+        let look_up = || {
+            self.supervisor.lookup("attached_nodes", id, call, driver.attached_nodes(volume, call))
+        };
+        let contradicts = |nodes: &Vec<String>, effect: &Effect| effect.contradicts_nodes(nodes);
+        self.repeat_while_stale(Volume::KIND, id, call, look_up, contradicts).await
     }
 
     /// A volume that has just been deleted has no nodes.
     async fn nodes_if_present(&self, volume: &Volume, call: &Call) -> Result<Vec<String>, Status> {
         match self.nodes(volume, call).await {
             Err(error) if error.code() == Code::NotFound => {
-                Volume::find(self, &volume.id, call).await?.map_or(Ok(Vec::new()), |_| Err(error))
+                self.find::<Volume>(&volume.id, call).await?.map_or(Ok(Vec::new()), |_| Err(error))
             }
             nodes => nodes,
         }
@@ -163,8 +114,8 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<Context, Status> {
         let work = implemented(&self.attachment)?.attach_volume(volume, node, access, call);
         let result = self.supervisor.change("attach_volume", &volume.id, call, work).await;
-        let (pair, mut unknown) =
-            ([volume.id.clone(), node.to_owned()], self.attachments.unknown.lock());
+        let pair = pair(&volume.id, node);
+        let mut unknown = self.attachments.unknown.lock();
         let mut has_context = self.attachments.has_context.lock();
         match result {
             Ok(context) => {
@@ -199,7 +150,8 @@ impl<V: Volumes> ControllerService<V> {
             let work = driver.attach_volume(&volume, node, access, call);
             let confirm = async {
                 attached = self.wait_for_node(id, node, true, call).await?;
-                Ok(())
+                let effect = Effect::AttachedTo(node.to_owned());
+                Ok(attached.is_some().then_some((Volume::KIND, effect)))
             };
             let change = self.change("attach_volume", id, call, work, confirm);
             returned = self.track_change(node, id, change).await?;
@@ -259,18 +211,18 @@ impl<V: Volumes> ControllerService<V> {
         Ok([unchanged, volume, pair])
     }
 
-    /// Returns the idle volume, and the node's lock if the driver needs it. While the call waits
-    /// for the volume, the node stays free for other volumes.
+    /// Takes the idle volume, and returns it with the node's lock if the driver needs that lock. While
+    /// the call waits for the volume, the node stays free for other volumes.
     async fn lock_node(
         &self,
         id: &str,
+        mut volume: Option<Volume>,
         node: &str,
         call: &Call,
     ) -> Result<(Option<Lock>, Option<Volume>), Status> {
         let Attachments { nodes, last_changes, .. } = &self.attachments;
         let key = format!("node {node}");
         loop {
-            let volume = self.current::<Volume>(id, call).await?;
             if !self.has_one_call_per_node() || node.is_empty() || volume.is_none() {
                 return Ok((None, volume));
             }
@@ -283,11 +235,13 @@ impl<V: Volumes> ControllerService<V> {
             self.wait_for_last_change(node, call).await?;
             // The volume may have changed while the call waited for the node.
             if self.unconfirmed.remaining_lag(id).is_zero() {
-                let volume = Volume::find(self, id, call).await?;
+                let volume = self.find::<Volume>(id, call).await?;
                 if !volume.as_ref().is_some_and(Volume::is_busy) {
                     return Ok((Some(lock), volume));
                 }
             }
+            drop(lock);
+            volume = self.current(id, call).await?;
         }
     }
 
@@ -333,6 +287,18 @@ impl<V: Volumes> ControllerService<V> {
         last_changes.lock().remove(node);
         Ok(())
     }
+}
+
+impl Attachments {
+    /// Forgets the unfinished changes of a volume on a node, because the volume is detached.
+    fn forget(&self, id: &str, node: &str) {
+        self.unknown.lock().remove(&pair(id, node));
+        self.running_detaches.lock().remove(&pair(id, node));
+    }
+}
+
+fn pair(id: &str, node: &str) -> [String; 2] {
+    [id.to_owned(), node.to_owned()]
 }
 
 /// Adds the attributes of the PV. What the driver has just found is newer.

@@ -11,6 +11,7 @@ use tonic::Status;
 use super::ControllerService;
 use super::machine::{Action, Context, Event, Fingerprint, Machine, Observation, Provenance};
 use super::objects::Object;
+use super::recent::Effect;
 use crate::call::Pauses;
 use crate::{Call, Volumes};
 
@@ -127,7 +128,7 @@ impl<V: Volumes, T: Object> Attempt<'_, V, T> {
         self.lock(id)?;
         self.service.unconfirmed.wait(self.name, self.call).await?;
         self.service.unconfirmed.wait(id, self.call).await?;
-        self.object = T::find(self.service, id, self.call).await?;
+        self.object = self.service.find::<T>(id, self.call).await?;
         Ok(Event::Found(self.object.as_ref().map(observe)))
     }
 
@@ -146,6 +147,7 @@ impl<V: Volumes, T: Object> Attempt<'_, V, T> {
         let created = request.create(self.object.take(), token).await?;
         let id = created.id().to_owned();
         self.service.names.release(T::KIND, &id);
+        self.service.recent.add(T::KIND, &id, Effect::Exists, Instant::now());
         if is_resumed {
             // Until the lag is over, a lookup may show the state before this step.
             drop(self.service.unconfirmed.begin(&id));

@@ -1,6 +1,6 @@
 //! CreateVolume: the volume of this name if there is one, and otherwise a new one.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use csi_identity::proto::csi::v1::{
     CreateVolumeRequest, CreateVolumeResponse, Topology, TopologyRequirement,
@@ -21,7 +21,6 @@ struct VolumeRequest<'a, V: Volumes> {
     range: Range,
     /// Where the volume has to be accessible. Empty for anywhere.
     requisite: Vec<Topology>,
-    attributes: HashMap<String, String>,
     fingerprint: Fingerprint,
     /// Set by `prepare` for a clone or restore.
     source: Option<Source>,
@@ -76,9 +75,9 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
                 preferred.iter().chain(others).cloned().collect()
             }
         };
-        let attributes = request.mutable_parameters;
-        service.check_attributes(&attributes)?;
-        Ok(Self { service, call, new, range, requisite, attributes, fingerprint, source: None })
+        new.mutable_parameters = request.mutable_parameters;
+        service.check_attributes(&new.mutable_parameters)?;
+        Ok(Self { service, call, new, range, requisite, fingerprint, source: None })
     }
 
     /// Some backends give a clone or restore the size of its source.
@@ -218,10 +217,11 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
                 "the volume is outside the requested topology"
             );
         }
-        if self.attributes.is_empty() {
+        let attributes = &self.new.mutable_parameters;
+        if attributes.is_empty() {
             return Ok(());
         }
-        self.service.set_attributes(volume, &self.attributes, self.call).await
+        self.service.set_attributes(volume, attributes, self.call).await
     }
 }
 

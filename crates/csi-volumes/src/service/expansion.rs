@@ -4,7 +4,8 @@ use csi_identity::proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpa
 use csi_identity::{NodeCapability, VolumeExpansion};
 use tonic::{Code, Status};
 
-use super::objects::usable;
+use super::objects::{Object, usable};
+use super::recent::Effect;
 use super::{ControllerService, implemented};
 use crate::volume::bytes;
 use crate::{Call, Volume, Volumes};
@@ -54,7 +55,7 @@ impl<V: Volumes> ControllerService<V> {
             let found =
                 self.wait_until(id, call, "expanded", |it| !it.is_some_and(is_small)).await?;
             shown = usable(id, found)?.size;
-            Ok(())
+            Ok(Some((Volume::KIND, Effect::Expanded(size))))
         };
         let grown = self.change("expand_volume", id, call, work, confirm).await?.max(shown);
         if grown < size {

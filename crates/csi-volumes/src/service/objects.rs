@@ -4,6 +4,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::outcome::{is_final, is_refusal};
+use super::recent::Effect;
 use super::{ControllerService, implemented};
 use crate::call::Pauses;
 use crate::{Call, Snapshot, Volume, Volumes};
@@ -19,8 +20,11 @@ pub(super) trait Object: Clone + Send + Sync + 'static {
     fn is_ready(&self) -> bool;
     /// Whether the backend is changing the object.
     fn is_busy(&self) -> bool;
+    /// Whether the object's fields show the state before a change with this effect.
+    fn contradicts(&self, effect: &Effect) -> bool;
 
-    async fn find<V: Volumes>(
+    /// Asks the driver once. The result may be stale.
+    async fn look_up<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
         call: &Call,
@@ -48,7 +52,40 @@ pub(super) enum State<'a> {
     Failed(&'a str),
 }
 
+/// The kind of a changed object and the effect of the change, if lookups show that effect.
+pub(super) type Confirmed = Option<(&'static str, Effect)>;
+
 impl<V: Volumes> ControllerService<V> {
+    /// Looks an object up, and repeats a lookup that contradicts one of our recent changes.
+    pub(super) async fn find<T: Object>(&self, id: &str, call: &Call) -> Result<Option<T>, Status> {
+        let contradicts = |found: &Option<T>, effect: &Effect| match (found, effect) {
+            (None, Effect::Deleted) => false,
+            (None, _) | (Some(_), Effect::Deleted) => true,
+            (Some(object), effect) => object.contradicts(effect),
+        };
+        self.repeat_while_stale(T::KIND, id, call, || T::look_up(self, id, call), contradicts).await
+    }
+
+    /// Repeats a lookup until it agrees with the effects of our recent changes, or their lag has passed.
+    pub(super) async fn repeat_while_stale<R, F: Future<Output = Result<R, Status>>>(
+        &self,
+        kind: &'static str,
+        id: &str,
+        call: &Call,
+        look_up: impl Fn() -> F,
+        contradicts: impl Fn(&R, &Effect) -> bool,
+    ) -> Result<R, Status> {
+        let mut pauses = call.pauses();
+        loop {
+            let effects = self.recent.of(kind, id);
+            let found = look_up().await?;
+            if !effects.iter().any(|effect| contradicts(&found, effect)) {
+                return Ok(found);
+            }
+            pauses.wait(format!("waiting until the backend shows the last change of {id}")).await?;
+        }
+    }
+
     /// Finds an object after its earlier changes have ended and are visible.
     pub(super) async fn current<T: Object>(
         &self,
@@ -56,7 +93,7 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<Option<T>, Status> {
         self.unconfirmed.wait(id, call).await?;
-        match T::find(self, id, call).await? {
+        match self.find::<T>(id, call).await? {
             Some(found) if found.is_busy() => self.wait_until(id, call, "idle", |_| true).await,
             found => Ok(found),
         }
@@ -89,7 +126,7 @@ impl<V: Volumes> ControllerService<V> {
         pauses: &mut Pauses<'_>,
     ) -> Result<Option<T>, Status> {
         loop {
-            let error = match T::find(self, id, call).await {
+            let error = match self.find::<T>(id, call).await {
                 Err(error) if !is_final(&error) => error,
                 result => return result,
             };
@@ -107,7 +144,7 @@ impl<V: Volumes> ControllerService<V> {
         subject: &str,
         call: &Call,
         work: impl Future<Output = Result<R, Status>>,
-        confirm: impl Future<Output = Result<(), Status>>,
+        confirm: impl Future<Output = Result<Confirmed, Status>>,
     ) -> Result<R, Status> {
         let mut change = self.unconfirmed.begin(subject);
         let result = self.supervisor.change(method, subject, call, work).await;
@@ -115,8 +152,10 @@ impl<V: Volumes> ControllerService<V> {
         match &result {
             Err(error) if !is_refusal(error) => return result,
             Ok(_) if self.remote.is_some() => {
-                change.accepted = Some(Instant::now());
-                confirm.await?;
+                let accepted = *change.accepted.insert(Instant::now());
+                if let Some((kind, effect)) = confirm.await? {
+                    self.recent.add(kind, subject, effect, accepted);
+                }
                 self.listing.clear();
             }
             _ => {}
@@ -167,15 +206,16 @@ impl<V: Volumes> ControllerService<V> {
             }
         };
         let gone = async {
-            self.wait_until::<T>(id, call, "deleted", |found| found.is_none()).await.map(drop)
+            self.wait_until::<T>(id, call, "deleted", |found| found.is_none()).await?;
+            Ok(Some((T::KIND, Effect::Deleted)))
         };
         self.change(&format!("delete_{}", T::KIND), id, call, delete, gone).await
     }
 }
 
 /// For a change that no lookup shows.
-pub(super) async fn no_confirmation() -> Result<(), Status> {
-    Ok(())
+pub(super) async fn no_confirmation() -> Result<Confirmed, Status> {
+    Ok(None)
 }
 
 pub(super) fn failure(kind: &str, id: &str, reason: &str) -> Status {
@@ -212,11 +252,19 @@ impl Object for Volume {
         self.is_busy
     }
 
+    fn contradicts(&self, effect: &Effect) -> bool {
+        match effect {
+            // A size of 0 is unknown.
+            Effect::Expanded(size) => (1..*size).contains(&self.size),
+            _ => self.nodes.as_ref().is_some_and(|nodes| effect.contradicts_nodes(nodes)),
+        }
+    }
+
     fn is_ready(&self) -> bool {
         self.is_finished
     }
 
-    async fn find<V: Volumes>(
+    async fn look_up<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
         call: &Call,
@@ -261,11 +309,15 @@ impl Object for Snapshot {
         self.is_pending
     }
 
+    fn contradicts(&self, _: &Effect) -> bool {
+        false
+    }
+
     fn is_ready(&self) -> bool {
         self.is_finished
     }
 
-    async fn find<V: Volumes>(
+    async fn look_up<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
         call: &Call,

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::attempt::{CreateRequest, hash};
 use super::machine::{Fingerprint, Provenance};
-use super::objects::{Object, usable};
+use super::objects::usable;
 use super::{ControllerService, implemented};
 use crate::pages::page;
 use crate::parameters::parse;
@@ -48,7 +48,7 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<GetSnapshotResponse, Status> {
         let id = &request.snapshot_id;
-        let snapshot = usable(id, Snapshot::find(self, id, call).await?)?;
+        let snapshot = usable(id, self.find::<Snapshot>(id, call).await?)?;
         Ok(GetSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
@@ -66,7 +66,7 @@ impl<V: Volumes> ControllerService<V> {
             "" => {
                 self.supervisor.lookup("list_snapshots", "", call, list.list(source, call)).await?
             }
-            id => match Snapshot::find(self, id, call).await {
+            id => match self.find::<Snapshot>(id, call).await {
                 Err(error) if is_not_ours(&error) => Vec::new(),
                 found => Vec::from_iter(found?),
             },

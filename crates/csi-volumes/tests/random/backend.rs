@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::api::Method;
 use super::plan::Plan;
+use super::sidecars::STUCK;
 
 type Response = Result<Value, (u16, &'static str)>;
 
@@ -50,6 +51,8 @@ struct State {
     /// Volume and node for each attachment that a pod uses.
     in_use: BTreeSet<(String, String)>,
     locked_servers: BTreeMap<String, Instant>,
+    /// The volume and server of each attach or detach that was sent just before its volume got stuck.
+    overtaken: BTreeSet<(String, String)>,
 }
 
 /// A volume or a snapshot.
@@ -183,7 +186,16 @@ impl Backend {
         state.items.values().any(|versions| (0..versions.len()).any(|at| hides(&versions[at..])))
     }
 
-    /// The item as a lookup shows it.
+    /// Whether a volume got stuck between the driver's lookup and its request for the server, and was still
+    /// stuck at `since`. The outcome of that request is unknown, because the cloud's 423 becomes UNAVAILABLE.
+    pub(super) fn has_overtaken_change_on(&self, server: &str, since: Instant) -> bool {
+        let state = self.0.state.lock();
+        let is_stuck =
+            |id| state.item(id, since.elapsed()).is_some_and(|item| item.status == STUCK);
+        state.overtaken.iter().any(|(id, changed)| changed == server && is_stuck(id))
+    }
+
+    /// The item as the slowest replica shows it.
     pub(super) fn shown(&self, id: &str) -> Option<Item> {
         self.0.state.lock().item(id, self.plan().lookup_lag)
     }
@@ -213,9 +225,12 @@ impl Backend {
     pub(super) fn respond(&self, method: &Method, path: &str, data: &Value) -> Response {
         let (state, plan) = (&mut *self.0.state.lock(), self.plan());
         let not_found = (404, "not found");
+        let share = if plan.has_replicas { self.share_of_lag() } else { 1.0 };
         match (method.as_str(), &Vec::from_iter(path.split('/'))[..]) {
-            ("GET", [kind]) => Ok(state.list(kind, data, plan)),
-            ("GET", [_, id]) => Ok(json!(state.item(id, plan.lookup_lag).ok_or(not_found)?)),
+            ("GET", [kind]) => Ok(state.list(kind, data, plan, share)),
+            ("GET", [_, id]) => {
+                Ok(json!(state.item(id, plan.lookup_lag.mul_f64(share)).ok_or(not_found)?))
+            }
             ("POST", [kind]) => self.create_once(state, kind, data),
             (method, [_, id, action @ ..]) => {
                 let item = state.item(id, Duration::ZERO).ok_or(not_found)?;
@@ -223,6 +238,13 @@ impl Backend {
             }
             _ => panic!("unknown request {method} {path}"),
         }
+    }
+
+    /// Chooses the replica for one read: the fastest, the slowest, or one in between.
+    fn share_of_lag(&self) -> f64 {
+        let mut rng = self.0.rng.lock();
+        let between = rng.f64();
+        rng.choice([0.0, 1.0, between]).unwrap()
     }
 
     fn create_once(&self, state: &mut State, kind: &str, data: &Value) -> Response {
@@ -245,6 +267,9 @@ impl Backend {
         let mut zone = data["zone"].clone();
         if zone == FULL_ZONE {
             return Err((403, ZONE_IS_FULL));
+        }
+        if plan.takes_iops_at_creation && data["iops"].as_u64() > Some(10_000) {
+            return Err((400, "too many IOPS"));
         }
         if self.fails(plan.quota) {
             return Err((403, "the quota is used up"));
@@ -282,11 +307,15 @@ impl Backend {
     fn change(&self, state: &mut State, item: Item, action: &str, data: &Value) -> Response {
         let (plan, now) = (self.plan(), Instant::now());
         let (time, mut next) = (self.up_to(plan.change), item.clone());
+        let server = data["server"].as_str().unwrap_or_default().to_owned();
+        let before_lookup = state.item(&item.id, plan.latency * 3);
+        if item.status == STUCK && before_lookup.is_some_and(|item| item.status != STUCK) {
+            state.overtaken.insert((item.id.clone(), server.clone()));
+        }
         match (action, item.status) {
             ("DELETE", "available" | "error" | "creating") | (_, "available") => {}
             _ => return Err((423, "the volume is locked")),
         }
-        let server = data["server"].as_str().unwrap_or_default().to_owned();
         if state.deleted_servers.contains(&server) {
             return Err((404, "no such server"));
         }
@@ -348,7 +377,7 @@ impl State {
         self.items.values().filter_map(|versions| versions.last()?.1.as_ref())
     }
 
-    fn list(&self, kind: &str, query: &Value, plan: &Plan) -> Value {
+    fn list(&self, kind: &str, query: &Value, plan: &Plan, share_of_lag: f64) -> Value {
         // Only the first token survives a restart. For other items, the declared lag has to be true.
         let lag = |id: &str| {
             let has_first_token = self.items[id][0].1.as_ref().unwrap().has_first_token;
@@ -356,7 +385,7 @@ impl State {
             if has_token { plan.list_lag } else { plan.list_lag.min(plan.declared_lag()) }
         };
         let ids = self.items.keys().filter(|id| id.starts_with(&kind[..3]));
-        let items = ids.filter_map(|id| self.item(id, lag(id)));
+        let items = ids.filter_map(|id| self.item(id, lag(id).mul_f64(share_of_lag)));
         let items =
             items.filter(|item| query["name"].as_str().is_none_or(|name| item.name == name));
         let (items, page) = (Vec::from_iter(items), query["page"].as_u64().unwrap_or(1) as usize);

@@ -24,6 +24,9 @@ pub(super) struct Plan {
 
     pub(super) list_lag: Duration,
     pub(super) lookup_lag: Duration,
+    /// Whether each read has its own lag, as with replicas, so that reads can go back in time.
+    pub(super) has_replicas: bool,
+    pub(super) takes_iops_at_creation: bool,
     pub(super) has_tokens: bool,
     /// Whether a token that was refused gets the same refusal again.
     pub(super) remembers_refusals: bool,
@@ -89,6 +92,8 @@ impl Plan {
             deleted_machine: chance(rng),
             stuck_volume: chance(rng) * 2.0,
             operator: chance(rng) * 3.0,
+            has_replicas: rng.bool(),
+            takes_iops_at_creation: rng.bool(),
             allows_brief_duplicates: false,
         };
         if rng.u8(..6) == 0 { plan.responsive() } else { plan }
@@ -115,6 +120,7 @@ impl Plan {
         Self {
             change: Duration::ZERO,
             lookup_lag: Duration::ZERO,
+            has_replicas: false,
             has_tokens: false,
             lost_creation: 0.0,
             hanging_change: 0.0,
@@ -133,7 +139,7 @@ impl Plan {
     }
 
     pub(super) fn simpler(&self) -> Vec<Self> {
-        let changes: [fn(&mut Self); 20] = [
+        let changes: [fn(&mut Self); 22] = [
             |plan| plan.pvcs = (plan.pvcs - 1).max(1),
             |plan| plan.rate_limit = 0.0,
             |plan| (plan.lost_response, plan.lost_creation) = (0.0, 0.0),
@@ -143,6 +149,8 @@ impl Plan {
             |plan| plan.restart = 0.0,
             |plan| (plan.list_lag, plan.lookup_lag) = (Duration::ZERO, Duration::ZERO),
             |plan| plan.lookup_lag = Duration::ZERO,
+            |plan| plan.has_replicas = false,
+            |plan| plan.takes_iops_at_creation = false,
             |plan| plan.creation = Duration::ZERO,
             |plan| plan.upload = Duration::ZERO,
             |plan| plan.change = Duration::ZERO,

@@ -144,7 +144,11 @@ impl Provisioning {
             Code::ResourceExhausted if error.message() == ZONE_IS_FULL => {
                 self.is_in_full_zone() || backend.plan().remembers_refusals
             }
-            Code::InvalidArgument => !self.message.mutable_parameters.is_empty(),
+            Code::InvalidArgument => {
+                let plan = backend.plan();
+                !self.message.mutable_parameters.is_empty()
+                    || plan.takes_iops_at_creation && plan.remembers_refusals
+            }
             Code::Unauthenticated => !self.message.secrets.is_empty(),
             code => code != Code::AlreadyExists,
         };

@@ -124,7 +124,8 @@ impl Sidecars {
         {
             // A shared volume can get stuck during a change on this node, which has to wait for it.
             let may_wait = self.backend.has_had_status(id, STUCK)
-                || self.backend.hides_change_on(node, STUCK, start);
+                || self.backend.hides_change_on(node, STUCK, start)
+                || self.backend.has_overtaken_change_on(node, start);
             let is_quick = start.elapsed() < Duration::from_secs(2);
             self.backend.check(is_quick || may_wait, "a stuck volume delays no other volume");
         }

@@ -1,0 +1,152 @@
+//! ControllerUnpublishVolume.
+
+use csi_identity::proto::csi::v1::{
+    ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse,
+};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::{Attachments, MAX_NODE_WAIT, pair};
+use crate::service::objects::Object;
+use crate::service::recent::Effect;
+use crate::service::{ControllerService, implemented};
+use crate::{Call, Volume, Volumes};
+
+impl<V: Volumes> ControllerService<V> {
+    pub(in crate::service) async fn detach(
+        &self,
+        request: ControllerUnpublishVolumeRequest,
+        call: &Call,
+    ) -> Result<ControllerUnpublishVolumeResponse, Status> {
+        implemented(&self.attachment)?;
+        let (id, node) = (&request.volume_id, &request.node_id);
+        let is_parallel = self.kind.is_multi_node() && !node.is_empty();
+        let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
+        let volume = self.wait_or_detach_stuck(id, node, call).await?;
+        let (_node_lock, volume) = self.lock_node(id, volume, node, call).await?;
+        // After NOT_FOUND, the VolumeAttachment of a deleted volume would stay.
+        if let Some(volume) = volume {
+            let mut nodes = self.nodes_if_present(&volume, call).await?;
+            let is_detached = nodes.is_empty();
+            nodes.retain(|attached| attached == node || node.is_empty());
+            // The driver may have the rest of an interrupted attach to remove.
+            if is_detached && !node.is_empty() && self.remote.is_none() {
+                nodes.push(node.clone());
+            }
+            for node in &nodes {
+                let change = self.detach_from(&volume, node, is_detached, call);
+                self.track_change(node, id, change).await?;
+            }
+        }
+        self.attachments.forget(id, node);
+        Ok(ControllerUnpublishVolumeResponse {})
+    }
+
+    /// Calls the driver's `detach_volume`, and waits for the result. `is_detached` says that the volume
+    /// lists no node.
+    async fn detach_from(
+        &self,
+        volume: &Volume,
+        node: &str,
+        is_detached: bool,
+        call: &Call,
+    ) -> Result<(), Status> {
+        let (driver, id) = (implemented(&self.attachment)?, &volume.id);
+        let work = async {
+            match driver.detach_volume(volume, node, call).await {
+                Err(error) if error.code() != Code::NotFound => Err(error),
+                Err(_) if is_detached => Ok(()),
+                Err(error) if self.remote.is_some() => {
+                    self.check_not_listed(id, node, error, call).await
+                }
+                result => result,
+            }
+        };
+        let confirm = async {
+            self.attachments.running_detaches.lock().insert(pair(id, node), Instant::now());
+            self.wait_for_node(id, node, false, call).await?;
+            Ok(Some((Volume::KIND, Effect::DetachedFrom(node.to_owned()))))
+        };
+        self.change("detach_volume", id, call, work, confirm).await?;
+        self.attachments.forget(id, node);
+        Ok(())
+    }
+
+    /// Returns the idle volume. If it stays busy for half of the call, it may be stuck in an attach that
+    /// only a detach ends, so the driver gets the detach early.
+    async fn wait_or_detach_stuck(
+        &self,
+        id: &str,
+        node: &str,
+        call: &Call,
+    ) -> Result<Option<Volume>, Status> {
+        self.unconfirmed.wait(id, call).await?;
+        let halfway = call.time_left() / 2;
+        let mut pauses = call.pauses();
+        let mut found = self.find::<Volume>(id, call).await?;
+        while found.as_ref().is_some_and(Volume::is_busy) && call.time_left() > halfway {
+            pauses.wait(format!("volume {id} is not yet idle")).await?;
+            found = self.find_with_retries(id, call, "idle", &mut pauses).await?;
+        }
+        let Some(volume) = found.as_ref().filter(|volume| volume.is_busy) else { return Ok(found) };
+        // Many backends refuse to detach a busy volume, and the volume may become idle anyway.
+        let early = self.detach_busy(volume, node, call).await;
+        self.current(id, call).await.map_err(|error| match early {
+            Ok(()) => error,
+            Err(cause) => Status::new(
+                error.code(),
+                format!("{}; detach: {}", error.message(), cause.message()),
+            ),
+        })
+    }
+
+    /// Detaches a busy volume if it lists the node, unless that detach is running already.
+    async fn detach_busy(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
+        let Attachments { nodes, last_changes, running_detaches, .. } = &self.attachments;
+        let running_since = running_detaches.lock().get(&pair(&volume.id, node)).copied();
+        let is_running = running_since.is_some_and(|since| since.elapsed() < MAX_NODE_WAIT);
+        if is_running || !self.lists(volume, node, call).await? {
+            return Ok(());
+        }
+        // This change is not tracked, because a volume that stays stuck must not hold up its node.
+        if !self.has_one_call_per_node() {
+            return self.detach_from(volume, node, false, call).await;
+        }
+        let _node_lock = nodes.lock(&format!("node {node}"), call.max_wait()).await?;
+        if last_changes.lock().get(node).is_some_and(|(changed, _)| *changed != volume.id) {
+            self.wait_for_last_change(node, call).await?;
+        }
+        // The volume may have moved while the call waited, and the backend's detach may name no node.
+        match self.find::<Volume>(&volume.id, call).await? {
+            Some(volume) if self.lists(&volume, node, call).await? => {
+                self.detach_from(&volume, node, false, call).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a finished volume has the node among its nodes.
+    async fn lists(&self, volume: &Volume, node: &str, call: &Call) -> Result<bool, Status> {
+        Ok(volume.is_finished
+            && self.nodes_if_present(volume, call).await?.iter().any(|listed| listed == node))
+    }
+
+    /// NOT_FOUND from a detach means success, unless the backend still lists a deleted machine.
+    async fn check_not_listed(
+        &self,
+        id: &str,
+        node: &str,
+        error: Status,
+        call: &Call,
+    ) -> Result<(), Status> {
+        let Some(volume) = self.current::<Volume>(id, call).await? else { return Ok(()) };
+        if self.nodes_if_present(&volume, call).await?.iter().all(|attached| attached != node) {
+            return Ok(());
+        }
+        Err(Status::not_found(format!(
+            "{}; {id} is still attached to node {node}; if that machine is deleted, remove the \
+             attachment in the backend",
+            error.message()
+        )))
+    }
+}
