@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("loop_driver")
 POOL = Path("/var/lib/disks/fast")
 # What all releases need, whatever this version does
 PROGRAMS = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
-PROGRAMS += ["mkfs.ext4", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
+PROGRAMS += ["mkfs.ext4", "debugfs", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
 
 
 @pytest.mark.timeout(600)

@@ -30,13 +30,15 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     (tmp_path / "script").write_text(f"journal_open\njournal_write -b {blocks} {synced}\njournal_close\n")
     linux.run("debugfs", "-w", "-f", tmp_path / "script", image)
     linux.run("fallocate", "--dig-holes", image)
+    # The driver would first wait for more writes.
+    os.utime(image, (0, 0))
     linux.sync(disk.path)
     disk.occupy("foreign", 0)
     refusals = [node.refusal(volume) for _ in range(3)]
     (disk.path / "foreign").unlink()
     assert soon(lambda: code(node.client.mount, volume) == "OK")
     assert node.read(volume).count("x") == size
-    assert all("cannot replay the journal" in refusal for refusal in refusals), refusals
+    assert all("cannot replay the journal" in refusal and "spare-space" in refusal for refusal in refusals), refusals
 
 
 @pytest.mark.parametrize("disk", ["xfs"], indirect=True)
@@ -75,13 +77,16 @@ def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
         os.pwrite(file.fileno(), bytes([head[features] | needs_recovery]), features)
         block = int.from_bytes(head[mmp_block : mmp_block + 8], "little")
         os.pwrite(file.fileno(), fsck_is_running.to_bytes(4, "little"), block * 4096 + 4)
+    os.utime(image, (0, 0))
     assert "cannot replay the journal" in node.refusal(volume)
     assert image.read_bytes()[features] & needs_recovery
 
 
 def test_fast_commits_are_replayed_after_a_power_cut(node, disk):
     volume = node.create(size=64 * MIB)
-    linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ofast_commit", disk.path / f"volumes/{volume.name}.img")
+    image = disk.path / f"volumes/{volume.name}.img"
+    linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ofast_commit", image)
+    os.utime(image, (0, 0))
     root = node.client.mount(volume).parent
     for number in range(4):
         (root / str(number - 1)).unlink(missing_ok=True)

@@ -286,3 +286,15 @@ def test_file_times_in_the_future_or_in_1970_stop_no_volume(node):
         linux.run("find", SSD, KUBELET, "-exec", "touch", f"--date={moment}", "{}", "+")
         node.start()
         assert node.read(volume) == "precious"
+
+
+@pytest.mark.parametrize("fs", ["ext4", "xfs"])
+def test_a_new_volume_is_empty_and_writable_for_all_and_a_clone_keeps_its_mode(node, fs):
+    node.start()
+    volume = node.create(fs=fs, size=300 << 20, thin=True)
+    root = node.client.mount(volume).parent
+    assert (root.stat().st_mode & 0o7777, list(root.iterdir())) == (0o777, [])
+    root.chmod(0o700)
+    node.client.unmount(volume)
+    clone = node.create(fs=fs, size=volume.size, thin=True, source=volume)
+    assert [node.client.mount(each).parent.stat().st_mode & 0o7777 for each in (volume, clone)] == [0o700] * 2

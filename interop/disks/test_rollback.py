@@ -7,7 +7,7 @@ import pytest
 
 from disks.container import Version
 
-RELEASES = {commit: Version.released(commit) for commit in ("d5bd879", "e495c4f")}
+RELEASES = {commit: Version.released(commit) for commit in ("d5bd879", "e495c4f", "fb71e54")}
 
 
 @pytest.mark.skipif(not all(it.binary.exists() for it in RELEASES.values()), reason="needs the binaries of `--release`")

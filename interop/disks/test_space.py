@@ -1,13 +1,15 @@
 """Thick volumes keep their space, keepFree holds, and GetCapacity reports what is left."""
 
+import os
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from disks import linux
-from disks.client import code
+from disks.client import CallError, code
 from disks.disk import FILE_SYSTEMS
 from disks.host import KEEP_FREE, ROOT
 from disks.linux import GIB, MIB
@@ -62,6 +64,74 @@ def test_a_second_snapshot_counts_the_writes_since_the_first(node, fs):
     overwrite(device, volume.size)
     assert code(node.take_snapshot, volume) == "RESOURCE_EXHAUSTED"
     overwrite(device, volume.size)
+
+
+@pytest.mark.parametrize("fs", FILE_SYSTEMS)
+def test_each_volume_of_a_pool_that_is_60_percent_full_gets_a_snapshot_and_can_be_overwritten(node, fs):
+    node.pools["default"] = "mnt/disk"
+    small_disk(node, "mnt/disk", fs, 260 * MIB)
+    node.start()
+    volumes = [node.run_pod(node.create(size=40 * MIB), "monday") for _ in range(4)]
+    for volume in volumes:
+        node.take_snapshot(volume)
+    node.create(size=node.client.capacity(), fs=None)
+    for volume in volumes:
+        overwrite(node.client.mount(volume), 24 * MIB)
+
+
+def test_capacity_returns_when_the_snapshot_of_a_running_volume_is_deleted(node):
+    node.pools["default"] = "mnt/disk"
+    node.add_disk("mnt/disk", "xfs")
+    node.start()
+    volume = node.create(size=64 * MIB, fs=None)
+    device = node.client.mount(volume)
+    overwrite(device, volume.size)
+    before = node.client.capacity()
+    snapshot = node.take_snapshot(volume)
+    with open(device, "r+b", buffering=0) as file:
+        for offset in range(0, volume.size, MIB // 4):
+            os.pwrite(file.fileno(), b"x" * 4096, offset)
+        os.fsync(file.fileno())
+    node.client.delete(snapshot)
+    assert soon(lambda: node.client.capacity() > before - 4 * MIB), before - node.client.capacity()
+
+
+def test_a_refusal_explains_how_its_numbers_differ_from_df(node):
+    node.root_disk.occupy("ballast", 50 * MIB)
+    node.start()
+    with pytest.raises(CallError, match=rf"only 0 are free .* df shows [45]\d MiB .*keepFree is {KEEP_FREE} %"):
+        node.create(size=16 * MIB)
+
+
+@pytest.mark.parametrize("fs", ["ext4", "xfs"])
+def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in_its_error(node, fs):
+    node.pools["default"] = "mnt/disk"
+    disk = node.add_disk("mnt/disk")
+    node.start()
+    volume = node.create(size=4 * GIB, fs=fs, thin=True)
+    root = node.client.mount(volume).parent
+    synced = []
+    with suppress(OSError):
+        for number in range(200):
+            (root / str(number)).mkdir()
+            overwrite(root / f"{number}/file", 4 * MIB)
+            synced.append(root / f"{number}/file")
+    node.client.unmount(volume)
+    spare = disk.path / "spare-space"
+    refusal = node.refusal(volume)
+    # Whether the journal needs new blocks depends on the moment at which the disk became full.
+    assert not refusal or "/mnt/disk/spare-space` on the node" in refusal
+    spare.unlink()
+    node.client.unmount(volume)
+    node.client.mount(volume)
+    assert {file.stat().st_size for file in synced} == {4 * MIB}
+    for file in synced:
+        file.unlink()
+    linux.run("sync", "--file-system", root)
+    assert soon(spare.exists)
+    node.client.unmount(volume)
+    node.client.delete(volume)
+    assert not spare.exists()
 
 
 @REFLINKS

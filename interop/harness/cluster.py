@@ -130,7 +130,7 @@ PARTS = {
 }
 # What the image of our own driver has in it
 DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
-DRIVER += ["mkfs.ext4", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
+DRIVER += ["mkfs.ext4", "debugfs", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
 # In the images of these, csi-identity always runs.
 NODE_SIDECARS = ["csi-node-driver-registrar", "livenessprobe"]
 

@@ -215,6 +215,7 @@ impl Driver {
             wanted.map(|fs| from.as_ref().and_then(|from| from.image.metadata.fs).unwrap_or(fs));
         let mut metadata = ImageMetadata::new(fs, *thin, source);
         metadata.claim = full_name(namespace.as_ref(), claim.as_ref());
+        metadata.mount_options = new.access.first().map(|access| access.mount_options.clone());
         metadata.single_pod =
             new.access.iter().any(|access| access.mode == Mode::SingleNodeSingleWriter);
         let (name, size) = (&*new.name, new.size);

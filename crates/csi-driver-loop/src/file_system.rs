@@ -1,15 +1,21 @@
 //! The file systems that new images get.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::process::Command;
 
 use clap::ValueEnum;
-use csi_node::{At, run, sector_size};
+use csi_node::{At, Tool, run, sector_size};
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::host::Pinned;
+
+/// The protofile with which `mkfs.xfs` creates a root directory that everybody can write to.
+const XFS_ROOT: &str = "unused\n0 0\nd--777 0 0\n$\n";
+/// The commands with which `debugfs` does the same for ext4. PostgreSQL refuses a directory with `lost+found`.
+const EXT4_ROOT: &str = "set_inode_field / mode 040777\nrmdir lost+found\n";
 
 /// A type of file system that volumes can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
@@ -54,9 +60,11 @@ impl FileSystem {
         journal + (1 << 20) + (size >> 14)
     }
 
-    /// Creates the file system in an image, without giving its free space back to the disk.
+    /// Creates the file system in an image, without giving its free space back to the disk. Its root
+    /// directory is empty, and all users can write to it, as with local-path-provisioner.
     pub(crate) fn make(self, image: &Pinned, size: u64, thin: bool) -> Result<(), Status> {
         let mut mkfs;
+        let protofile;
         match self {
             Self::Ext4 => {
                 mkfs = Command::new("mkfs.ext4");
@@ -73,12 +81,36 @@ impl FileSystem {
             }
             Self::Xfs => {
                 mkfs = Command::new("mkfs.xfs");
-                mkfs.args(["-q", "-f", "-ssize=4096", "-K"]);
+                protofile = file_in_memory(XFS_ROOT)?;
+                mkfs.args(["-q", "-f", "-ssize=4096", "-K", "-p"]).arg(&*protofile);
             }
         }
-        run(mkfs.arg(&**image)).map(drop).map_err(|error| {
+        run(mkfs.arg(&**image)).map_err(|error| {
             let noise = " is mounted; mke2fs forced anyway. Hope /etc/mtab is incorrect.";
             image.reword(&Status::new(error.code(), error.message().replace(noise, ":")))
-        })
+        })?;
+        if self == Self::Ext4 {
+            let mut debugfs = Command::new("debugfs");
+            debugfs.args(["-w", "-f", "-"]).arg(&**image);
+            match Tool::new(&mut debugfs).input(EXT4_ROOT.as_bytes()).run() {
+                // Container images that were built for earlier versions may lack it.
+                Err(error) if error.code() == Code::NotFound => {
+                    tracing::warn!(
+                        error = error.message(),
+                        "only root can write to the new volume"
+                    );
+                }
+                result => drop(result.map_err(|error| image.reword(&error))?),
+            }
+        }
+        Ok(())
     }
+}
+
+/// Returns a file with this text, which a child process can open by its path.
+fn file_in_memory(text: &str) -> Result<Pinned, Status> {
+    let name = "protofile";
+    let mut file = File::from(memfd_create(name, MemfdFlags::CLOEXEC).at(name)?);
+    file.write_all(text.as_bytes()).at(name)?;
+    Ok(Pinned::new(file, name.as_ref()))
 }

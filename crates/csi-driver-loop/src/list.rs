@@ -79,6 +79,8 @@ struct Row {
     thin: bool,
     /// Whether the volume was created for ReadWriteOncePod.
     single_pod: bool,
+    /// The mount options of its StorageClass. None if the image does not record them.
+    mount_options: Option<Vec<String>>,
     /// Seconds since 1970. None if the image is damaged.
     created: Option<u64>,
     /// The ID of the volume or snapshot that it was copied from.
@@ -267,6 +269,7 @@ fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<
                 fs: metadata.and_then(|metadata| metadata.fs),
                 thin: metadata.is_some_and(|metadata| metadata.thin),
                 single_pod: metadata.is_some_and(|metadata| metadata.single_pod),
+                mount_options: metadata.and_then(|metadata| metadata.mount_options.clone()),
                 created: age.map(|age| age.as_secs()),
                 source: metadata
                     .and_then(|metadata| Some(metadata.source.as_ref()?.id().to_owned())),

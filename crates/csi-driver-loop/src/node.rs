@@ -54,8 +54,14 @@ impl Storage for Driver {
             let settings = Settings { sector_size, is_read_only: false, is_temporary: true };
             store.attach(&image, settings)?.1.into()
         };
-        Ok(Source::from(disk.serial(serial).local())
-            .options(image.metadata.thin.then_some("discard")))
+        let source = Source::from(disk.serial(serial).local());
+        if !image.metadata.thin {
+            return Ok(source);
+        }
+        Ok(store
+            .advice_for_full_disk()
+            .into_iter()
+            .fold(source.options(["discard"]), Source::advice))
     }
 
     async fn release(&self, id: &str) -> Result<(), Status> {

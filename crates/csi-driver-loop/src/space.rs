@@ -227,10 +227,28 @@ impl Space {
         Ok(FreeSpace { size, free, kept, needed: 0, reserved: 0 })
     }
 
+    /// Returns a refusal that explains how the available space differs from `df`.
     fn too_little(&self, bytes: u64, free_space: FreeSpace) -> Status {
-        let (free, dir) = (free_space.available(), &self.dir);
+        let for_kubelet = format!("for the kubelet (keepFree is {} %)", self.keep_free);
+        let deductions = [
+            (free_space.kept, &*for_kubelet),
+            (
+                free_space.needed,
+                "for overwriting thick volumes that have snapshots, clones or holes",
+            ),
+            (free_space.reserved, "for running operations"),
+            (free_space.margin(), "for metadata"),
+        ];
+        let deductions = deductions.into_iter().filter(|(bytes, _)| *bytes > 0);
+        let deductions: Vec<_> =
+            deductions.map(|(bytes, purpose)| format!("{} MiB {purpose}", bytes >> 20)).collect();
         Status::resource_exhausted(format!(
-            "{bytes} bytes are needed, but only {free} are free for new volumes in {dir}"
+            "{bytes} bytes are needed, but only {} are free for new volumes in {}: df shows {} MiB as \
+             available, but the driver reserves {}",
+            free_space.available(),
+            self.dir,
+            free_space.free >> 20,
+            deductions.join(", ")
         ))
     }
 }
@@ -255,11 +273,14 @@ impl FreeSpace {
         (self.size / 100).min(16 << 20)
     }
 
-    /// The part of the free space that new volumes do not get. Extent trees and metadata files need a
-    /// margin.
+    /// The bytes that stay free for extent trees and metadata files.
+    fn margin(&self) -> u64 {
+        self.last_blocks() + (1 << 20) + self.size / 4096
+    }
+
+    /// The part of the free space that new volumes do not get.
     fn taken(&self) -> u64 {
-        let margin = self.last_blocks() + (1 << 20) + self.size / 4096;
-        [self.kept, self.needed, self.reserved].into_iter().fold(margin, u64::saturating_add)
+        [self.kept, self.needed, self.reserved].into_iter().fold(self.margin(), u64::saturating_add)
     }
 }
 

@@ -6,6 +6,8 @@
 //! | `record.rs` | keeps the disk's generation and the node's record up to date |
 //! | `creation.rs`, `copy.rs`, `freeze.rs` | new images, also copies of volumes that are in use |
 //! | `devices.rs`, `thick.rs` | attached volumes |
+//! | `restores.rs` | images that a backup tool is writing |
+//! | `spare.rs` | space that is set aside for thin volumes |
 
 mod copy;
 pub(crate) mod creation;
@@ -13,6 +15,8 @@ mod devices;
 mod freeze;
 pub(crate) mod index;
 mod record;
+mod restores;
+mod spare;
 mod thick;
 pub(crate) mod usage;
 
@@ -21,7 +25,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use csi_node::At;
 use parking_lot::Mutex;
@@ -63,6 +67,8 @@ pub(crate) struct Store {
     freezes: Freezes,
     thick: Thick,
     probe: Mutex<Probe>,
+    /// When the file with spare space could not be created. Locked while that file changes.
+    spare_failure: Mutex<Option<Instant>>,
     _lock: File,
 }
 
@@ -90,6 +96,7 @@ impl Found {
                  or run `truncate --size={expected} {path}` if it is a backup from before an expansion"
             )));
         }
+        restores::wait_for_end(&self)?;
         Ok(self)
     }
 
@@ -130,6 +137,7 @@ impl Store {
             freezes: Freezes::new(dir.join("freezes")),
             thick: Thick::default(),
             probe: Mutex::new(Probe::new(mount)),
+            spare_failure: Mutex::default(),
             pool: observed.pool.name.clone(),
             setup: Arc::clone(setup),
             _lock: lock,
@@ -147,6 +155,7 @@ impl Store {
             });
         }
         store.index.update()?;
+        store.index.assume_own_writes(observed.own_record());
         store.recover_devices(observed, was_copying)?;
         store.take_over(observed)?;
         ledgers.end_absence(&store.pool);
@@ -164,6 +173,7 @@ impl Store {
         if is_up {
             self.thick
                 .refill(&self.space, |volume| matches!(self.index.used(volume), Use::Attached(_)));
+            self.update_spare_file();
         }
         self.checkpoint(has_writes)
     }
@@ -196,6 +206,7 @@ impl Store {
             self.images(ImageKind::Volume).record_size(&image.name);
         });
         self.index.refresh(ImageKind::Volume, &image.name);
+        self.index.mark_own_write(&image.name);
         drop(reservation);
         self.commit().and(grown)
     }
@@ -204,7 +215,7 @@ impl Store {
     pub(crate) fn delete(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
         self.images(kind).delete(name)?;
         self.space.settle();
-        self.forget(kind, name)
+        self.forget(kind, name).inspect(|()| self.update_spare_file())
     }
 
     /// Removes an image from the node's record, because it was deleted or another pool has it now.

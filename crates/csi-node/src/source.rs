@@ -15,6 +15,7 @@ use crate::kernel::serial;
 pub struct Source {
     pub(crate) kind: Kind<Disk>,
     pub(crate) options: Vec<String>,
+    pub(crate) advice: Option<String>,
 }
 
 impl Source {
@@ -26,7 +27,7 @@ impl Source {
     /// The allowed mount options are `ro`, `nodev`, `noexec`, `nosuid`, `nosymfollow`, the options
     /// for access times, and their opposites. The service refuses other options.
     pub fn directory(path: impl Into<PathBuf>) -> Self {
-        Self { kind: Kind::Directory(path.into()), options: Vec::new() }
+        Self::new(Kind::Directory(path.into()))
     }
 
     /// A filesystem that `mount -t FS_TYPE FROM` mounts, such as `nfs` and `server:/export`.
@@ -38,14 +39,20 @@ impl Source {
     /// [`Storage::find`](crate::Storage::find) may leave `from` empty if only
     /// [`Storage::attach`](crate::Storage::attach) knows the address.
     pub fn mount(fs_type: impl Into<String>, from: impl Into<String>) -> Self {
-        let kind = Kind::Share { fs_type: fs_type.into(), from: from.into() };
-        Self { kind, options: Vec::new() }
+        Self::new(Kind::Share { fs_type: fs_type.into(), from: from.into() })
     }
 
     /// Adds mount options. The options of the volume come after them, and so take precedence.
     #[must_use]
     pub fn options(mut self, options: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.extend(options.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds a text to the error if the volume cannot be staged, such as what to do about full storage.
+    #[must_use]
+    pub fn advice(mut self, advice: impl Into<String>) -> Self {
+        self.advice = Some(advice.into());
         self
     }
 
@@ -68,11 +75,15 @@ impl Source {
     pub fn mount_options(&self) -> &[String] {
         &self.options
     }
+
+    fn new(kind: Kind<Disk>) -> Self {
+        Self { kind, options: Vec::new(), advice: None }
+    }
 }
 
 impl From<Disk> for Source {
     fn from(disk: Disk) -> Self {
-        Self { kind: Kind::Disk(disk), options: Vec::new() }
+        Self::new(Kind::Disk(disk))
     }
 }
 

@@ -20,6 +20,9 @@ pub(crate) struct ImageMetadata {
     /// Whether the volume was created for ReadWriteOncePod.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) single_pod: bool,
+    /// The mount options of the StorageClass. None for snapshots, and for volumes of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mount_options: Option<Vec<String>>,
     /// Takes space only when it is written.
     #[serde(default)]
     pub(crate) thin: bool,

@@ -127,6 +127,7 @@ impl Facts {
             fs: Some("ext4".into()),
             thin: false,
             single_pod: false,
+            mount_options: Some(Vec::new()),
             created: Some(100),
             claim: Some(user.to_owned()).filter(|user| !user.is_empty()),
         });

@@ -65,6 +65,8 @@ pub(super) struct Image {
     pub(super) thin: bool,
     #[serde(default)]
     pub(super) single_pod: bool,
+    /// None if an earlier version has created the volume.
+    pub(super) mount_options: Option<Vec<String>>,
     pub(super) created: Option<u64>,
     /// The PVC or VolumeSnapshot, as `namespace/name`.
     pub(super) claim: Option<String>,

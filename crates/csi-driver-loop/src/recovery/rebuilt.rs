@@ -214,10 +214,15 @@ fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change,
     }
     check_pvc(facts, key, image)?;
     let class_name = choose_class(facts, pvc, image)?;
-    let class = facts.get(&Kind::StorageClass.key("", class_name));
+    let options = match image.mount_options.as_deref() {
+        Some([]) => String::new(),
+        Some(options) => format!(", mount options {}", options.join(",")),
+        None if image.fs.is_none() => String::new(),
+        None => ", mount options unknown: add them to the PV if it had any".to_owned(),
+    };
     let verb = if pvc.is_some() { "bind the existing" } else { "create a PV for" };
     let mut change = Change::new(format!(
-        "{verb} {key} with {} ({}, {}, StorageClass {class_name:?}, reclaim policy Retain)",
+        "{verb} {key} with {} ({}, {}, StorageClass {class_name:?}, reclaim policy Retain{options})",
         image.id,
         quantity(image.size),
         image.fs.as_deref().unwrap_or("raw block"),
@@ -233,10 +238,6 @@ fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change,
         claim_ref["uid"] = pvc.uid().into();
         modes = pvc.json["spec"]["accessModes"].clone();
     }
-    // The options of another file system would make the mount fail.
-    let options = class
-        .filter(|class| has_file_system(class, image))
-        .map(|class| &class.json["mountOptions"]);
     // Without this annotation, Kubernetes would not let the driver delete the volume.
     let annotations = json!({"pv.kubernetes.io/provisioned-by": facts.driver});
     let pv = json!({
@@ -246,7 +247,7 @@ fn recover_volume(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Change,
             "capacity": size,
             "claimRef": claim_ref,
             "csi": {"driver": facts.driver, "volumeHandle": image.id, "fsType": image.fs},
-            "mountOptions": options,
+            "mountOptions": image.mount_options,
             "nodeAffinity": facts.affinity(&pod.node),
             "persistentVolumeReclaimPolicy": "Retain",
             "storageClassName": class_name,
@@ -293,6 +294,7 @@ fn choose_class<'a>(
             pool.unwrap_or(DEFAULT) == image.pool,
             has_file_system(class, image),
             is_thin == image.thin,
+            image.mount_options.as_ref().is_none_or(|options| *options == mount_options(class)),
         ]
     };
     let Some(pvc) = pvc else {
@@ -351,6 +353,10 @@ fn recover_snapshot(facts: &Facts, key: &Key, from: Located<'_>) -> Result<Chang
         change.create(Object::new(Kind::Snapshot, json!({"metadata": user, "spec": spec})));
     }
     Ok(change)
+}
+
+fn mount_options(class: &Object) -> Vec<String> {
+    serde_json::from_value(class.json["mountOptions"].clone()).unwrap_or_default()
 }
 
 fn has_file_system(class: &Object, image: &Image) -> bool {
@@ -605,6 +611,26 @@ mod tests {
     }
 
     #[test]
+    fn a_pv_gets_the_recorded_mount_options_and_the_class_that_has_them() {
+        for (recorded, class) in
+            [(Some(vec![]), "plain"), (Some(vec!["noatime"]), "loop"), (None, "loop")]
+        {
+            let mut facts = cluster(&["node-1"]);
+            add_class(&mut facts, "loop", "Delete", json!({}));
+            add_class(&mut facts, "plain", "Delete", json!({}));
+            facts.edit(Kind::StorageClass, "plain")["mountOptions"] = Value::Null;
+            facts.add_image("node-1/pvc-1", "default/data").mount_options =
+                serde_json::from_value(json!(recorded)).unwrap();
+            let end = check_interruptions(&facts, recover);
+            let spec = &end.get(&Kind::Pv.key("", "pvc-1")).unwrap().json["spec"];
+            assert_eq!(
+                [&spec["mountOptions"], &spec["storageClassName"]],
+                [&json!(recorded), &json!(class)]
+            );
+        }
+    }
+
+    #[test]
     fn an_interrupted_run_completes() {
         let mut facts = example();
         add_class(&mut facts, "safe", "Retain", json!({}));
@@ -614,7 +640,6 @@ mod tests {
         let end = check_interruptions(&facts, recover);
         let pv = |name| &end.get(&Kind::Pv.key("", name)).unwrap().json["spec"];
         assert_eq!(pv("pvc-1")["accessModes"], json!(["ReadWriteOncePod"]));
-        assert_eq!(pv("pvc-1")["mountOptions"], json!(["noatime"]));
         assert_eq!(pv("pvc-1")["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(pv("pvc-2")["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(pv("pvc-2")["volumeMode"], "Block");

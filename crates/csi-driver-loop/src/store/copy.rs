@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Found;
 use super::freeze::Locked;
-use crate::images::Image;
+use crate::images::{Image, xfs};
 use crate::loop_device::Device;
 use crate::space::Reservation;
 
@@ -70,7 +70,15 @@ impl Target<'_, '_> {
             let id = &from.image.id;
             return Err(Status::aborted(format!("the free space to copy {id} was just used up")));
         }
-        Ok(ioctl_ficlone(self.file, &source.file).is_ok())
+        if ioctl_ficlone(self.file, &source.file).is_err() {
+            return Ok(false);
+        }
+        if let Err(error) =
+            [self.file, &source.file].into_iter().try_for_each(xfs::limit_copy_on_write)
+        {
+            tracing::warn!(image = from.image.id, %error, "cannot set cowextsize");
+        }
+        Ok(true)
     }
 
     /// Copies what was written. The rest stays a hole.

@@ -1,6 +1,6 @@
 //! Creates an image: an empty volume, a clone, a restore or a snapshot.
 //!
-//! If a clone or restore does not fit with reflinks, it becomes a full copy, which can need less space.
+//! If an image does not fit with reflinks, it becomes a full copy of its source, which can need less space.
 
 use std::fs::File;
 
@@ -47,12 +47,13 @@ impl Store {
         check(&mut reservation)?;
         let created = self.write_image(new, &mut reservation, may_share);
         drop(reservation);
+        self.update_spare_file();
         self.commit().and(created)
     }
 
     /// Also returns whether the reservation allows sharing the blocks of the source.
     fn reserve_for(&self, new: &NewImage) -> Result<(Reservation<'_>, bool), Status> {
-        let NewImage { kind, size, ref metadata, .. } = *new;
+        let NewImage { size, ref metadata, .. } = *new;
         let Some(from) = new.from else {
             let when_thin = metadata.fs.map_or(0, |fs| fs.overhead(size));
             return Ok((self.space.reserve(if metadata.thin { when_thin } else { size })?, false));
@@ -68,10 +69,8 @@ impl Store {
             };
             match self.space.reserve_in_family(bytes, Some(source.family)) {
                 Ok(reservation) => return Ok((reservation, true)),
-                // A full copy can need less, but nobody expects a snapshot to stop a pod for long.
-                Err(error) if kind == ImageKind::Snapshot || from.is_raw_and_attached()? => {
-                    return Err(error);
-                }
+                // It cannot be frozen for a full copy.
+                Err(error) if from.is_raw_and_attached()? => return Err(error),
                 Err(_) => {}
             }
         }

@@ -39,6 +39,15 @@ pub(super) enum Use {
     Unconfirmed,
 }
 
+/// Who has written to an image last.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum LastWriter {
+    DriverOrPod,
+    Other,
+    /// Another process, in a file that has taken the place of the image's earlier file.
+    OtherInNewFile,
+}
+
 /// Ends [`Index::announce`] when it is dropped.
 pub(super) struct Announcement<'a> {
     index: &'a Index,
@@ -67,6 +76,10 @@ struct Tracked {
     entry: Option<Entry>,
     /// The size and modification time when the image was last complete.
     last_complete: Option<(u64, i64)>,
+    /// The modification time after the last write of the driver or a pod.
+    own_write: Option<(i64, i64)>,
+    /// Whether another process has created the image file since that write.
+    is_new_file: bool,
     used: Use,
     /// The loop device of an image file that was moved or replaced.
     previous: Option<Attachment>,
@@ -100,6 +113,41 @@ impl Index {
 
     pub(super) fn last_size(&self, kind: ImageKind, name: &str) -> Option<u64> {
         Some(self.read(kind, name, |image| image.last_complete)??.0)
+    }
+
+    pub(super) fn last_writer(&self, kind: ImageKind, name: &str) -> LastWriter {
+        self.read(kind, name, Tracked::last_writer).unwrap_or(LastWriter::Other)
+    }
+
+    /// Records that the driver has made the last write that the index shows for a volume.
+    pub(super) fn mark_own_write(&self, volume: &str) {
+        let key = (ImageKind::Volume, volume.to_owned());
+        self.state.lock().images.entry(key).and_modify(Tracked::mark_own_write);
+    }
+
+    /// Takes the last write of each image for our own, unless the record shows that the image was missing, or
+    /// that it has changed while it was idle.
+    pub(super) fn assume_own_writes(&self, record: Option<&DiskRecord>) {
+        for ((kind, name), image) in &mut self.state.lock().images {
+            let key = kind.key(name);
+            let recorded = record.and_then(|record| record.images.as_ref()?.get(&key));
+            let modified = image.entry.as_ref().map(|entry| entry.modified.0);
+            let has_changed =
+                matches!(recorded, Some(ImageState::Idle(_, time)) if Some(*time) != modified);
+            image.is_new_file = record.is_some_and(|record| record.missing.contains_key(&key));
+            if !image.is_new_file && !has_changed {
+                image.mark_own_write();
+            }
+        }
+    }
+
+    /// Whether a thin volume has a filesystem.
+    pub(super) fn has_thin_filesystem(&self) -> bool {
+        let state = self.state.lock();
+        let volumes = state.images.iter().filter(|((kind, _), _)| *kind == ImageKind::Volume);
+        volumes
+            .filter_map(|(_, image)| image.metadata())
+            .any(|metadata| metadata.thin && metadata.fs.is_some())
     }
 
     /// Whether an ID without a disk may belong to an image here.
@@ -161,8 +209,12 @@ impl Index {
         };
         let mut state = self.state.lock();
         let key = (kind, name.to_owned());
+        let is_being_created = state.announced.contains_key(&key);
         let image = state.images.entry(key.clone()).or_default();
         let has_changed = image.apply(name, entry);
+        if is_being_created || matches!(image.used, Use::Attaching | Use::Attached(_)) {
+            image.mark_own_write();
+        }
         let is_attached = matches!(image.used, Use::Attached(_));
         if image.entry.is_none() && !image.is_missing() {
             state.images.remove(&key);
@@ -337,12 +389,28 @@ impl Tracked {
             self.used = Use::Unconfirmed;
             self.previous = Some(attachment);
         }
+        self.is_new_file |= self.last_complete.is_some() && inode(&entry) != inode(&self.entry);
         self.is_settled = self.entry == entry;
         self.entry = entry;
         if self.is_complete() {
             self.last_complete = self.entry.as_ref().map(|entry| (entry.size, entry.modified.0));
         }
         !self.is_settled
+    }
+
+    fn mark_own_write(&mut self) {
+        self.own_write = self.entry.as_ref().map(|entry| entry.modified);
+        self.is_new_file = false;
+    }
+
+    fn last_writer(&self) -> LastWriter {
+        if self.own_write == self.entry.as_ref().map(|entry| entry.modified) {
+            LastWriter::DriverOrPod
+        } else if self.is_new_file {
+            LastWriter::OtherInNewFile
+        } else {
+            LastWriter::Other
+        }
     }
 
     fn metadata(&self) -> Option<&ImageMetadata> {

@@ -42,9 +42,14 @@ pub(crate) async fn stage(
     if Point::at(path)?.is_some() {
         return stage_again(storage, volume, limit).await.map(drop);
     }
-    let source = storage.attach(volume).await?;
+    let mut source = storage.attach(volume).await?;
+    let advice = source.advice.take();
+    let add_advice = |error: Status| match advice {
+        Some(advice) => Status::new(error.code(), format!("{}; {advice}", error.message())),
+        None => error,
+    };
     let is_raw_disk = volume.is_block && matches!(source.kind, Kind::Disk(_));
-    match set_up(storage, volume, source, false, limit).await {
+    match set_up(storage, volume, source, false, limit).await.map_err(add_advice) {
         Ok(_) => Ok(()),
         // Its staging path does not show whether pods have it.
         Err(error) if is_raw_disk => Err(unfinished(error)),

@@ -1,0 +1,67 @@
+//! Keeps pods away from an image that a backup tool is restoring in place.
+//!
+//! restic allocates the whole file first, and opens it only while it writes a piece. So neither the size nor
+//! the open files show its work. But a write gives a file the same modification time and change time. The last
+//! step of a restore, such as a rename or setting the file's times, changes only one of them.
+//!
+//! If the last change was a write, and was not ours, the image has to stay unchanged for a while. If the file is
+//! new and still has allocated blocks without data, the restore has only paused, however long that lasts.
+
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use csi_node::At;
+use tonic::Status;
+
+use super::Found;
+use super::copy::data_bytes;
+use super::index::LastWriter;
+use crate::images::holes;
+
+/// How long an image must stay unchanged after another process has written to it.
+const QUIET_TIME: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until a foreign write is long enough ago. Fails as soon as the image changes again.
+pub(super) fn wait_for_end(Found { store, kind, image }: &Found) -> Result<(), Status> {
+    let path = &image.path;
+    let before = fs::metadata(path).at(path.shown())?;
+    if !ends_with_write(&before) {
+        return Ok(());
+    }
+    store.index.refresh(*kind, &image.name);
+    let writer = store.index.last_writer(*kind, &image.name);
+    if writer == LastWriter::DriverOrPod {
+        return Ok(());
+    }
+    if writer == LastWriter::OtherInNewFile
+        && holes(&before) == 0
+        && data_bytes(image)? < before.len()
+    {
+        return Err(Status::unavailable(format!(
+            "another process has not finished restoring {path}; wait for it, or restore the image again; \
+             if the image is complete, run `chmod 600 {path}`"
+        )));
+    }
+    let age = before.modified().at(path.shown())?.elapsed().unwrap_or_default();
+    let deadline = Instant::now() + QUIET_TIME.saturating_sub(age);
+    while Instant::now() < deadline {
+        sleep(POLL_INTERVAL);
+        if version(&fs::metadata(path).at(path.shown())?) != version(&before) {
+            let reason = format!("another process is writing {path}; wait for it, or stop it");
+            return Err(Status::unavailable(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the last change of a file was a write, and not a rename or a change of its times or mode.
+fn ends_with_write(file: &Metadata) -> bool {
+    (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec())
+}
+
+fn version(file: &Metadata) -> (u64, i64, i64) {
+    (file.ino(), file.ctime(), file.ctime_nsec())
+}

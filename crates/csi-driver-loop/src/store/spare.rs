@@ -1,0 +1,84 @@
+//! The file that sets space aside in a pool with thin volumes.
+//!
+//! A thin volume that has filled its disk cannot be mounted, because replaying its journal needs new blocks. And
+//! its files cannot be deleted without a mount. So the operator deletes this file. The driver never does that,
+//! because a restarting pod would use up the space before anybody could delete files.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
+
+use csi_node::At;
+use tonic::Status;
+
+use super::Store;
+use crate::images::extend;
+use crate::space::FreeSpace;
+
+const FILE: &str = "spare-space";
+const MIN_SIZE: u64 = 16 << 20;
+/// The largest journal of an ext4 volume.
+const MAX_SIZE: u64 = 128 << 20;
+/// Some filesystems cannot allocate space in advance.
+const RETRY_INTERVAL: Duration = Duration::from_secs(600);
+
+impl Store {
+    /// Creates the file if the pool has thin volumes and enough free space. Removes it after the last such volume.
+    pub(super) fn update_spare_file(&self) {
+        let Some(mut failed_at) = self.spare_failure.try_lock() else { return };
+        if !self.index.has_thin_filesystem() {
+            if self.spare_bytes().is_some() {
+                _ = fs::remove_file(self.dir.join(FILE));
+                self.space.settle();
+            }
+            return;
+        }
+        let has_failed = failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL);
+        if has_failed || self.spare_bytes() >= Some(MIN_SIZE) {
+            return;
+        }
+        if let Err(error) = self.create_spare_file() {
+            tracing::debug!(error = error.message(), "cannot set space aside for thin volumes");
+            *failed_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns what to do if a thin volume cannot be mounted, if the disk is almost full.
+    pub(crate) fn advice_for_full_disk(&self) -> Option<String> {
+        let bytes = self.spare_bytes().filter(|bytes| *bytes > 0)?;
+        let is_almost_full = self.space.free_space().ok()?.free < bytes;
+        is_almost_full.then(|| {
+            format!(
+                "pool {} is full: run `rm {}` on the node to free {} MiB, and then delete files in the volume",
+                self.pool,
+                self.dir.join(FILE),
+                bytes >> 20
+            )
+        })
+    }
+
+    /// Returns the bytes that the file takes on the disk, if it exists.
+    fn spare_bytes(&self) -> Option<u64> {
+        fs::metadata(self.dir.join(FILE)).ok().map(|file| file.blocks() * 512)
+    }
+
+    fn create_spare_file(&self) -> Result<(), Status> {
+        let free_space = self.space.free_space()?;
+        let size = spare_size(free_space);
+        // The space that an operator has just freed stays free.
+        if free_space.capacity() < 4 * size {
+            return Ok(());
+        }
+        let _reservation = self.space.reserve(size)?;
+        let path = self.dir.join(FILE);
+        File::create(&path).and_then(|file| extend(&file, size, false)).at(path.shown())?;
+        if self.spare_bytes() < Some(size) {
+            return Err(Status::internal(format!("{path} takes no space on the disk")));
+        }
+        Ok(())
+    }
+}
+
+fn spare_size(disk: FreeSpace) -> u64 {
+    (disk.size >> 10).clamp(MIN_SIZE, MAX_SIZE)
+}
