@@ -90,8 +90,8 @@ pub fn switch(
         return Err(invalid("expected Kubernetes objects, got none"));
     }
     let installation = Installation::new(&before, None);
-    let mut summary = Summary::default();
-    summary.general = check_options(&installation, options).map_err(invalid)?;
+    let general = check_options(&installation, options).map_err(invalid)?;
+    let mut summary = Summary { general, workloads: Vec::new() };
 
     let positions: HashMap<_, usize> = before.iter().map(ptr::from_ref).zip(0..).collect();
     let mut after = before.clone();

@@ -10,7 +10,6 @@ pub(super) struct Notes {
     pub(super) changes: Vec<String>,
 }
 
-#[derive(Default)]
 pub(super) struct Summary {
     /// The lines about the options or the whole input.
     pub(super) general: Vec<String>,

@@ -85,7 +85,8 @@ impl<V: Volumes> ControllerService<V> {
         if let Some(nodes) = &volume.nodes {
             return Ok(nodes.clone());
         }
-        let (driver, id) = (implemented(&self.attachment)?, &volume.id);
+        let driver = implemented(&self.attachment)?;
+        let id = &volume.id;
         let look_up = || {
             self.supervisor.lookup("attached_nodes", id, call, driver.attached_nodes(volume, call))
         };

@@ -40,7 +40,8 @@ impl RecentEffects {
 
     /// Records the effect of a change that the backend has `accepted` at that time.
     pub(super) fn add(&self, kind: &'static str, id: &str, effect: Effect, accepted: Instant) {
-        let (now, visible_at) = (Instant::now(), accepted + self.lag);
+        let now = Instant::now();
+        let visible_at = accepted + self.lag;
         if visible_at <= now {
             return;
         }

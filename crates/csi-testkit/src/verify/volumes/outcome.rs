@@ -27,7 +27,7 @@ pub(super) struct Violation {
     situation: String,
     /// What happened, for the user.
     text: String,
-    cause: Cause,
+    cause: Box<Cause>,
     /// The RPC whose response is wrong.
     rpc: Option<String>,
     /// Lost data fails the run, whatever the severity of the rule is.
@@ -127,7 +127,13 @@ impl Stop {
 
 impl Violation {
     fn new(text: String, cause: Cause) -> Self {
-        Self { situation: String::new(), text, cause, rpc: None, is_data_loss: false }
+        Self {
+            situation: String::new(),
+            text,
+            cause: Box::new(cause),
+            rpc: None,
+            is_data_loss: false,
+        }
     }
 
     pub(super) fn rpc(&self) -> Option<&str> {

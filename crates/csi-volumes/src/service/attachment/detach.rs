@@ -19,7 +19,7 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<ControllerUnpublishVolumeResponse, Status> {
         implemented(&self.attachment)?;
-        let (id, node) = (&request.volume_id, &request.node_id);
+        let ControllerUnpublishVolumeRequest { volume_id: id, node_id: node, .. } = &request;
         let is_parallel = self.kind.is_multi_node() && !node.is_empty();
         let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
         let volume = self.wait_or_detach_stuck(id, node, call).await?;
@@ -51,7 +51,8 @@ impl<V: Volumes> ControllerService<V> {
         is_detached: bool,
         call: &Call,
     ) -> Result<(), Status> {
-        let (driver, id) = (implemented(&self.attachment)?, &volume.id);
+        let driver = implemented(&self.attachment)?;
+        let id = &volume.id;
         let work = async {
             match driver.detach_volume(volume, node, call).await {
                 Err(error) if error.code() != Code::NotFound => Err(error),

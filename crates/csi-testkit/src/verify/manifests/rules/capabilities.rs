@@ -86,7 +86,7 @@ pub(super) static RULES: &[Check] = checks![
                             findings.not_tested(format!(
                                 "the version of {} is not known",
                                 Case::of_container(workload, container)
-                            ))
+                            ));
                         }
                         (Some(_), _) => findings.pass(),
                         (None, _) => findings.not_tested(NEEDS_CONTROLLER),

@@ -31,7 +31,7 @@ pub(super) static RULES: &[Check] = checks![
                     match account(all, workload) {
                         Ok(_) => findings.pass(),
                         Err(NoAccount::Wrong(seen)) => {
-                            findings.fail(Case::of_account(workload), seen)
+                            findings.fail(Case::of_account(workload), seen);
                         }
                         Err(NoAccount::Unknown(reason)) => findings.not_tested(reason),
                     }

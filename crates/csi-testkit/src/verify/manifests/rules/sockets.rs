@@ -49,7 +49,7 @@ pub(super) static RULES: &[Check] = checks![
                         &wrong_path(&given, &real),
                     ),
                     Err(Problem::Failed(seen)) => {
-                        findings.fail(Case::of_container(workload, container), seen)
+                        findings.fail(Case::of_container(workload, container), seen);
                     }
                     Err(Problem::NotTested(reason)) => findings.not_tested(reason),
                 }
