@@ -1,8 +1,8 @@
 //! Decides from the results of calls whether the storage has an outage. No I/O and no clock.
 //!
 //! A method has an outage if at least three objects from at least two namespaces have failed or hung since
-//! its last success. Attachments of a single node do not count, nor do clones, restores and snapshots that
-//! are only slow.
+//! its last success. Slow clones, restores and snapshots do not count, nor does a single node that is
+//! missing or full.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +51,8 @@ struct Failure {
     /// The most informative error.
     kind: ErrorKind,
     text: String,
+    /// Whether the code is one that CSI has for a missing or full node.
+    may_blame_node: bool,
     /// Whether a later call has timed out, so that the cause may be another by now.
     is_outdated: bool,
     /// When the first and the latest of the calls ended.
@@ -108,7 +110,8 @@ impl History {
             object.failure = None;
             return None;
         }
-        let new = Failure::new(kind, error.to_string(), now);
+        let may_blame_node = matches!(error.code(), Some(Code::NotFound | Code::ResourceExhausted));
+        let new = Failure { may_blame_node, ..Failure::new(kind, error.to_string(), now) };
         let failure = object.failure.get_or_insert(new.clone());
         if kind >= failure.kind {
             *failure = Failure { first: failure.first, ..new };
@@ -138,8 +141,9 @@ impl History {
             failed.filter(|(_, failure)| Some(failure.latest) > last_success).unzip();
         let first = purposes.first()?;
         let is_one_team = purposes.iter().all(|other| other.namespace == first.namespace);
-        let is_one_node =
-            purposes.iter().all(|other| other.node.is_some() && other.node == first.node);
+        let is_one_node = first.node.is_some()
+            && purposes.iter().all(|other| other.node == first.node)
+            && failures.iter().all(|failure| failure.may_blame_node);
         if failures.len() < MIN_OBJECTS || is_one_team || is_one_node {
             return None;
         }
@@ -161,7 +165,7 @@ impl History {
 
 impl Failure {
     fn new(kind: ErrorKind, text: String, time: Timestamp) -> Self {
-        Self { kind, text, is_outdated: false, first: time, latest: time }
+        Self { kind, text, may_blame_node: false, is_outdated: false, first: time, latest: time }
     }
 }
 
@@ -274,14 +278,20 @@ mod tests {
     }
 
     #[test]
-    fn attachments_are_an_outage_only_on_several_nodes() {
-        for (last_node, is_outage) in [("a", false), ("b", true)] {
+    fn attachments_are_no_outage_if_their_only_node_is_missing_or_full() {
+        for (last_node, code, is_outage) in [
+            ("a", Code::NotFound, false),
+            ("a", ResourceExhausted, false),
+            ("a", Internal, true),
+            ("b", ResourceExhausted, true),
+        ] {
             let mut history = History::default();
             for (number, node) in [(1, "a"), (10, "a"), (20, last_node)] {
                 let purpose = Purpose { node: Some(node.to_owned()), ..purpose(number) };
                 history.begin(number, CREATE, purpose, at(0));
+                history.fail(number, &Error::Driver(code, String::new()), true, at(1));
             }
-            assert_eq!(history.outage(CREATE, at(900)).is_some(), is_outage);
+            assert_eq!(history.outage(CREATE, at(900)).is_some(), is_outage, "{code:?}");
         }
     }
 
