@@ -1,6 +1,10 @@
 //! Keeps text from drivers and manifests as text, in each format.
 
-use csi_identity::printable;
+/// Escapes control characters with [`csi_identity::printable`].
+// Unlike a re-export, a function lets the comparison of releases see that this path still exists.
+pub fn printable(text: &str) -> String {
+    csi_identity::printable(text)
+}
 
 pub(super) fn xml(text: &str) -> String {
     let text = printable(text).replace('&', "&amp;").replace('<', "&lt;");
