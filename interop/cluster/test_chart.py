@@ -209,7 +209,7 @@ def test_rules_can_be_disabled_and_select_another_job():
     manifest = template(rules, '--set=monitoring.rules.selector=job="mine"')
     assert "CSILoopDiskNearlyFull" in manifest
     assert "CSILoopDiskFilling" not in manifest
-    assert set(re.findall('job=~?"[^"]*"', manifest)) == {'job="mine"'}
+    assert set(re.findall(r'\bjob=~?"[^"]*"', manifest)) == {'job="mine"'}
 
 
 @pytest.mark.parametrize("value", VALUES)
