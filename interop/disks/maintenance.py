@@ -151,6 +151,8 @@ class Operator:
                 for _ in self._copy_slowly(backup, file):
                     self._let_users_work()
                     self._make_space(image.storage.disk, image)
+                # Backup tools end with this step. Without it, the driver waits 30 s for more writes.
+                os.utime(file, ns=(backup.stat().st_atime_ns, backup.stat().st_mtime_ns))
             self._log(f"the image of {image.name} is restored")
         linux.sync(file.parent)
         self.checks.finish_tasks()
