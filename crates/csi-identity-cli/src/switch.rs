@@ -71,7 +71,7 @@ enum Format {
     /// All objects, with their changes
     #[default]
     Manifests,
-    /// Only the changes: kustomize patches, followed by the added objects
+    /// Print only the changes, as kustomize patches followed by the added objects
     Kustomize,
 }
 

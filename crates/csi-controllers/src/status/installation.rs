@@ -3,7 +3,7 @@
 //! No object links a driver to its pods. But a node plugin has the driver's name in its template, and needs
 //! the kubelet's plugin directories as `hostPath` volumes. Any user can write such a template, while only
 //! administrators can run its pods. So a workload counts only in a namespace that the CSIDriver names, or
-//! where such pods run, unless there is no such namespace.
+//! where a node plugin's pods run. If neither exists, all namespaces count.
 //!
 //! A node plugin that names no driver belongs to the CSIDriver of its Helm release. Without Helm, it belongs
 //! to the only driver that no node plugin names.

@@ -15,7 +15,7 @@ use crate::volumes::migration::InTree;
 
 const NOT_CSI: &str = "the PV is not a CSI volume";
 
-/// Returns the namespace of the PVC that a PV is or was bound to. It is empty if there is no such PVC.
+/// Returns the namespace of the PVC that a PV is or was bound to. It is empty if the PV has no `claimRef`.
 pub(crate) fn claim_namespace(volume: &PersistentVolume) -> &str {
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     claim.and_then(|claim| claim.namespace.as_deref()).unwrap_or_default()

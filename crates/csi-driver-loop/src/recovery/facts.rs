@@ -65,7 +65,7 @@ pub(super) struct Image {
     pub(super) thin: bool,
     #[serde(default)]
     pub(super) single_pod: bool,
-    /// None if an earlier version has created the volume.
+    /// The mount options of the volume's StorageClass, or None if the image does not record them.
     pub(super) mount_options: Option<Vec<String>>,
     pub(super) created: Option<u64>,
     /// The PVC or VolumeSnapshot, as `namespace/name`.

@@ -44,7 +44,7 @@ pub(super) fn obstacle(installation: &Installation<'_>, workload: &Workload<'_>)
     ))
 }
 
-/// Names the architectures of a pod that excludes all of ours.
+/// Returns the architectures that a pod selects, if it can run on neither amd64 nor arm64.
 fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
     let excluded: Vec<_> = affinity_values(workload, "arch", "NotIn").collect();
     if SUPPORTED.iter().all(|architecture| excluded.contains(architecture)) {

@@ -17,7 +17,7 @@ tokio::task_local! {
     static IS_RETRY: bool;
 }
 
-/// Marks the requests in `work` as those of a retry, or of a first attempt.
+/// Runs `work`, and tells the rate limit whether its requests belong to a retry.
 pub(crate) fn mark_retry<F: Future>(is_retry: bool, work: F) -> impl Future<Output = F::Output> {
     IS_RETRY.scope(is_retry, work)
 }

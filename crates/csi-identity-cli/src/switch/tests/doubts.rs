@@ -135,3 +135,10 @@ fn the_controllers_stay_if_the_node_pods_need_another_architecture_unless_they_s
     let on_amd64 = chart(&[ATTACHER]) + "   nodeSelector: {kubernetes.io/arch: amd64}" + node_pods;
     assert_eq!(switch(&on_amd64, "").containers()[0]["image"], IMAGE);
 }
+
+#[test]
+fn a_sidecar_stays_if_a_config_map_may_turn_on_its_fallback_to_an_older_api() {
+    let variable = "{name: ENABLE_VAC_FALLBACK, valueFrom: {configMapKeyRef: {name: a, key: b}}}";
+    let input = chart(&[format!("csi-resizer:v2.0.0 | env: [{variable}]")]);
+    assert_stays(&input, "", "VolumeAttributesClasses");
+}

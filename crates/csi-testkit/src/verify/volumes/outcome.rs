@@ -37,7 +37,7 @@ pub(super) struct Violation {
 /// Identifies a bug, so that the report has it once although several rules run into it.
 #[derive(Clone, Debug, PartialEq)]
 enum Cause {
-    /// A call has failed. The words are those of the driver's message, without IDs and numbers.
+    /// A call has failed. `words` has the driver's message, without IDs and numbers.
     Call { rpc: String, code: Option<Code>, words: Vec<String> },
     /// A pod has got an error from its volume.
     Io(io::ErrorKind),
