@@ -41,6 +41,23 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     assert all("cannot replay the journal" in refusal and "spare-space" in refusal for refusal in refusals), refusals
 
 
+def test_a_check_on_a_full_disk_does_not_damage_a_volume_without_lost_and_found(node, disk):
+    volume = node.write(node.create(thin=True), "text")
+    image = disk.path / f"volumes/{volume.name}.img"
+    # The kernel sets this state after a failed write, and the next mount then checks the whole filesystem.
+    linux.run("debugfs", "-w", "-R", "set_super_value state 3", image)
+    linux.run("fallocate", "--dig-holes", image)
+    os.utime(image, (0, 0))
+    linux.sync(disk.path)
+    disk.occupy("foreign", 0)
+    code(node.client.mount, volume)
+    (disk.path / "foreign").unlink()
+    node.client.unmount(volume)
+    linux.run("e2fsck", "-f", "-n", image)
+    assert node.read(volume) == "text"
+    assert os.listdir(node.client.mount(volume).parent) == ["data"]
+
+
 @pytest.mark.parametrize("disk", ["xfs"], indirect=True)
 def test_an_offline_expansion_on_a_full_disk_keeps_the_journal(node, disk):
     volume = node.create(size=64 * MIB, thin=True)

@@ -289,13 +289,22 @@ def test_file_times_in_the_future_or_in_1970_stop_no_volume(node):
 
 
 @pytest.mark.parametrize("fs", ["ext4", "xfs"])
-def test_a_new_volume_is_writable_for_all_and_a_clone_keeps_its_mode(node, fs):
+def test_a_new_volume_is_empty_and_writable_for_all_and_a_clone_keeps_its_mode(node, fs):
     node.start()
     volume = node.create(fs=fs, size=300 << 20, thin=True)
     root = node.client.mount(volume).parent
-    assert root.stat().st_mode & 0o7777 == 0o777
-    assert os.listdir(root) == (["lost+found"] if fs == "ext4" else [])
+    assert (root.stat().st_mode & 0o7777, list(root.iterdir())) == (0o777, [])
     root.chmod(0o700)
     node.client.unmount(volume)
     clone = node.create(fs=fs, size=volume.size, thin=True, source=volume)
     assert [node.client.mount(each).parent.stat().st_mode & 0o7777 for each in (volume, clone)] == [0o700] * 2
+
+
+def test_the_larger_clone_of_an_empty_thin_volume_stays_writable(node):
+    node.start()
+    clone = node.create(size=32 << 20, source=node.create(size=24 << 20, thin=True))
+    root = node.client.mount(clone).parent
+    # Without this flag, the kernel turns the filesystem read-only a few seconds after the mount.
+    device = linux.run("findmnt", "--noheadings", "--output=SOURCE", root).strip()
+    assert "ITABLE_ZEROED" in linux.run("dumpe2fs", device).partition("Group 0:")[2].splitlines()[0]
+    (root / "file").write_text("text")

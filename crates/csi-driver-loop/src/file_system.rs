@@ -14,10 +14,13 @@ use crate::host::Pinned;
 
 /// The protofile with which `mkfs.xfs` creates a root directory that everybody can write to.
 const XFS_ROOT: &str = "unused\n0 0\nd--777 0 0\n$\n";
-/// The command with which `debugfs` does the same for ext4.
+/// The commands with which `debugfs` does the same for ext4. PostgreSQL refuses a directory with `lost+found`.
 ///
-/// `lost+found` has to stay. Otherwise `e2fsck` creates it, and damages a thin volume if the disk is full.
-const EXT4_ROOT: &str = "set_inode_field / mode 040777\n";
+/// Without `lost+found`, `resize2fs` and `e2fsck` can leave fewer used inodes than the kernel expects when it
+/// zeroes the first inode table. It then turns the filesystem read-only. A new image has only zeros there, so
+/// that table gets the flag ITABLE_ZEROED.
+const EXT4_ROOT: &str =
+    "set_inode_field / mode 040777\nrmdir lost+found\nset_bg 0 flags 4\nset_bg 0 checksum calc\n";
 
 /// A type of file system that volumes can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
@@ -62,8 +65,8 @@ impl FileSystem {
         journal + (1 << 20) + (size >> 14)
     }
 
-    /// Creates the file system in an image, without giving its free space back to the disk. All users
-    /// can write to its root directory, as with local-path-provisioner.
+    /// Creates the file system in an image, without giving its free space back to the disk. Its root
+    /// directory is empty, and all users can write to it, as with local-path-provisioner.
     pub(crate) fn make(self, image: &Pinned, size: u64, thin: bool) -> Result<(), Status> {
         let mut mkfs;
         let protofile;

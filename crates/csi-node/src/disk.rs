@@ -1,5 +1,6 @@
 //! The ext4 or XFS on a disk: recognizing, formatting, checking, mounting and growing it.
 
+mod e2fsck;
 pub(crate) mod file_system;
 pub(crate) mod format;
 pub(crate) mod journal;

@@ -136,6 +136,15 @@ pub(crate) fn output(command: &mut Command, limit: Limit) -> Result<Output, Stat
     output_with(command, None, limit, None)
 }
 
+/// Runs a command like [`output`], and passes `input` as its standard input.
+pub(crate) fn output_with_input(
+    command: &mut Command,
+    input: &[u8],
+    limit: Limit,
+) -> Result<Output, Status> {
+    output_with(command, Some(input), limit, None)
+}
+
 /// What a command says about its failure.
 pub(crate) fn failure(command: &Command, output: &Output) -> Status {
     let message = String::from_utf8_lossy(&output.stderr);

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tonic::Status;
 
+use super::e2fsck;
 use crate::kernel::device::Device;
 use crate::mount::operations::mount;
 use crate::mount::options::{Item, Options};
-use crate::tool::{Limit, failure, output, run_with, run_with_table};
+use crate::tool::{Limit, failure, run_with, run_with_table};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
@@ -65,7 +66,7 @@ impl FileSystem {
             return Ok(());
         }
         let mut e2fsck = Command::new("e2fsck");
-        let output = output(e2fsck.arg("-p").arg(device.path()?), Limit::Idle(limit))?;
+        let output = e2fsck::run(e2fsck.arg("-p").arg(device.path()?), limit)?;
         // The exit code is a sum: 1 errors were repaired, 4 errors are left, 8 and more it could not
         // look, for example because another container still has the filesystem.
         match output.status.code() {

@@ -15,8 +15,8 @@ use std::time::Duration;
 use tonic::Status;
 
 use super::file_system::{FileSystem, damaged};
-use super::journal;
 use super::superblock::{Superblock, is_zero};
+use super::{e2fsck, journal};
 use crate::kernel::device::{BLOCK, Device};
 use crate::tool::{Limit, failure, output, run_with_table};
 
@@ -106,7 +106,7 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         let mut e2fsck = Command::new("e2fsck");
         // It may be interrupted too, so it must not rewrite the metadata of files.
         e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).env("LC_ALL", "C").arg(device.path()?);
-        let output = output(&mut e2fsck, Limit::Idle(limit))?;
+        let output = e2fsck::run(&mut e2fsck, limit)?;
         match output.status.code() {
             _ if has_read_error(&output) => return Err(damaged("e2fsck reported a read error")),
             Some(..4) => tracing::warn!(%device, "filesystem checked after an unfinished resize"),

@@ -1,0 +1,34 @@
+//! Runs the `e2fsck` checks that may write to an ext4 filesystem.
+
+use std::process::{Command, Output};
+use std::time::Duration;
+use std::{env, fs};
+
+use tonic::Status;
+
+use crate::tool::{Limit, output_with_input};
+
+const CONFIG_VARIABLE: &str = "E2FSCK_CONFIG";
+const DEFAULT_CONFIG_FILE: &str = "/etc/e2fsck.conf";
+
+/// The settings that stop `e2fsck` from creating a missing `lost+found`, which is its problem 0x030004.
+const KEEP_ROOT_DIRECTORY: &str = "
+[problems]
+0x030004 = {
+    force_no = true
+    no_ok = true
+    no_nomsg = true
+}
+";
+
+/// Runs an `e2fsck` command, but does not let it create `lost+found`.
+///
+/// That directory needs a new block. If thin storage is full, the write of this block fails while the
+/// directory's entry is written, which damages the filesystem. No automatic repair needs the directory.
+pub(super) fn run(e2fsck: &mut Command, idle_timeout: Duration) -> Result<Output, Status> {
+    let config_file = env::var_os(CONFIG_VARIABLE).unwrap_or_else(|| DEFAULT_CONFIG_FILE.into());
+    let mut config = fs::read(config_file).unwrap_or_default();
+    config.extend(KEEP_ROOT_DIRECTORY.as_bytes());
+    e2fsck.env(CONFIG_VARIABLE, "/proc/self/fd/0");
+    output_with_input(e2fsck, &config, Limit::Idle(idle_timeout))
+}
