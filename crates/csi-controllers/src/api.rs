@@ -1,21 +1,21 @@
 //! The API server and its objects.
 
-pub(crate) mod cause;
 pub(crate) mod client;
-pub(crate) mod conditions;
 pub(crate) mod error;
+pub(crate) mod event_cause;
 pub(crate) mod events;
-pub(crate) mod index;
-pub(crate) mod key;
-pub(crate) mod lean;
+pub(crate) mod health_report;
+pub(crate) mod managed_fields;
 pub(crate) mod metadata;
-pub(crate) mod missing;
-pub(crate) mod names;
+pub(crate) mod missing_api;
+pub(crate) mod object_id;
 pub(crate) mod objects;
-pub(crate) mod outage;
-pub(crate) mod pages;
+pub(crate) mod pagination;
 pub(crate) mod parse;
+pub(crate) mod pvc_conditions;
 pub(crate) mod quantity;
-pub(crate) mod snapshots;
-pub(crate) mod text;
+pub(crate) mod single_line;
+pub(crate) mod snapshot_types;
 pub(crate) mod watch;
+pub(crate) mod watch_index;
+pub(crate) mod well_known_names;

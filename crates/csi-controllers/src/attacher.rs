@@ -1,11 +1,11 @@
 //! Attaches volumes to nodes and detaches them: the job of external-attacher.
 
-mod comparison;
+mod annotations;
 mod detach;
-mod disks;
+mod list_volumes_check;
 mod node_ids;
-mod record;
-mod release;
+mod pv_disks;
+mod pv_finalizer;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,24 +22,24 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use self::comparison::Finding;
-use self::disks::Disks;
+use self::annotations::Disk;
+use self::list_volumes_check::Finding;
 use self::node_ids::NodeIds;
-use self::record::Disk;
-use crate::api::cause::Cause;
+use self::pv_disks::Disks;
 use crate::api::error::Error;
-use crate::api::key::Id;
+use crate::api::event_cause::Cause;
 use crate::api::metadata::change_finalizer;
-use crate::api::names::object_name;
+use crate::api::object_id::Id;
 use crate::api::objects::Api;
-use crate::api::text::one_line;
-use crate::runtime::cache::{Cache, Cached};
-use crate::runtime::calls;
+use crate::api::single_line::one_line;
+use crate::api::well_known_names::object_name;
+use crate::runtime::call_tracking;
 use crate::runtime::context::Context;
+use crate::runtime::object_cache::{Cache, Cached};
 use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::watch::Watches;
-use crate::volumes::driver::Driver;
-use crate::volumes::{access, secrets};
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::driver_info::Driver;
+use crate::volumes::{csi_conversion, secrets};
 
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let attachments = Arc::new(Attachments {
@@ -47,12 +47,16 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
         findings: Mutex::default(),
         cache: Mutex::default(),
         node_ids: NodeIds::default(),
-        disks: Disks::watch(&context.driver, comparison::is_possible(&context.driver), watches),
+        disks: Disks::watch(
+            &context.driver,
+            list_volumes_check::is_possible(&context.driver),
+            watches,
+        ),
     });
     watches.needs_attachments = true;
     let queue = Queue::start(context, watches, Arc::clone(&attachments));
-    comparison::start(watches, Arc::clone(&attachments), queue.clone());
-    release::start(context, watches);
+    list_volumes_check::start(watches, Arc::clone(&attachments), queue.clone());
+    pv_finalizer::start(context, watches);
     watches.attachments.push(Box::new(move |event| {
         if let Event::Delete(attachment) = event {
             attachments.report_unless_detached(attachment);
@@ -129,7 +133,7 @@ impl Worker for Attachments {
             Cached::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
             _ => Box::new(self.attachments().get(&id.key.name).await?),
         };
-        calls::set_node(&attachment.spec.node_name);
+        call_tracking::set_node(&attachment.spec.node_name);
         let finished = match self.next_step(&attachment) {
             Step::Nothing => attachment,
             Step::Attach => {
@@ -195,27 +199,32 @@ impl Attachments {
         // What fails before the VolumeAttachment is protected does not keep it from being deleted.
         let volume = self.volume(attachment, true).await?;
         let name = volume.name_any();
-        calls::set_namespace(access::claim_namespace(&volume));
+        call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
         }
-        if record::is_replaced(attachment, &volume) {
+        if annotations::is_replaced(attachment, &volume) {
             let advice =
                 "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment";
             return Err(
                 format!("PersistentVolume {name} now refers to another disk; {advice}").into()
             );
         }
-        let csi = access::csi_source(&volume)?.into_owned();
+        let csi = csi_conversion::csi_source(&volume)?.into_owned();
         let node_id = self.node_ids.get(&self.context, node).await?;
         let node_id =
             node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
-        let secrets = secrets::read(client, csi.controller_publish_secret_ref.as_ref())
-            .await
-            .inspect_err(|error| calls::fail_without_secret("ControllerPublishVolume", error))?;
+        let secrets =
+            secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await.inspect_err(
+                |error| call_tracking::fail_without_secret("ControllerPublishVolume", error),
+            )?;
         let request = ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle,
-            volume_capability: Some(access::capability(&volume, driver, &config.default_fstype)?),
+            volume_capability: Some(csi_conversion::capability(
+                &volume,
+                driver,
+                &config.default_fstype,
+            )?),
             node_id,
             readonly: csi.read_only == Some(true)
                 && driver.can(ControllerCapability::PublishReadonly),
@@ -244,7 +253,7 @@ impl Attachments {
         node_id: &str,
     ) -> Result<(), Error> {
         let mut metadata = attachment.metadata.clone();
-        let annotations = record::changes(attachment, disk, node_id);
+        let annotations = annotations::changes(attachment, disk, node_id);
         let lacks_finalizer =
             change_finalizer(&mut metadata, &finalizer(&self.context.driver), true);
         // Even a patch that changes nothing goes through admission webhooks.

@@ -5,8 +5,8 @@ use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 
 use crate::api::objects::{Api, Object};
-use crate::api::pages::Pages;
-use crate::api::snapshots::{Content, Kind};
+use crate::api::pagination::Pages;
+use crate::api::snapshot_types::{Content, Kind};
 
 /// A PersistentVolume or a VolumeSnapshotContent of a CSI driver.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -64,42 +64,39 @@
 mod api;
 mod attacher;
 mod config;
-mod flags;
-mod identity;
+mod controller_thread;
+mod driver_args;
 mod inventory;
-mod options;
+mod node_status;
 mod provisioner;
-mod replica;
 mod resizer;
 mod runtime;
-mod serve;
-mod settings;
 mod snapshotter;
-mod start;
 pub mod status;
+mod supervisor;
 mod volumes;
 
 pub use api::client::{ConnectError, connect};
-pub use identity::IdentityOptions;
+pub use config::controller_selection::{ClusterOptions, Controller, Options};
+pub use config::tuning_flags::Settings;
+pub use controller_thread::{Controllers, StartError, start_with};
+#[expect(deprecated, reason = "existing drivers call them")]
+pub use controller_thread::{run, start};
+pub use driver_args::{Args, Local, ServeError, Shared, VolumeScope};
 pub use inventory::{ClusterObject, inventory};
 pub use k8s_openapi;
 pub use kube;
-pub use options::{ClusterOptions, Controller, Options};
-pub use serve::{Args, Local, ServeError, Shared, VolumeScope};
-pub use settings::Settings;
-pub use start::{Controllers, StartError, start_with};
-#[expect(deprecated, reason = "existing drivers call them")]
-pub use start::{run, start};
+pub use node_status::IdentityOptions;
 
 // For the binaries and tests of this project.
 #[doc(hidden)]
 pub use {
     api::client::{find_cluster, log_in},
-    flags::ClusterFlags,
+    config::selection_flags::ClusterFlags,
+    controller_thread::run_with,
     provisioner::PROVISIONER_STATE_DIR,
-    start::run_with,
 };
 
 // Earlier names. Rust cannot deprecate a re-export.
 #[doc(hidden)]
-pub use {inventory::ClusterObject as Known, serve::VolumeScope as Reach};
+pub use {driver_args::VolumeScope as Reach, inventory::ClusterObject as Known};

@@ -1,30 +1,30 @@
 //! Creates and deletes volumes, and publishes the free capacity: the job of external-provisioner.
 
 mod capacity;
-mod claims;
-mod classes;
+mod create_request;
+mod data_source;
 mod deletion;
-mod nodes;
-mod placement;
-mod protection;
-mod references;
-mod request;
-mod shortage;
-mod source;
-mod unfinished;
+mod no_capacity;
+mod node_assignment;
+mod pv_references;
+mod pvcs;
+mod selected_node;
+mod source_protection;
+mod storage_classes;
+mod unfinished_volumes;
 
 use std::io;
 use std::sync::Arc;
 
 use kube::Client;
 
-use self::classes::Classes;
-use self::protection::Protection;
-use self::unfinished::Unfinished;
+use self::source_protection::Protection;
+use self::storage_classes::Classes;
+use self::unfinished_volumes::Unfinished;
 use crate::Controller;
-use crate::config::Config;
+use crate::config::resolved::Config;
 use crate::runtime::context::Context;
-use crate::runtime::watch::Watches;
+use crate::runtime::shared_watches::Watches;
 use crate::volumes::topology::Locations;
 
 /// The provisioner's private directory inside `--state-dir`. Nothing else may write there.
@@ -57,15 +57,15 @@ impl Provisioner {
     /// Creates PVs for such volumes, so that the leader deletes them. This needs no Lease.
     pub(crate) fn finish_orphans(&self, context: &Context, watches: &mut Watches) {
         let protection = Protection::new(context, &self.unfinished, false);
-        claims::finish_orphans(context, watches, &self.unfinished, protection);
+        pvcs::finish_orphans(context, watches, &self.unfinished, protection);
     }
 
     pub(crate) fn start(&self, context: &Context, watches: &mut Watches) {
         let (classes, locations) = (Classes::watch(context, watches), Arc::<Locations>::default());
-        let protection = protection::start(context, watches, &self.unfinished);
-        claims::start(context, watches, &self.unfinished, &classes, &locations, protection);
-        placement::start(context, watches, &classes);
-        shortage::start(context, watches, &classes);
+        let protection = source_protection::start(context, watches, &self.unfinished);
+        pvcs::start(context, watches, &self.unfinished, &classes, &locations, protection);
+        node_assignment::start(context, watches, &classes);
+        no_capacity::start(context, watches, &classes);
         deletion::start(context, watches);
         capacity::start(context, watches, self.capacity_client.clone(), classes, locations);
     }

@@ -1,13 +1,13 @@
 //! Expands volumes and changes their attributes: the job of external-resizer.
 
-mod bound;
+mod bound_pvcs;
 mod expansion;
 mod modification;
 
 use std::time::Duration;
 
 use crate::runtime::context::Context;
-use crate::runtime::watch::Watches;
+use crate::runtime::shared_watches::Watches;
 
 pub(crate) fn start(context: &Context, watches: &mut Watches) {
     let limited = |limit: Option<Duration>| {

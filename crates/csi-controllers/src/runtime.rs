@@ -1,15 +1,15 @@
 //! What runs a controller: queues, watches, leader election, and calls to the driver.
 
-pub(crate) mod cache;
-pub(crate) mod calls;
+pub(crate) mod call_tracking;
 pub(crate) mod context;
-pub(crate) mod health;
+pub(crate) mod driver_client;
+pub(crate) mod driver_watch;
+pub(crate) mod health_reporter;
 pub(crate) mod leader;
-mod old_apis;
-pub(crate) mod peers;
-pub(crate) mod plugin;
-pub(crate) mod presence;
+pub(crate) mod metrics;
+pub(crate) mod node_count;
+pub(crate) mod object_cache;
+mod outdated_apis;
 pub(crate) mod queue;
-pub(crate) mod reporter;
-pub(crate) mod stats;
-pub(crate) mod watch;
+pub(crate) mod shared_watches;
+pub(crate) mod stuck_detection;

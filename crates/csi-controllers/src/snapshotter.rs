@@ -1,11 +1,11 @@
 //! Creates and deletes snapshots and groups of them: the job of csi-snapshotter.
 
-mod adoption;
-mod calls;
-mod content;
-mod group;
-mod names;
-mod worker;
+mod driver_calls;
+mod group_readiness;
+mod kind_names;
+mod node_adoption;
+mod reconciler;
+mod snapshot_content;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use kube::api::ListParams;
 use kube::runtime::watcher::Event;
 use tokio::time::{Instant, sleep};
 
-use self::content::Step;
-use self::worker::Snapshots;
+use self::reconciler::Snapshots;
+use self::snapshot_content::Step;
 use crate::api::error::Error;
-use crate::api::key::Id;
-use crate::api::names::MANAGED_BY;
+use crate::api::object_id::Id;
 use crate::api::objects::Api;
-use crate::api::snapshots::{Content, Kind};
+use crate::api::snapshot_types::{Content, Kind};
 use crate::api::watch::{Start, Watch, WatchHealth};
+use crate::api::well_known_names::MANAGED_BY;
 use crate::runtime::context::Context;
-use crate::runtime::peers::Peers;
+use crate::runtime::node_count::Peers;
 use crate::runtime::queue::Queue;
-use crate::runtime::watch::Watches;
+use crate::runtime::shared_watches::Watches;
 
 /// How often to look whether the cluster has the CRDs, and how much longer for each node.
 const POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
@@ -51,7 +51,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     if !config.features.group_snapshots {
         tracing::info!("group snapshots are turned off");
     } else if driver.has_groups || is_central {
-        manage(context, watches, &group::VERSIONS);
+        manage(context, watches, &group_readiness::VERSIONS);
     }
 }
 
@@ -72,7 +72,7 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
     };
     // csi-snapshotter has no right to read volumes or nodes.
     let adopts = context.driver.node().is_some() && !context.config.node_deployment;
-    let adoption = adopts.then(|| adoption::start(watches, Arc::clone(&snapshots)));
+    let adoption = adopts.then(|| node_adoption::start(watches, Arc::clone(&snapshots)));
     let peers = adopts.then(|| watches.peers());
     // Many charts have no permissions for groups.
     let has_snapshots = context.driver.can(ControllerCapability::CreateDeleteSnapshot);

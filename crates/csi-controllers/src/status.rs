@@ -97,24 +97,24 @@
 //! A VolumeSnapshot whose deletion waits for the snapshot-controller is not shown. A failing
 //! NodeUnstageVolume is shown only when a pod on another node needs the volume.
 
-mod claims;
+mod common_fields;
+mod consumer_pods;
+mod driver_pods;
+mod driver_workloads;
 mod events;
-mod installation;
 mod leaders;
-mod lifecycle;
+mod node_topology;
 mod nodes;
-mod objects;
 mod outages;
-mod pods;
+mod pvcs;
 mod reader;
-mod running;
+mod running_pods;
 mod snapshots;
-mod startup;
-mod topology;
-mod unusable;
-mod volumes;
+mod unusable_pvcs;
+mod volume_objects;
+mod wait_collection;
 mod waiting;
-mod workloads;
+mod workload_failures;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -123,21 +123,21 @@ use csi_identity::PluginName;
 use kube::Client;
 use serde::{Deserialize, Serialize};
 
-use self::claims::{Class, Classes};
-use self::installation::Apps;
+use self::common_fields::Metadata;
+use self::driver_workloads::Apps;
 pub use self::leaders::Leader;
 use self::leaders::Leases;
-use self::lifecycle::{ByDriver, Lifecycle};
+use self::node_topology::Topology;
 use self::nodes::Nodes;
 pub use self::nodes::{Node, NodeState};
-use self::objects::Metadata;
+use self::pvcs::{Class, Classes};
 pub use self::reader::ReadError;
 use self::reader::{List, Reader, STORAGE};
-pub use self::startup::WorkloadFailure;
-use self::topology::Topology;
+use self::wait_collection::{ByDriver, Lifecycle};
 pub use self::waiting::{Operation, Waiting};
-pub use crate::api::outage::{Outage, Pause};
-pub use crate::identity::annotation::{Condition, Identity};
+pub use self::workload_failures::WorkloadFailure;
+pub use crate::api::health_report::{Outage, Pause};
+pub use crate::node_status::annotation::{Condition, Identity};
 
 /// The annotations of a CSIDriver that name a namespace of the driver: ours, and Helm's.
 const NAMESPACE_ANNOTATIONS: [&str; 2] =
@@ -257,7 +257,7 @@ pub async fn read(
         let installation = apps.of_driver(&reader, &name, &csi_driver, &names, &namespaces).await?;
         let mut workload_failures = Vec::new();
         for app in &installation.apps {
-            workload_failures.extend(startup::failures(&reader, app).await?);
+            workload_failures.extend(workload_failures::failures(&reader, app).await?);
         }
         let updating_daemon_set = match registered == Some(0) && own.is_empty() && is_needed {
             true => installation.updating_daemon_set(&reader).await?,

@@ -5,7 +5,7 @@ use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{Cluster, crash_everywhere, driver, eventually};
+use crate::{Cluster, crash_everywhere, eventually, fake_driver};
 
 const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
@@ -29,20 +29,20 @@ fn put_volume(cluster: &Cluster, name: &str, size: &str) {
         "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}},
     });
     cluster.api.put("persistentvolumeclaims", claim);
-    let place = json!({"key": driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let volume = json!({
         "metadata": {
             "name": name,
             "annotations": {},
             "labels": {
-                "csi.storage.k8s.io/drivername": driver::NAME,
+                "csi.storage.k8s.io/drivername": fake_driver::NAME,
                 "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
             },
         },
         "spec": {
             "capacity": {"storage": "1Gi"},
             "claimRef": metadata,
-            "csi": {"driver": driver::NAME, "volumeHandle": name},
+            "csi": {"driver": fake_driver::NAME, "volumeHandle": name},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         },
         "status": {"phase": "Bound"},
@@ -272,7 +272,7 @@ async fn a_modification_has_its_own_secret_or_the_secret_for_expansion() {
             let metadata = json!({"namespace": "default", "name": name});
             cluster.api.put("secrets", json!({"metadata": metadata, "data": {name: "c2VjcmV0"}}));
         }
-        let class = json!({"metadata": {"name": "gold"}, "driverName": driver::NAME});
+        let class = json!({"metadata": {"name": "gold"}, "driverName": fake_driver::NAME});
         cluster.api.put("volumeattributesclasses", class);
         let csi = json!({"controllerExpandSecretRef": {"namespace": "default", "name": "expand"}});
         let volume = json!({"metadata": {"annotations": annotations}, "spec": {"csi": csi}});

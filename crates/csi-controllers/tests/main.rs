@@ -3,28 +3,28 @@
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 #![allow(clippy::disallowed_types, reason = "users of `connect` have the Api of kube")]
 
-mod api_server;
-mod claims;
-mod cluster;
-mod connection;
-mod driver;
+mod api_connection;
+mod api_server_outages;
+mod blocked_objects;
+mod driver_outages;
 mod expansion;
-mod groups;
-mod identity;
-mod imports;
-mod leaders;
-mod migration;
+mod fake_api_server;
+mod fake_driver;
+mod group_snapshots;
+mod imported_volumes;
+mod in_tree_migration;
+mod leader_election;
+mod local_volumes;
 mod missing_apis;
-mod nodes;
-mod outages;
-mod readiness;
-mod replacements;
+mod node_status;
+mod provisioning;
+mod replaced_objects;
 mod retries;
 mod settings;
+mod shared_volumes;
 mod snapshots;
-mod status;
-mod teams;
-mod waiting;
+mod status_causes;
+mod tenant_isolation;
 mod webhooks;
 
 use std::net::SocketAddr;
@@ -41,8 +41,8 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::api_server::{ApiServer, Crash};
-use crate::driver::Driver;
+use crate::fake_api_server::{ApiServer, Crash};
+use crate::fake_driver::Driver;
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const LIMIT: Duration = Duration::from_secs(30);
@@ -84,7 +84,7 @@ impl Cluster {
             "storageclasses",
             json!({
                 "metadata": {"name": "disk"},
-                "provisioner": driver::NAME,
+                "provisioner": fake_driver::NAME,
                 "reclaimPolicy": "Delete",
                 "volumeBindingMode": "WaitForFirstConsumer",
             }),
@@ -137,7 +137,7 @@ impl Cluster {
             spec[*key] = value.clone();
         }
         let annotations = json!({
-            "volume.kubernetes.io/storage-provisioner": driver::NAME,
+            "volume.kubernetes.io/storage-provisioner": fake_driver::NAME,
             "volume.kubernetes.io/selected-node": "node-1",
         });
         let metadata = json!({"namespace": "default", "name": name, "annotations": annotations});
@@ -187,9 +187,9 @@ impl Cluster {
 
     /// Adds a node on which the driver runs.
     fn add_node(&self, name: &str, place: &str) {
-        let (key, id) = (driver::TOPOLOGY_KEY, format!("id of {name}"));
+        let (key, id) = (fake_driver::TOPOLOGY_KEY, format!("id of {name}"));
         self.api.put("nodes", json!({"metadata": {"name": name, "labels": {key: place}}}));
-        let drivers = json!([{"name": driver::NAME, "nodeID": id, "topologyKeys": [key]}]);
+        let drivers = json!([{"name": fake_driver::NAME, "nodeID": id, "topologyKeys": [key]}]);
         self.api.put("csinodes", json!({"metadata": {"name": name}, "spec": {"drivers": drivers}}));
     }
 

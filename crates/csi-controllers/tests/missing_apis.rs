@@ -9,8 +9,8 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::api_server::ApiServer;
-use crate::cluster::{self, attachment, start_with_attachment};
+use crate::fake_api_server::ApiServer;
+use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{LIMIT, eventually};
 
 const NO_CSI_NODES: &str = "the API server does not serve csinodes in storage.k8s.io/v1; this API \
@@ -24,7 +24,7 @@ async fn missing_apis_are_logged_once_and_stop_nothing_else() {
     // The controllers run in the thread of the test.
     let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).set_default();
     let count = |text: &str| read_to_string(&log).unwrap().matches(text).count();
-    let mut cluster = cluster::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.options.controllers.push(Controller::Snapshotter);
     cluster.options.cluster = Some(ClusterOptions { enable_capacity: true, ..Default::default() });
     cluster.set("--capacity-poll-interval=50ms");
@@ -48,7 +48,7 @@ async fn missing_apis_are_logged_once_and_stop_nothing_else() {
 
 #[tokio::test]
 async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots() {
-    let cluster = cluster::start(Controller::Snapshotter).await;
+    let cluster = shared_volumes::start(Controller::Snapshotter).await;
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1beta2");
     cluster.run_controllers();
@@ -80,7 +80,7 @@ async fn a_pvc_names_the_api_that_it_waits_for() {
             "VolumeSnapshot monday does not exist",
         ),
     ] {
-        let mut cluster = cluster::start(Controller::Provisioner).await;
+        let mut cluster = shared_volumes::start(Controller::Provisioner).await;
         cluster.set("--retry-interval-max=50ms");
         cluster.api.remove_api(api);
         cluster.run_controllers();
@@ -93,7 +93,7 @@ async fn a_pvc_names_the_api_that_it_waits_for() {
 
 #[tokio::test]
 async fn without_csi_nodes_a_pvc_keeps_its_node_and_waits() {
-    let mut cluster = cluster::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.set("--retry-interval-max=50ms");
     cluster.api.remove_api("csinodes");
     cluster.run_controllers();

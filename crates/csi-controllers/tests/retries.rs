@@ -8,8 +8,8 @@ use csi_controllers::Controller;
 use serde_json::json;
 use tonic::Status;
 
-use crate::api_server::Fault;
-use crate::cluster::{self, attachment, start_with_attachment};
+use crate::fake_api_server::Fault;
+use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{Cluster, eventually};
 
 const ATTACH: &str = "ControllerPublishVolume";
@@ -74,7 +74,7 @@ async fn an_attach_that_keeps_failing_for_a_listed_volume_keeps_its_backoff() {
 
 #[tokio::test]
 async fn a_refused_deletion_has_a_backoff_from_its_first_call() {
-    let mut cluster = cluster::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.set("--retry-interval-start=2m");
     cluster.run_controllers();
     cluster.create_claim("data", &[]);
@@ -91,7 +91,7 @@ async fn a_refused_deletion_has_a_backoff_from_its_first_call() {
 
 #[tokio::test]
 async fn a_refused_pv_is_written_again_without_another_create_volume() {
-    let mut cluster = cluster::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.set("--retry-interval-start=10ms");
     let request = "POST persistentvolumes";
     cluster.api.fail(Fault { request, status: 403, times: 3, is_late: false });
@@ -103,7 +103,7 @@ async fn a_refused_pv_is_written_again_without_another_create_volume() {
 
 #[tokio::test]
 async fn under_a_rate_limit_a_new_pvc_does_not_wait_for_the_retries_of_others() {
-    let mut cluster = cluster::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().strict_topology = false;
     cluster.set("--kube-api-qps=10 --kube-api-burst=20 --retry-interval-start=10ms");
     cluster.driver.fail(repeat_n(Status::unavailable("the pool is offline"), 10_000));

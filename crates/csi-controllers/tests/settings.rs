@@ -8,8 +8,8 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::api_server::ApiServer;
-use crate::cluster::{attachment, start_with_attachment};
+use crate::fake_api_server::ApiServer;
+use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{Cluster, eventually};
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{Cluster, crash_everywhere, driver, eventually};
+use crate::{Cluster, crash_everywhere, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
 const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
@@ -25,7 +25,7 @@ pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> Cluster {
         },
         "spec": {
             "deletionPolicy": "Delete",
-            "driver": driver::NAME,
+            "driver": fake_driver::NAME,
             "source": {"volumeHandle": "volume"},
             "volumeSnapshotClassName": "disk",
             "volumeSnapshotRef": {"namespace": "default", "name": "monday", "uid": "1"},
@@ -143,18 +143,18 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
     eventually("the watches run", has_looked).await;
     assert_eq!(content(&cluster), before);
 
-    let place = json!({"key": driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let volume = json!({
         "metadata": {
             "name": "volume",
             "labels": {
-                "csi.storage.k8s.io/drivername": driver::NAME,
+                "csi.storage.k8s.io/drivername": fake_driver::NAME,
                 "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
             },
         },
         "spec": {
             "claimRef": {"name": "data"},
-            "csi": {"driver": driver::NAME, "volumeHandle": "volume"},
+            "csi": {"driver": fake_driver::NAME, "volumeHandle": "volume"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         },
     });
@@ -166,10 +166,10 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
 #[tokio::test]
 async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
     let cluster = start(|content| content["metadata"]["labels"] = json!({})).await;
-    let place = json!({"key": driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let put_volume = |name: &str| {
         let spec = json!({
-            "csi": {"driver": driver::NAME, "volumeHandle": name},
+            "csi": {"driver": fake_driver::NAME, "volumeHandle": name},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         });
         cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));

@@ -7,7 +7,7 @@ use serde_json::json;
 use tokio::time::{self, sleep};
 use tonic::Status;
 
-use crate::cluster::{attachment, start_with_attachment};
+use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{Cluster, eventually, snapshots};
 
 #[tokio::test]

@@ -1,13 +1,13 @@
 //! The connection to the API server.
 
-mod body;
+mod concurrency_limit;
+mod credentials;
 mod error;
+mod error_response;
 mod kubeconfig;
-mod login;
+mod limited_body;
 mod proxy;
-mod refusal;
-mod slots;
-mod throttle;
+mod rate_limit;
 mod tls;
 mod transport;
 
@@ -26,13 +26,13 @@ use tower::retry::RetryLayer;
 use tower::timeout::Timeout;
 use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 
-pub(crate) use self::body::is_too_large;
+use self::concurrency_limit::Slots;
+use self::credentials::Login;
 pub use self::error::ConnectError;
 pub use self::kubeconfig::find_cluster;
-use self::login::Login;
+pub(crate) use self::limited_body::is_too_large;
 use self::proxy::Proxy;
-use self::slots::Slots;
-pub(crate) use self::throttle::{Throttle, mark_retry};
+pub(crate) use self::rate_limit::{Throttle, mark_retry};
 use self::tls::Tls;
 use self::transport::{Purpose, Transport};
 

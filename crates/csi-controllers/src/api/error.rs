@@ -7,9 +7,9 @@ use csi_identity::code_name;
 use kube::core::Status;
 use tonic::Code;
 
-use crate::api::cause::Cause;
-use crate::api::missing::is_missing_api;
-use crate::api::text::one_line;
+use crate::api::event_cause::Cause;
+use crate::api::missing_api::is_missing_api;
+use crate::api::single_line::one_line;
 
 /// Why the work on an object did not finish, and so what happens next.
 ///

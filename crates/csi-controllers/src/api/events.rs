@@ -17,10 +17,10 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::api::cause::{self, Cause};
 use crate::api::error::Error;
+use crate::api::event_cause::{self, Cause};
 use crate::api::objects::Api;
-use crate::api::text::one_line;
+use crate::api::single_line::one_line;
 
 /// The limit of the API server, in bytes.
 const MAX_NAME: usize = 253;
@@ -186,7 +186,7 @@ impl Writer {
                 name: Some(format!("{}.{suffix:016x}", object.trim_end_matches(['-', '.']))),
                 namespace: Some(about.namespace.clone().unwrap_or_else(|| "default".to_owned())),
                 annotations: cause
-                    .map(|it| [(cause::ANNOTATION.to_owned(), it.name().to_owned())].into()),
+                    .map(|it| [(event_cause::ANNOTATION.to_owned(), it.name().to_owned())].into()),
                 ..ObjectMeta::default()
             },
             count: Some(1),

@@ -7,7 +7,7 @@ use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
 
 use crate::api::error::Error;
-use crate::api::key::Id;
+use crate::api::object_id::Id;
 use crate::api::objects::{Api, Object};
 
 /// Sets whether an object of a built-in kind has a finalizer. The API server merges the lists, so this

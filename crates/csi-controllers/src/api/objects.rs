@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::api::missing::is_missing_api;
+use crate::api::missing_api::is_missing_api;
 use crate::api::parse::{self, Page};
 
 /// What an object has to be for [`Api`].
@@ -92,7 +92,7 @@ impl<K: Object> Api<K> {
         }
     }
 
-    /// Reads one page. [`pages`](super::pages) reads whole lists.
+    /// Reads one page. [`pagination`](super::pagination) reads whole lists.
     pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<Page<K>> {
         let build = if K::metadata_api() { Request::list_metadata } else { Request::list };
         parse::page(&send(&self.client, build(&self.path, query)).await?)

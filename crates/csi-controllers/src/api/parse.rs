@@ -9,8 +9,8 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::api::lean::Lean;
-use crate::api::text::one_line;
+use crate::api::managed_fields::Lean;
+use crate::api::single_line::one_line;
 
 /// One page of a list.
 pub(crate) struct Page<K> {

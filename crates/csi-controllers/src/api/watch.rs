@@ -7,7 +7,7 @@
 //! During a resync, a controller receives no new changes for that resource. A low `--kube-api-qps`
 //! therefore delays new work in a large cluster.
 
-mod changes;
+mod event_stream;
 mod session;
 
 use std::convert::Infallible;
@@ -19,11 +19,11 @@ use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::Event;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::changes::Changes;
+pub(crate) use self::event_stream::Changes;
 pub(crate) use self::session::{Pace, Problem, Session, WatchHealth};
 use crate::api::error::Error;
 use crate::api::objects::{Api, Object};
-use crate::api::pages::Pages;
+use crate::api::pagination::Pages;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(5);

@@ -9,15 +9,15 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
-use super::record::{self, Disk};
+use super::annotations::{self, Disk};
 use super::{Attachments, finalizer, is_attached};
 use crate::api::error::Error;
-use crate::api::key::Id;
 use crate::api::metadata::{change_finalizer, merge_finalizer};
-use crate::api::names::NODE_ID;
-use crate::runtime::calls;
+use crate::api::object_id::Id;
+use crate::api::well_known_names::NODE_ID;
+use crate::runtime::call_tracking;
 use crate::runtime::context::Context;
-use crate::volumes::{access, secrets};
+use crate::volumes::{csi_conversion, secrets};
 
 impl Attachments {
     /// Returns the VolumeAttachment as it is afterwards, unless it is gone.
@@ -60,10 +60,10 @@ impl Attachments {
 
     /// Records whose volume has failed to detach. A detach that works does not read its PV.
     async fn find_namespace(&self, attachment: &VolumeAttachment) {
-        if !calls::has_namespace()
+        if !call_tracking::has_namespace()
             && let Ok(volume) = self.volume(attachment, false).await
         {
-            calls::set_namespace(access::claim_namespace(&volume));
+            call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
         }
     }
 
@@ -80,7 +80,7 @@ impl Attachments {
             && !self.cache.lock().is_finalized(attachment)
         {
             let reason = "its VolumeAttachment was removed before the volume was detached";
-            self.report_leak(attachment, None, &record::node_ids(attachment), reason);
+            self.report_leak(attachment, None, &annotations::node_ids(attachment), reason);
         }
     }
 
@@ -90,10 +90,10 @@ impl Attachments {
         disk: &Disk,
         current: &str,
     ) {
-        let mut earlier = record::node_ids(attachment);
+        let mut earlier = annotations::node_ids(attachment);
         earlier.retain(|node_id| node_id != current);
         let reason =
-            record::why_it_may_be_copy(attachment).unwrap_or("the node has another ID now");
+            annotations::why_it_may_be_copy(attachment).unwrap_or("the node has another ID now");
         self.report_leak(attachment, Some(disk), &earlier, reason);
     }
 
@@ -126,7 +126,7 @@ impl Attachments {
         let disk = self.disk_of_pv(attachment).await?;
         let registered = self.node_ids.get(&self.context, node).await?;
         let recorded = attachment.annotations().get(NODE_ID);
-        let doubt = record::why_it_may_be_copy(attachment);
+        let doubt = annotations::why_it_may_be_copy(attachment);
         let (disk, reason) = match (disk, registered, doubt, Disk::recorded(attachment)) {
             (Some(disk), Some(node_id), ..) => return Ok(Some((disk, node_id))),
             (disk, _, Some(doubt), _) => (disk, doubt),
@@ -140,7 +140,7 @@ impl Attachments {
             }
             (None, ..) => (None, "the PV was deleted or replaced"),
         };
-        let mut machines = record::node_ids(attachment);
+        let mut machines = annotations::node_ids(attachment);
         machines.extend(machines.is_empty().then(|| format!("node {node}")));
         self.report_leak(attachment, disk.as_ref(), &machines, reason);
         Ok(None)
@@ -152,7 +152,7 @@ impl Attachments {
         let name = attachment.spec.source.persistent_volume_name.as_deref();
         let fits = |disk: &Disk| match &recorded {
             Some(recorded) => recorded.handle == disk.handle,
-            None => record::fits_name(attachment, &disk.handle),
+            None => annotations::fits_name(attachment, &disk.handle),
         };
         if let Some(disk) = name.and_then(|name| self.disks.protected(name)).filter(fits) {
             return Ok(Some(disk));
@@ -160,7 +160,7 @@ impl Attachments {
         match self.volume(attachment, false).await {
             Err(Error::Blocked(..)) if recorded.is_some() => Ok(None),
             Err(error) => Err(error),
-            Ok(volume) if record::is_replaced(attachment, &volume) => Ok(None),
+            Ok(volume) if annotations::is_replaced(attachment, &volume) => Ok(None),
             Ok(volume) => Disk::of(&volume).map(Some),
         }
     }

@@ -1,7 +1,7 @@
 //! Publishes the free capacity of each StorageClass in each topology segment, for the scheduler.
 
-mod objects;
 mod owner;
+mod published_objects;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,16 +18,16 @@ use kube::runtime::watcher::Event;
 use kube::{Client, Resource, ResourceExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::objects::{Objects, Subject};
-use super::classes::{Classes, is_immediate};
+use self::published_objects::{Objects, Subject};
+use super::storage_classes::{Classes, is_immediate};
 use crate::api::error::Error;
-use crate::api::index::Index;
 use crate::api::objects::Api;
 use crate::api::watch::{Start, Watch};
+use crate::api::watch_index::Index;
 use crate::runtime::context::Context;
-use crate::runtime::watch::Watches;
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::capacity_changes::Change;
 use crate::volumes::ownership::selects;
-use crate::volumes::space::Change;
 use crate::volumes::topology::Locations;
 
 /// Many volumes at once need no more than some updates a second.

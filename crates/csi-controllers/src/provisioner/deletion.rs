@@ -15,21 +15,21 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::Code;
 
-use super::references::{self, References};
+use super::pv_references::{self, References};
 use crate::api::error::Error;
-use crate::api::key::Id;
 use crate::api::metadata::merge_finalizer;
-use crate::api::names::{DELETION_SECRET, FINALIZER};
+use crate::api::object_id::Id;
 use crate::api::objects::Api;
-use crate::runtime::calls;
+use crate::api::well_known_names::{DELETION_SECRET, FINALIZER};
+use crate::runtime::call_tracking;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::watch::Watches;
-use crate::volumes::access;
-use crate::volumes::attached::AttachedVolumes;
-use crate::volumes::driver::{DRIVER_LABEL, Driver};
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::attached_pvs::AttachedVolumes;
+use crate::volumes::capacity_changes::Change;
+use crate::volumes::csi_conversion;
+use crate::volumes::driver_info::{DRIVER_LABEL, Driver};
 use crate::volumes::secrets::{self, Values};
-use crate::volumes::space::Change;
 
 /// A local volume is released a moment before the kubelet has unmounted it.
 const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
@@ -157,7 +157,7 @@ impl Worker for Deletion {
             }
             Step::Delete => {
                 attempts.begin("delete", &id.uid)?;
-                calls::set_namespace(access::claim_namespace(&volume));
+                call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
                 self.delete(&volume).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });
@@ -179,7 +179,7 @@ impl Deletion {
     async fn delete(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let Context { client, driver, plugin, stats, presence, space, events, .. } = &self.context;
         presence.check_ready()?;
-        let (start, csi) = (Instant::now(), access::csi_source(volume)?);
+        let (start, csi) = (Instant::now(), csi_conversion::csi_source(volume)?);
         let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
         let labels = [("class", class.unwrap_or_default())];
         let (secrets, missing) = match secrets::read(client, self.secret(volume).await?.as_ref())
@@ -229,8 +229,8 @@ impl Deletion {
         if !may_be_shared.ok_or(Error::Conflict)? {
             return Ok(None);
         }
-        for volume in &references::find(&self.context, volume_id).await? {
-            if references::needs_volume(volume) || self.is_attached(volume).await? {
+        for volume in &pv_references::find(&self.context, volume_id).await? {
+            if pv_references::needs_volume(volume) || self.is_attached(volume).await? {
                 return Ok(volume.metadata.name.clone());
             }
         }
@@ -275,7 +275,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::api::names::PROVISIONED_BY;
+    use crate::api::well_known_names::PROVISIONED_BY;
 
     fn step(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> Step {
         let driver = Driver::example();

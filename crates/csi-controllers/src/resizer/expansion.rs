@@ -1,7 +1,7 @@
 //! Expands volumes whose claims ask for more.
 
-mod capacity;
-mod claim;
+mod free_space;
+mod pvc_status;
 
 use std::sync::{Arc, Once};
 
@@ -15,28 +15,28 @@ use serde_json::json;
 use tokio::sync::Mutex;
 use tonic::Code;
 
-use self::claim::{
+use self::pvc_status::{
     OLD_SIZE, Progress, actual, capacity, has_expanded, is_finished, is_refused_by_node,
     is_used_by, next_size, patch,
 };
-use super::bound::{self, find_volume, patch_status, patch_volume, save_result};
+use super::bound_pvcs::{self, find_volume, patch_status, patch_volume, save_result};
 use crate::api::error::Error;
-use crate::api::key::Id;
+use crate::api::object_id::Id;
 use crate::api::objects::Api;
-use crate::api::pages;
+use crate::api::pagination;
 use crate::api::quantity::{from_bytes, to_bytes};
 use crate::runtime::context::Context;
-use crate::runtime::plugin::UNCERTAIN;
+use crate::runtime::driver_client::UNCERTAIN;
 use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::watch::Watches;
-use crate::volumes::space::Change;
-use crate::volumes::{access, secrets};
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::capacity_changes::Change;
+use crate::volumes::{csi_conversion, secrets};
 
 pub(super) fn start(context: &Context, watches: &mut Watches) {
     let expansion =
         Expansion { context: context.clone(), promise: Mutex::default(), refused: Once::new() };
     let queue = Queue::start(context, watches, Arc::new(expansion));
-    bound::watch(context, watches, &queue, |claim| !is_finished(claim));
+    bound_pvcs::watch(context, watches, &queue, |claim| !is_finished(claim));
     if context.driver.node().is_some() {
         // There may be more space now.
         watches.volumes.push(Box::new(move |_| queue.wake_all()));
@@ -76,7 +76,7 @@ impl Worker for Expansion {
         let expands_itself = driver.can(ControllerCapability::ExpandVolume);
         let Some(size) = next_size(claim, volume, expands_itself) else { return Ok(()) };
         // This fails for the kinds of in-tree volumes that need the original.
-        access::csi_source(volume)?;
+        csi_conversion::csi_source(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
         let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff);
         let job = Job { claim, volume, size };
@@ -90,7 +90,7 @@ impl Worker for Expansion {
         presence.check_ready()?;
         let _promise = self.promise.lock().await;
         // Asking is cheap, so a claim that waits for space grows as soon as there is some.
-        let obstacle = capacity::find_obstacle(&self.context, claim, volume, size).await?;
+        let obstacle = free_space::find_obstacle(&self.context, claim, volume, size).await?;
         attempts.begin("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
         attempts.delay(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {
@@ -115,12 +115,12 @@ impl Expansion {
         if config.handle_volume_inuse_error && refusal == Some(Code::FailedPrecondition) {
             self.check_unused(job.claim).await?;
         }
-        let csi = access::csi_source(job.volume)?;
+        let csi = csi_conversion::csi_source(job.volume)?;
         let required_bytes = to_bytes(job.size).unwrap_or_default();
         let request = ControllerExpandVolumeRequest {
             volume_id: csi.volume_handle.clone(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-            volume_capability: Some(access::capability(job.volume, driver, "")?),
+            volume_capability: Some(csi_conversion::capability(job.volume, driver, "")?),
             secrets: secrets::read(client, csi.controller_expand_secret_ref.as_ref()).await?,
         };
         let has_secret = !request.secrets.is_empty();
@@ -179,7 +179,7 @@ impl Expansion {
             &ApiResource::erase::<Pod>(&()),
         );
         let mut user = None;
-        let listed = pages::for_each(&pods, ListParams::default(), |pod| {
+        let listed = pagination::for_each(&pods, ListParams::default(), |pod| {
             if is_used_by(claim, &pod) {
                 user = pod.metadata.name;
             }

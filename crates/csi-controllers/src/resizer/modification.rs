@@ -1,6 +1,6 @@
 //! Gives volumes other attributes when their claims name another VolumeAttributesClass.
 
-mod claim;
+mod pvc_status;
 
 use std::sync::Arc;
 
@@ -10,20 +10,20 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use self::claim::{Progress, Step, next_step, patch};
-use super::bound::{self, find_volume, patch_status, patch_volume, save_result};
+use self::pvc_status::{Progress, Step, next_step, patch};
+use super::bound_pvcs::{self, find_volume, patch_status, patch_volume, save_result};
 use crate::api::error::Error;
-use crate::api::key::{Id, Key};
-use crate::api::names::MODIFY_SECRET;
+use crate::api::object_id::{Id, Key};
+use crate::api::well_known_names::MODIFY_SECRET;
 use crate::runtime::context::Context;
 use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::watch::Watches;
+use crate::runtime::shared_watches::Watches;
 use crate::volumes::parameters::names_for_driver;
-use crate::volumes::{access, attributes, secrets};
+use crate::volumes::{attributes_class, csi_conversion, secrets};
 
 pub(super) fn start(context: &Context, watches: &mut Watches) {
     let queue = Queue::start(context, watches, Arc::new(Modification { context: context.clone() }));
-    bound::watch(context, watches, &queue, |claim| next_step(claim) != Step::Nothing);
+    bound_pvcs::watch(context, watches, &queue, |claim| next_step(claim) != Step::Nothing);
 }
 
 struct Modification {
@@ -77,14 +77,14 @@ impl Modification {
     ) -> Result<(), Error> {
         let Context { client, driver, plugin, events, config, .. } = &self.context;
         let (about, name) = (claim.object_ref(&()), volume.name_any());
-        let parameters = attributes::parameters(client, driver, class).await;
+        let parameters = attributes_class::parameters(client, driver, class).await;
         if let Err(Error::Failed(_) | Error::MissingApi(_)) = parameters {
             patch_status(client, claim, patch(claim, class, Progress::Pending)).await?;
         }
         let names = names_for_driver(&Key::of(claim), &name);
         let names = names.into_iter().filter(|_| config.extra_modify_metadata);
         let mutable_parameters = parameters?.into_iter().chain(names).collect();
-        let csi = access::csi_source(volume)?.into_owned();
+        let csi = csi_conversion::csi_source(volume)?.into_owned();
         // Older PVs lack the annotations, and their drivers expect the secret for expansion.
         let secret = secrets::annotated(volume, MODIFY_SECRET).or(csi.controller_expand_secret_ref);
         let secrets = secrets::read(client, secret.as_ref()).await?;

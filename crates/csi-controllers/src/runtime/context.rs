@@ -6,12 +6,12 @@ use kube::Client;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 use crate::api::events::Events;
-use crate::config::Config;
-use crate::runtime::plugin::Plugin;
-use crate::runtime::presence::Presence;
-use crate::runtime::stats::Stats;
-use crate::volumes::driver::Driver;
-use crate::volumes::space::SpaceChanges;
+use crate::config::resolved::Config;
+use crate::runtime::driver_client::Plugin;
+use crate::runtime::driver_watch::Presence;
+use crate::runtime::metrics::Stats;
+use crate::volumes::capacity_changes::SpaceChanges;
+use crate::volumes::driver_info::Driver;
 
 #[derive(Clone)]
 pub(crate) struct Context {

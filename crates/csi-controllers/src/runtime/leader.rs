@@ -19,11 +19,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::election::{Action, Election};
 use crate::api::error::Error;
-use crate::api::names::object_name;
 use crate::api::objects::Api;
-use crate::config::Config;
-use crate::runtime::health::STUCK_AFTER;
-use crate::runtime::presence::Presence;
+use crate::api::well_known_names::object_name;
+use crate::config::resolved::Config;
+use crate::runtime::driver_watch::Presence;
+use crate::runtime::stuck_detection::STUCK_AFTER;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@
 //! with work to do.
 
 mod attempts;
-mod edits;
 mod schedule;
+mod user_edits;
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -26,10 +26,10 @@ use self::attempts::Backoff;
 use self::schedule::Schedule;
 use crate::api::client::mark_retry;
 use crate::api::error::Error;
-use crate::api::key::Id;
+use crate::api::object_id::Id;
 use crate::runtime::context::Context;
-use crate::runtime::stats::Stats;
-use crate::runtime::watch::Watches;
+use crate::runtime::metrics::Stats;
+use crate::runtime::shared_watches::Watches;
 
 /// What a controller does with one object.
 pub(crate) trait Worker: Send + Sync + 'static {
@@ -101,7 +101,7 @@ impl Queue {
     pub(crate) fn see(&self, object: &impl Resource, needs_work: bool) {
         let id = Id::of(object);
         if needs_work {
-            let fingerprint = edits::fingerprint(object);
+            let fingerprint = user_edits::fingerprint(object);
             self.change(|schedule| schedule.see(id, fingerprint, Instant::now()));
         } else {
             self.set(id, false);

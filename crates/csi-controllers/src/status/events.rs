@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::objects::{Metadata, Time, is_recent};
+use super::common_fields::{Metadata, Time, is_recent};
 use super::reader::{CORE, List, ReadError, Reader};
-use crate::api::cause::{self, Cause};
+use crate::api::event_cause::{self, Cause};
 
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
 const NOT_ROUTINE: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
@@ -119,7 +119,11 @@ impl Events {
             reason: object.reason,
             volume,
             message,
-            cause: object.metadata.annotations.get(cause::ANNOTATION).map(|it| Cause::parse(it)),
+            cause: object
+                .metadata
+                .annotations
+                .get(event_cause::ANNOTATION)
+                .map(|it| Cause::parse(it)),
             is_warning: object.r#type == "Warning",
             count: object.count.map_or(1, i32::unsigned_abs),
             first: object.first_timestamp.0.or(created),

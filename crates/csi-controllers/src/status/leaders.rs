@@ -6,12 +6,12 @@ use clap::ValueEnum;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::installation::plugin_namespaces;
-use super::objects::{Metadata, PATIENCE_SECONDS, Time};
-use super::pods::Pods;
+use super::common_fields::{Metadata, PATIENCE_SECONDS, Time};
+use super::driver_pods::Pods;
+use super::driver_workloads::plugin_namespaces;
 use super::reader::{List, ReadError, Reader};
 use crate::Controller;
-use crate::api::names::object_name;
+use crate::api::well_known_names::object_name;
 
 /// A holder writes the time of its own clock, which may differ from the API server's.
 const CLOCK_SLACK_SECONDS: i64 = 30;

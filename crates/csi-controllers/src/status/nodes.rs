@@ -6,11 +6,11 @@ use csi_identity::State;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::objects::{Metadata, PATIENCE_SECONDS};
-use super::pods::{Change, Pods, Writer};
+use super::common_fields::{Metadata, PATIENCE_SECONDS};
+use super::driver_pods::{Change, Pods, Writer};
+use super::node_topology::{Health, Topology};
 use super::reader::{List, ReadError, Reader, STORAGE};
-use super::topology::{Health, Topology};
-use crate::identity::annotation::{Identity, PREFIX};
+use crate::node_status::annotation::{Identity, PREFIX};
 
 /// A driver on a node.
 #[derive(Debug, Serialize)]

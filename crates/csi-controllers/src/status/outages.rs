@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::objects::{Metadata, Time};
+use super::common_fields::{Metadata, Time};
 use super::reader::{CORE, List, ReadError, Reader};
-use crate::api::outage::{ANNOTATION, HEARTBEAT, NAMESPACE, Outage, Pause, REASON, Report};
+use crate::api::health_report::{ANNOTATION, HEARTBEAT, NAMESPACE, Outage, Pause, REASON, Report};
 
 /// The reports of all processes of one driver.
 #[derive(Default)]

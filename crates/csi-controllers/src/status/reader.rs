@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tower::BoxError;
 
 use crate::api::error::with_causes;
-use crate::api::missing::is_missing_api;
+use crate::api::missing_api::is_missing_api;
 
 pub(super) const CORE: &str = "/api/v1";
 pub(super) const STORAGE: &str = "/apis/storage.k8s.io/v1";

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::objects::{Metadata, Object};
+use super::common_fields::{Metadata, Object};
 use super::reader::{Custom, ReadError, Reader};
-use super::volumes::{Content, Failure};
+use super::volume_objects::{Content, Failure};
 use super::waiting::{Limit, Operation, Wait};
 
 /// The API versions and resources for single snapshots or for groups.

@@ -3,9 +3,9 @@
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
+use super::common_fields::PATIENCE_SECONDS;
 use super::events::Event;
-use super::objects::PATIENCE_SECONDS;
-use crate::api::cause::Cause;
+use crate::api::event_cause::Cause;
 
 /// The gRPC codes that healthy drivers return too, as the upstream sidecars and as we print them.
 const TRANSIENT_CODES: [&str; 4] =

@@ -10,8 +10,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, StorageClass, VolumeAttachment};
 use kube::ResourceExt;
 
-use crate::api::names::{MANAGED_BY, MIGRATED_TO, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE};
-use crate::volumes::driver::Driver;
+use crate::api::well_known_names::{
+    MANAGED_BY, MIGRATED_TO, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE,
+};
+use crate::volumes::driver_info::Driver;
 use crate::volumes::migration::InTree;
 
 /// Who manages an object.
@@ -143,7 +145,7 @@ mod tests {
 
     use super::Owner::*;
     use super::*;
-    use crate::volumes::driver::Scope;
+    use crate::volumes::driver_info::Scope;
 
     const OURS: &str = "loop.csi.internal";
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::api::key::Key;
-use crate::api::names::RESERVED;
+use crate::api::object_id::Key;
+use crate::api::well_known_names::RESERVED;
 
 /// Names of the claim and volume, passed as parameters with `--extra-create-metadata`.
 pub(crate) fn names_for_driver(claim: &Key, volume: &str) -> [(String, String); 3] {

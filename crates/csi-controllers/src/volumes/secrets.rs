@@ -7,8 +7,8 @@ use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::Error;
-use crate::api::names::RESERVED;
 use crate::api::objects::Api;
+use crate::api::well_known_names::RESERVED;
 use crate::volumes::parameters::find_unknown;
 
 const MAX_NAMESPACE: usize = 63;

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use crate::api::error::Error;
 use crate::api::objects::Api;
-use crate::api::pages;
-use crate::volumes::driver::Driver;
+use crate::api::pagination;
+use crate::volumes::driver_info::Driver;
 
 /// Many claims often come together, and nodes seldom change.
 const CACHE_TIME: Duration = Duration::from_secs(10);
@@ -263,11 +263,11 @@ impl Locations {
         }
         *known = None;
         let (mut labels, mut locations) = (BTreeMap::new(), Vec::new());
-        pages::for_each(&nodes, ListParams::default(), |node| {
+        pagination::for_each(&nodes, ListParams::default(), |node| {
             labels.insert(node.name_any(), node.metadata.labels);
         })
         .await?;
-        pages::for_each(&drivers, ListParams::default(), |drivers| {
+        pagination::for_each(&drivers, ListParams::default(), |drivers| {
             let node = labels.remove(&drivers.name_any());
             locations.extend(node.map(|node| location(node, &drivers, driver)));
         })

@@ -16,8 +16,8 @@ use http::Uri;
 use kube::Config;
 use kube::config::{Kubeconfig, KubeconfigError};
 
+use super::credentials::{MAX_FILE_MIB, data_or_file};
 use super::error::ConnectError;
-use super::login::{MAX_FILE_MIB, data_or_file};
 use super::tls::certificates;
 
 /// Finds the API server and the credentials for it, as kubectl does.

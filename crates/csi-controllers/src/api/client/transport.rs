@@ -28,10 +28,10 @@ use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt};
 
-use super::body::{LimitedBody, Silence};
 use super::error::ConnectError;
+use super::error_response::Refusal;
+use super::limited_body::{LimitedBody, Silence};
 use super::proxy::Proxy;
-use super::refusal::Refusal;
 use super::{Server, TIME_LIMIT};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

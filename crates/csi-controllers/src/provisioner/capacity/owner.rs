@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::api::error::Error;
 use crate::api::objects::Api;
-use crate::config::Config;
+use crate::config::resolved::Config;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

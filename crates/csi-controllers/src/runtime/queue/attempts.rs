@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::api::error::Error;
-use crate::runtime::calls::Subject;
+use crate::runtime::call_tracking::Subject;
 
 const RETRY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
 /// The other writer may change the object again at once.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
-use crate::api::key::Id;
+use crate::api::object_id::Id;
 
 /// An edit that follows another edit sooner does not skip the backoff. A webhook that stamps each of
 /// our writes would otherwise cause retries without any pause.

@@ -1,0 +1,199 @@
+//! Keeps the token and the client certificate of a user up to date.
+
+mod exec_plugin;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use csi_identity::read_limited;
+use http::HeaderValue;
+use kube::config::AuthInfo;
+use rustls::crypto::CryptoProvider;
+use rustls::sign::CertifiedKey;
+use secrecy::ExposeSecret;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::error::ConnectError;
+use super::tls::client_certificate;
+
+/// The size limit of a kubeconfig, of each file that it names, and of a login plugin's output.
+pub(super) const MAX_FILE_MIB: u32 = 16;
+/// How often files are read.
+const FILE_LIFETIME: Duration = Duration::from_secs(60);
+/// Also after a refusal or a failure, so that a burst of requests causes one login.
+const SHORTEST_LIFETIME: Duration = Duration::from_secs(2);
+/// So that a token does not expire on its way.
+const MARGIN: Duration = Duration::from_secs(10);
+const PLUGIN_LIMIT: Duration = Duration::from_secs(45);
+
+pub(super) struct Login {
+    user: AuthInfo,
+    provider: Arc<CryptoProvider>,
+    latest: Arc<Mutex<Option<Attempt>>>,
+}
+
+#[derive(Default)]
+pub(super) struct Credentials {
+    /// The value of `Authorization`.
+    pub(super) token: Option<HeaderValue>,
+    pub(super) certificate: Option<Arc<CertifiedKey>>,
+    /// None if they last until they are refused.
+    lifetime: Option<Duration>,
+    is_refused: AtomicBool,
+}
+
+struct Attempt {
+    ended: Instant,
+    result: Result<Arc<Credentials>, ConnectError>,
+}
+
+impl Login {
+    /// Reads files at once. A plugin runs when the credentials are needed.
+    pub(super) fn new(user: AuthInfo, provider: Arc<CryptoProvider>) -> Result<Self, ConnectError> {
+        let given = Credentials::read(&user, &provider)?;
+        // As in client-go, other credentials win over a plugin.
+        let has_others = given.token.is_some()
+            || given.certificate.is_some()
+            || user.username.as_ref().is_some_and(|name| !name.is_empty())
+            || user.auth_provider.is_some();
+        let user = AuthInfo { exec: user.exec.filter(|_| !has_others), ..user };
+        let first = user.exec.is_none().then(|| Attempt::new(Ok(Arc::new(given))));
+        Ok(Self { user, provider, latest: Arc::new(Mutex::new(first)) })
+    }
+
+    /// Renews them if it is time. The limit is for a plugin.
+    pub(super) async fn credentials(
+        &self,
+        limit: Option<Duration>,
+    ) -> Result<Arc<Credentials>, ConnectError> {
+        let mut latest = Arc::clone(&self.latest).lock_owned().await;
+        if let Some(attempt) = latest.as_ref().filter(|it| it.is_current()) {
+            return attempt.result.clone();
+        }
+        let Some(exec) = self.user.exec.clone() else {
+            let result = Credentials::read(&self.user, &self.provider).map(Arc::new);
+            // Files may be removed after the start, or be half replaced just now.
+            let result = result.or_else(|error| latest.take().map_or(Err(error), |it| it.result));
+            return latest.insert(Attempt::new(result)).result.clone();
+        };
+        let provider = Arc::clone(&self.provider);
+        // In a task, so that a request that gives up does not end the login of the others.
+        let login = tokio::spawn(async move {
+            let answer = exec_plugin::run(&exec, limit.unwrap_or(PLUGIN_LIMIT)).await;
+            let result = answer.and_then(|it| Credentials::of_plugin(&it, &provider));
+            let command = exec.command.unwrap_or_default();
+            let result = result.map_err(|it| ConnectError(format!("login plugin {command}: {it}")));
+            latest.insert(Attempt::new(result.map(Arc::new))).result.clone()
+        });
+        login.await.unwrap_or_else(|_| Err(ConnectError("the login was interrupted".to_owned())))
+    }
+}
+
+impl Credentials {
+    /// The server has answered with 401.
+    pub(super) fn on_refusal(&self) {
+        self.is_refused.store(true, Ordering::Relaxed);
+    }
+
+    fn read(user: &AuthInfo, provider: &CryptoProvider) -> Result<Self, ConnectError> {
+        let inline = user.token.as_ref().map(|it| it.expose_secret().as_bytes().to_vec());
+        let token = match data_or_file(None, user.token_file.as_deref(), "tokenFile") {
+            Ok(token) => token.or(inline),
+            Err(error) => Some(inline.filter(|it| !it.is_empty()).ok_or(error)?),
+        };
+        let token = bearer(&token.unwrap_or_default())?;
+        if token.is_none()
+            && let Some(file) = user.token_file.as_ref().filter(|it| !it.is_empty())
+        {
+            return Err(ConnectError(format!("tokenFile {file} is empty")));
+        }
+        let (data, file) = (&user.client_certificate_data, &user.client_certificate);
+        let chain = data_or_file(data.as_deref(), file.as_deref(), "client-certificate")?;
+        let data = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
+        // As in client-go, a key without a certificate does not count.
+        let key = match chain {
+            Some(_) => data_or_file(data, user.client_key.as_deref(), "client-key")?,
+            None => None,
+        };
+        let certificate = pair(chain.as_deref(), key.as_deref(), provider)?;
+        Ok(Self { token, certificate, lifetime: Some(FILE_LIFETIME), ..Self::default() })
+    }
+
+    fn of_plugin(
+        answer: &exec_plugin::Answer,
+        provider: &CryptoProvider,
+    ) -> Result<Self, ConnectError> {
+        fn given(text: &Option<String>) -> Option<&[u8]> {
+            text.as_ref().map(String::as_bytes).filter(|it| !it.is_empty())
+        }
+        let token = bearer(given(&answer.token).unwrap_or_default())?;
+        let (chain, key) = (given(&answer.client_certificate_data), given(&answer.client_key_data));
+        let certificate = pair(chain, key, provider)?;
+        if token.is_none() && certificate.is_none() {
+            return Err(ConnectError("its output has no token and no certificate".to_owned()));
+        }
+        let lifetime = answer.lifetime().map(|it| it.saturating_sub(MARGIN));
+        Ok(Self { token, certificate, lifetime, ..Self::default() })
+    }
+}
+
+impl Attempt {
+    fn new(result: Result<Arc<Credentials>, ConnectError>) -> Self {
+        Self { ended: Instant::now(), result }
+    }
+
+    fn is_current(&self) -> bool {
+        let age = self.ended.elapsed();
+        age < SHORTEST_LIFETIME
+            || self.result.as_ref().is_ok_and(|it| {
+                !it.is_refused.load(Ordering::Relaxed) && it.lifetime.is_none_or(|it| age < it)
+            })
+    }
+}
+
+/// A value of a kubeconfig that is given as `KEY-data` in Base64, or as the file `KEY`.
+pub(super) fn data_or_file(
+    data: Option<&str>,
+    file: Option<&str>,
+    key: &str,
+) -> Result<Option<Vec<u8>>, ConnectError> {
+    let result = match (data.filter(|it| !it.is_empty()), file.filter(|it| !it.is_empty())) {
+        (Some(data), _) => STANDARD
+            .decode(data.replace(['\r', '\n'], ""))
+            .map_err(|_| format!("invalid {key}-data: expected Base64")),
+        (None, Some(file)) => {
+            read_limited(file, MAX_FILE_MIB).map_err(|it| format!("cannot read {key} {file}: {it}"))
+        }
+        (None, None) => return Ok(None),
+    };
+    result.map(Some).map_err(ConnectError)
+}
+
+fn bearer(token: &[u8]) -> Result<Option<HeaderValue>, ConnectError> {
+    let token = token.trim_ascii();
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let mut value = HeaderValue::from_bytes(&[b"Bearer ", token].concat())
+        .map_err(|_| ConnectError("invalid token: expected one line of text".to_owned()))?;
+    value.set_sensitive(true);
+    Ok(Some(value))
+}
+
+fn pair(
+    chain: Option<&[u8]>,
+    key: Option<&[u8]>,
+    provider: &CryptoProvider,
+) -> Result<Option<Arc<CertifiedKey>>, ConnectError> {
+    match (chain, key) {
+        (Some(chain), Some(key)) => client_certificate(chain, key, provider).map(Some),
+        (None, None) => Ok(None),
+        _ => {
+            Err(ConnectError("expected a client certificate and its key, got only one".to_owned()))
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Tells the API server's own errors from the errors of a gateway or proxy.
+//!
+//! Callers act on some codes: 404 ends the work on an object, 403 turns an optional feature off. So
+//! these codes pass only if the API server has sent them. A foreign body never passes, because kube
+//! would log it.
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::api::missing_api;
+
+/// The codes that callers take as facts about an object or a permission.
+const FACTS: [StatusCode; 4] =
+    [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::GONE];
+
+/// What an error response is.
+#[derive(Debug, PartialEq)]
+pub(super) enum Refusal {
+    /// A Status of the API server.
+    Genuine,
+    /// Callers get this code and body instead.
+    Replaced(StatusCode, String),
+}
+
+#[derive(Deserialize)]
+struct Status {
+    kind: String,
+    code: u16,
+    details: Option<Details>,
+}
+
+#[derive(Deserialize)]
+struct Details {
+    #[serde(default)]
+    name: String,
+}
+
+impl Refusal {
+    /// `path` is the request's path, without the path in the server's URL.
+    pub(super) fn of(code: StatusCode, path: &str, body: &[u8]) -> Self {
+        let status = serde_json::from_slice::<Status>(body).ok();
+        let status = status.filter(|status| status.kind == "Status" && status.code == code);
+        if code == StatusCode::NOT_FOUND {
+            let name = status.and_then(|status| status.details).map(|details| details.name);
+            if name.is_some_and(|name| is_in_path(&name, path)) {
+                return Self::Genuine;
+            }
+            if let Some(body) = missing_api::explain(path, body) {
+                return Self::Replaced(code, body);
+            }
+        } else if status.is_some() {
+            return Self::Genuine;
+        }
+        // kube takes a redirect, such as one to a login page, for a success.
+        let is_misleading = FACTS.contains(&code) || code.is_redirection();
+        // The API server itself returns some errors as plain text, such as 429.
+        let sender = if is_misleading { "a proxy or gateway" } else { "the server" };
+        let message = format!("{sender} has returned HTTP {code}");
+        let code = if is_misleading { StatusCode::BAD_GATEWAY } else { code };
+        let status = json!({
+            "kind": "Status",
+            "apiVersion": "v1",
+            "status": "Failure",
+            "code": code.as_u16(),
+            "message": message,
+        });
+        Self::Replaced(code, status.to_string())
+    }
+}
+
+/// Whether a 404 is about the requested object or its namespace.
+fn is_in_path(name: &str, path: &str) -> bool {
+    // Some names are percent-encoded in the path.
+    !name.is_empty() && path.split('/').any(|segment| segment == name || segment.contains('%'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_api_server_says_that_an_object_is_gone() {
+        const VOLUME: &str = "/api/v1/persistentvolumes/data";
+        const CONTENT: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents/data";
+        let status = |code: u16, name: &str| {
+            json!({"kind": "Status", "code": code, "details": {"name": name}}).to_string()
+        };
+        for (code, path, body, expected) in [
+            (404, VOLUME, status(404, "data"), None),
+            (404, "/api/v1/namespaces/team/events", status(404, "team"), None),
+            (403, VOLUME, status(403, ""), None),
+            (404, VOLUME, status(404, ""), Some(502)),
+            (404, VOLUME, status(404, "cluster-1"), Some(502)),
+            (404, VOLUME, r#"{"code": 404, "message": "secret"}"#.to_owned(), Some(502)),
+            // Traefik uses the same words as the API server does for an unknown group.
+            (404, VOLUME, "404 page not found\n".to_owned(), Some(502)),
+            (
+                404,
+                "/apis/coordination.k8s.io/v1/leases",
+                "404 page not found".to_owned(),
+                Some(502),
+            ),
+            (404, CONTENT, "404 page not found\n".to_owned(), Some(404)),
+            (403, VOLUME, "<html>secret</html>".to_owned(), Some(502)),
+            (302, VOLUME, String::new(), Some(502)),
+            (409, VOLUME, String::new(), Some(502)),
+            (503, VOLUME, "<html>secret</html>".to_owned(), Some(503)),
+            (500, VOLUME, status(404, "data"), Some(500)),
+        ] {
+            let code = StatusCode::from_u16(code).unwrap();
+            let replaced = match Refusal::of(code, path, body.as_bytes()) {
+                Refusal::Genuine => None,
+                Refusal::Replaced(code, body) => {
+                    assert!(!body.contains("secret"), "{body}");
+                    Some(code.as_u16())
+                }
+            };
+            assert_eq!(replaced, expected, "{code} {body}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Reads the response to one watch request.
+
+use std::marker::PhantomData;
+
+use futures_util::StreamExt;
+use http::{Response, Version};
+use http_body_util::{BodyDataStream, BodyExt};
+use kube::ResourceExt;
+use kube::client::Body;
+use kube::runtime::watcher::Event;
+use serde_json::value::RawValue;
+
+use crate::api::managed_fields::Lean;
+use crate::api::objects::Object;
+use crate::api::parse::{self, Line};
+
+pub(crate) struct Changes<K> {
+    pub(super) is_http2: bool,
+    body: BodyDataStream<Body>,
+    /// Received bytes. Those before `start` are parsed, and no line ends between `start` and `searched`.
+    buffer: Vec<u8>,
+    start: usize,
+    searched: usize,
+    kind: PhantomData<fn() -> K>,
+}
+
+pub(crate) struct Change<K> {
+    /// None for a bookmark, and for an object that cannot be parsed. A PV takes over 3 kB.
+    pub(crate) event: Option<Box<Event<K>>>,
+    pub(super) version: Option<String>,
+    pub(super) is_bookmark: bool,
+}
+
+impl<K: Object> Changes<K> {
+    pub(crate) fn new(response: Response<Body>) -> Self {
+        let is_http2 = response.version() == Version::HTTP_2;
+        let body = response.into_body().into_data_stream();
+        Self { is_http2, body, buffer: Vec::new(), start: 0, searched: 0, kind: PhantomData }
+    }
+
+    /// None at the end of the response. It is safe to cancel.
+    pub(crate) async fn next(&mut self) -> kube::Result<Option<Change<K>>> {
+        loop {
+            if let Some(length) = self.buffer[self.searched..].iter().position(|it| *it == b'\n') {
+                let line = &self.buffer[self.start..self.searched + length];
+                self.start = self.searched + length + 1;
+                self.searched = self.start;
+                return Change::parse(line).map(Some);
+            }
+            self.buffer.drain(..self.start);
+            (self.start, self.searched) = (0, self.buffer.len());
+            if self.buffer.is_empty() {
+                // A quiet watch needs no memory.
+                self.buffer = Vec::new();
+            }
+            match self.body.next().await {
+                Some(bytes) => self.buffer.extend_from_slice(&bytes?),
+                None if self.buffer.is_empty() => return Ok(None),
+                None => return Err(parse::foreign()),
+            }
+        }
+    }
+}
+
+impl<K: Object> Change<K> {
+    fn parse(line: &[u8]) -> kube::Result<Self> {
+        let line = str::from_utf8(line).map_err(|_| parse::foreign())?;
+        // Most lines need only this one pass.
+        if let Ok(Line { change, object: Lean(object) }) = parse::line::<Lean<K>>(line)
+            && matches!(&*change, "ADDED" | "MODIFIED" | "DELETED")
+        {
+            let version = object.resource_version();
+            let event = if change == "DELETED" { Event::Delete } else { Event::Apply };
+            return Ok(Self { event: Some(Box::new(event(object))), version, is_bookmark: false });
+        }
+        let line = parse::line::<&RawValue>(line)?;
+        let text = line.object.get();
+        let is_deletion = match &*line.change {
+            "ADDED" | "MODIFIED" => false,
+            "DELETED" => true,
+            "BOOKMARK" => {
+                let version = parse::names(text).resource_version;
+                return Ok(Self { event: None, version, is_bookmark: true });
+            }
+            "ERROR" => {
+                let status = serde_json::from_str(text).map_err(|_| parse::foreign())?;
+                return Err(kube::Error::Api(status));
+            }
+            _ => return Err(parse::foreign()),
+        };
+        let (version, object) = match parse::item::<K>(text) {
+            Ok(object) => (object.resource_version(), Some(object)),
+            Err(unreadable) => {
+                tracing::warn!("skipping a change: {unreadable}");
+                let stub = unreadable.stub().filter(|_| is_deletion);
+                (unreadable.names.resource_version, stub)
+            }
+        };
+        let event = object.map(if is_deletion { Event::Delete } else { Event::Apply });
+        Ok(Self { event: event.map(Box::new), version, is_bookmark: false })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim as Claim;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_watch_goes_on_after_an_object_that_cannot_be_parsed() {
+        let line = |change: &str, version: &str, modes| {
+            let metadata = json!({"name": "data", "resourceVersion": version});
+            let object = json!({"metadata": metadata, "spec": {"accessModes": modes}});
+            format!("{}\n", json!({"type": change, "object": object}))
+        };
+        let text = [
+            line("ADDED", "1", json!(7)),
+            line("DELETED", "2", json!(7)),
+            line("ADDED", "3", json!([])),
+            "{\"type\":".to_owned(),
+        ];
+        let mut changes = Changes::<Claim>::new(Response::new(text.concat().into_bytes().into()));
+        let mut next = async || {
+            let change = changes.next().await.ok()??;
+            Some((change.version?, change.event.map(|it| matches!(*it, Event::Delete(_)))))
+        };
+        assert_eq!(next().await, Some(("1".to_owned(), None)));
+        assert_eq!(next().await, Some(("2".to_owned(), Some(true))));
+        assert_eq!(next().await, Some(("3".to_owned(), Some(false))));
+        assert!(changes.next().await.is_err());
+    }
+}

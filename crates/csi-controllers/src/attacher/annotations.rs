@@ -1,0 +1,118 @@
+//! Which disk was attached to which machine.
+//!
+//! A PV can be replaced by one with another disk, and a node by another machine with the same name. So
+//! the VolumeAttachment records what the driver was asked for.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, SecretReference};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::ResourceExt;
+use sha2::{Digest, Sha256};
+
+use crate::api::error::Error;
+use crate::api::well_known_names::NODE_ID;
+use crate::volumes::csi_conversion;
+
+pub(super) const HANDLE: &str = "csi-identity/volume-handle";
+/// As `namespace/name`.
+const SECRET: &str = "csi-identity/publish-secret";
+/// The VolumeAttachment for which the annotations were written. Backup tools copy annotations.
+const UID: &str = "csi-identity/attachment-uid";
+/// A JSON list of the machines that had the node's name before. Only older releases write it.
+const EARLIER_NODE_IDS: &str = "csi-identity/earlier-node-ids";
+
+/// What it takes to detach a disk.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Disk {
+    pub(super) handle: Box<str>,
+    pub(super) secret: Option<Box<SecretReference>>,
+}
+
+impl Disk {
+    pub(super) fn of(volume: &PersistentVolume) -> Result<Self, Error> {
+        let csi = csi_conversion::csi_source(volume)?;
+        let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
+        Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
+    }
+
+    /// None if external-attacher or an older release has attached it.
+    pub(super) fn recorded(attachment: &VolumeAttachment) -> Option<Self> {
+        let annotations = attachment.annotations();
+        let secret = annotations.get(SECRET).and_then(|text| text.split_once('/'));
+        let secret = secret.map(|(namespace, name)| {
+            Box::new(SecretReference { namespace: Some(namespace.into()), name: Some(name.into()) })
+        });
+        Some(Self { handle: annotations.get(HANDLE)?.as_str().into(), secret })
+    }
+}
+
+/// A merge patch for the annotations. It is empty if they record this disk and machine already.
+pub(super) fn changes(
+    attachment: &VolumeAttachment,
+    disk: &Disk,
+    node_id: &str,
+) -> BTreeMap<&'static str, Option<String>> {
+    let secret = disk.secret.as_ref().map(|secret| {
+        [&secret.namespace, &secret.name].map(|part| part.as_deref().unwrap_or_default()).join("/")
+    });
+    let mut wanted = BTreeMap::from([
+        (UID, attachment.uid()),
+        (HANDLE, Some(disk.handle.to_string())),
+        (SECRET, secret),
+        (NODE_ID, Some(node_id.to_owned())),
+        (EARLIER_NODE_IDS, None),
+    ]);
+    wanted.retain(|key, value| attachment.annotations().get(*key) != value.as_ref());
+    wanted
+}
+
+/// Says why the annotations may have been written for another object, such as one in another cluster.
+pub(super) fn why_it_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
+    let annotations = attachment.annotations();
+    if let Some(uid) = annotations.get(UID) {
+        let is_copy = Some(uid) != attachment.metadata.uid.as_ref();
+        return is_copy.then_some("this VolumeAttachment may be a copy from another cluster");
+    }
+    // external-attacher and older releases record no UID. A copy is created without the status.
+    let is_unconfirmed = annotations.contains_key(NODE_ID) && !super::is_attached(attachment);
+    is_unconfirmed.then_some(
+        "the previous attacher never finished this attach, so the VolumeAttachment may be a copy \
+         from another cluster",
+    )
+}
+
+/// All machines that the annotations name.
+pub(super) fn node_ids(attachment: &VolumeAttachment) -> Vec<String> {
+    let annotations = attachment.annotations();
+    let earlier =
+        annotations.get(EARLIER_NODE_IDS).and_then(|json| serde_json::from_str(json).ok());
+    let mut ids: Vec<String> = earlier.unwrap_or_default();
+    ids.extend(annotations.get(NODE_ID).cloned());
+    ids
+}
+
+/// Whether the PV surely has another disk than the VolumeAttachment was created for.
+pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
+    let recorded = attachment.annotations().get(HANDLE);
+    let Ok(csi) = csi_conversion::csi_source(volume) else { return recorded.is_some() };
+    match recorded {
+        _ if csi.driver != attachment.spec.attacher => true,
+        Some(handle) => *handle != csi.volume_handle,
+        // A tool may name its attachments in another way, but then the PV is the older object.
+        None => {
+            !fits_name(attachment, &csi.volume_handle)
+                && volume.metadata.name.is_some()
+                && volume.creation_timestamp() >= attachment.creation_timestamp()
+        }
+    }
+}
+
+/// Kubernetes names a VolumeAttachment by a hash of handle, driver and node. Other names fit all disks.
+pub(super) fn fits_name(attachment: &VolumeAttachment, handle: &str) -> bool {
+    let name = attachment.name_any();
+    let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };
+    let spec = &attachment.spec;
+    let digest = Sha256::digest([handle, &spec.attacher, &spec.node_name].concat());
+    digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>() == hash
+}

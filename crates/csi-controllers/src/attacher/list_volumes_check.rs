@@ -1,0 +1,246 @@
+//! Compares the VolumeAttachments with ListVolumes.
+//!
+//! That finds volumes that somebody has detached in the console of a cloud, and calls that have worked
+//! after their timeout. A finding only decides when the worker calls the driver. It never detaches.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use csi_identity::ControllerCapability::{
+    ListVolumes, ListVolumesPublishedNodes, PublishUnpublishVolume,
+};
+use csi_proto::csi::v1::ListVolumesRequest;
+use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
+use kube::ResourceExt;
+use tokio::time::{Instant, sleep};
+
+use super::annotations::HANDLE;
+use super::pv_disks::Disks;
+use super::{Attachments, has_error, is_attached};
+use crate::Controller;
+use crate::api::error::Error;
+use crate::api::object_id::Id;
+use crate::api::objects::Api;
+use crate::api::watch::{Start, Watch};
+use crate::api::watch_index::Index;
+use crate::api::well_known_names::NODE_ID;
+use crate::runtime::context::Context;
+use crate::runtime::queue::Queue;
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::driver_info::Driver;
+
+/// How ListVolumes disagrees with a VolumeAttachment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Finding {
+    /// The volume is attached for Kubernetes, but not for the driver.
+    Lost,
+    /// The attach or detach has an error, but has worked in the storage.
+    Completed,
+}
+
+/// What the watches show, so that a comparison costs no request.
+struct WatchedObjects {
+    attachments: Index<Arc<Expected>>,
+    disks: Disks,
+    /// By the name of the node.
+    node_ids: Index<Box<str>>,
+}
+
+/// A VolumeAttachment that is attached, or whose call has failed.
+struct Expected {
+    uid: Option<String>,
+    state: State,
+    volume: Volume,
+    node: Box<str>,
+    /// What the attachment has recorded.
+    node_id: Option<Box<str>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum State {
+    Attached,
+    /// The volume was lost, and attaching it again has failed.
+    ReattachFailed,
+    AttachFailed,
+    DetachFailed,
+}
+
+enum Volume {
+    Handle(Box<str>),
+    /// The name of the PV, if the attachment has recorded no handle.
+    Pv(Box<str>),
+}
+
+/// Whether the driver knows where its volumes are.
+pub(super) fn is_possible(driver: &Driver) -> bool {
+    [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
+        .into_iter()
+        .all(|it| driver.can(it))
+}
+
+/// Compares again and again, if that is possible.
+pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue: Queue) {
+    if !is_possible(&attachments.context.driver) {
+        return;
+    }
+    let known = WatchedObjects::watch(&attachments.context, watches, attachments.disks.clone());
+    watches.spawn(async move {
+        let context = &attachments.context;
+        loop {
+            sleep(context.config.reconcile_sync).await;
+            if context.presence.check_ready().is_err() {
+                continue;
+            }
+            match known.compare(context).await {
+                Ok(findings) => act_on(findings, &attachments, &queue),
+                Err(error) => tracing::warn!("cannot compare the attached volumes: {error}"),
+            }
+        }
+    });
+}
+
+fn act_on(findings: HashMap<Id, Finding>, attachments: &Attachments, queue: &Queue) {
+    let earlier = std::mem::replace(&mut *attachments.findings.lock(), findings.clone());
+    for (id, finding) in findings {
+        if finding == Finding::Lost {
+            tracing::warn!(attachment = %id.key, "the driver has lost an attachment");
+        }
+        // If the calls keep failing although the list shows success, they need their backoff.
+        if finding == Finding::Completed && earlier.get(&id) != Some(&finding) {
+            queue.end_backoff(id);
+        } else {
+            queue.add(id);
+        }
+    }
+}
+
+impl WatchedObjects {
+    fn watch(context: &Context, watches: &mut Watches, disks: Disks) -> Self {
+        let (attachments, node_ids) = (Index::default(), Index::default());
+        let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
+        watches.attachments.push(Box::new(move |event| {
+            index.update(event, |attachment| Expected::of(attachment, &driver).map(Arc::new));
+        }));
+        let (index, driver) = (node_ids.clone(), Arc::clone(&context.driver));
+        let objects = Api::<CSINode>::all(context.client.clone());
+        watches.add(
+            Watch { objects, labels: None, start: Start::List, is_essential: false },
+            Box::new(move |event| {
+                index.update(event, |node| Some(driver.entry_in(node)?.node_id.as_str().into()));
+            }),
+        );
+        Self { attachments, disks, node_ids }
+    }
+
+    async fn compare(&self, context: &Context) -> Result<HashMap<Id, Finding>, Error> {
+        // In the other order, volumes that are attached meanwhile would seem to be lost.
+        let before = self.attachments.values();
+        let published = list_volumes(context).await?;
+        let before: HashSet<_> =
+            before.iter().map(|expected| (&expected.uid, expected.state)).collect();
+        let mut findings = HashMap::new();
+        self.attachments.for_each(|name, expected| {
+            if !before.contains(&(&expected.uid, expected.state)) {
+                return;
+            }
+            let is_published = self.is_published(expected, &context.driver, &published);
+            let finding = match (expected.state, is_published) {
+                (State::Attached | State::ReattachFailed, Some(false)) => Finding::Lost,
+                (State::AttachFailed | State::ReattachFailed, Some(true))
+                | (State::DetachFailed, Some(false)) => Finding::Completed,
+                _ => return,
+            };
+            findings.insert(Id { uid: expected.uid.clone(), ..Id::named(name) }, finding);
+        });
+        Ok(findings)
+    }
+
+    /// None if the disk or the machine is unknown.
+    fn is_published(
+        &self,
+        expected: &Expected,
+        driver: &Driver,
+        published: &Published,
+    ) -> Option<bool> {
+        // Another machine may have the name of the node by now.
+        let node_id = self.node_ids.get(&expected.node);
+        // A disk can be detached from a deleted node, but not attached to it.
+        let trusts_record = expected.state == State::DetachFailed || !self.node_ids.is_complete();
+        let node_id = if trusts_record { node_id.or(expected.node_id.clone()) } else { node_id }?;
+        let handle = String::from(match &expected.volume {
+            Volume::Handle(handle) => handle.clone(),
+            Volume::Pv(name) => self.handle_of(name)?,
+        });
+        // The ID of an in-tree volume may lack what only the ID of its node says.
+        let kind = driver.in_tree().filter(|_| !published.contains_key(&handle));
+        let handle =
+            kind.and_then(|kind| kind.repair_handle(&handle, &node_id).ok()).unwrap_or(handle);
+        Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
+    }
+
+    fn handle_of(&self, pv: &str) -> Option<Box<str>> {
+        let disk = self.disks.get(pv);
+        if disk.is_none() && self.disks.is_complete() {
+            tracing::warn!(pv, "cannot compare an attachment: its PV is missing or unusable");
+        }
+        Some(disk?.handle)
+    }
+}
+
+impl Expected {
+    fn of(attachment: &VolumeAttachment, driver: &Driver) -> Option<Self> {
+        if !driver.owns_attachment(attachment) {
+            return None;
+        }
+        let is_deleted = attachment.metadata.deletion_timestamp.is_some();
+        // The annotation is written before the first call.
+        let was_called = attachment.annotations().contains_key(NODE_ID);
+        let state = match (is_deleted, is_attached(attachment), has_error(attachment)) {
+            (true, _, true) => State::DetachFailed,
+            (false, true, false) => State::Attached,
+            (false, true, true) => State::ReattachFailed,
+            (false, false, true) if was_called => State::AttachFailed,
+            _ => return None,
+        };
+        let [handle, node_id]: [Option<Box<str>>; 2] =
+            [HANDLE, NODE_ID].map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
+        let source = &attachment.spec.source;
+        let inline = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
+        let handle = handle.or_else(|| Some(inline?.volume_handle.as_str().into()));
+        let pv = source.persistent_volume_name.as_deref().unwrap_or_default();
+        let volume = handle.map_or_else(|| Volume::Pv(pv.into()), Volume::Handle);
+        let node = attachment.spec.node_name.as_str().into();
+        Some(Self { uid: attachment.uid(), state, volume, node, node_id })
+    }
+}
+
+/// The node IDs of each volume handle.
+type Published = HashMap<String, Vec<String>>;
+
+/// The nodes on which the driver has each volume.
+async fn list_volumes(context: &Context) -> Result<Published, Error> {
+    let plugin = &context.plugin;
+    let max_entries = context.config.max_entries;
+    let mut request = ListVolumesRequest { max_entries, ..Default::default() };
+    let mut volumes = HashMap::new();
+    // Tokens are opaque and pages may be empty, so only time shows that a list has no end.
+    let (limit, mut last_progress) = (context.config.timeout(Controller::Attacher), Instant::now());
+    loop {
+        let response = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
+        let known = volumes.len();
+        for entry in response.entries {
+            let nodes = entry.status.unwrap_or_default().published_node_ids;
+            volumes.insert(entry.volume.unwrap_or_default().volume_id, nodes);
+        }
+        if response.next_token.is_empty() {
+            return Ok(volumes);
+        }
+        if volumes.len() > known {
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() > limit {
+            let text = format!("ListVolumes returned more pages, but no new volume for {limit:?}");
+            return Err(text.into());
+        }
+        request.starting_token = response.next_token;
+    }
+}

@@ -1,0 +1,47 @@
+//! The disks of the driver's PVs, as the watch shows them.
+
+use std::sync::Arc;
+
+use kube::ResourceExt;
+
+use super::annotations::Disk;
+use super::finalizer;
+use crate::api::watch_index::Index;
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::driver_info::Driver;
+use crate::volumes::ownership::Owner;
+
+/// By the name of the PV: its disk, and whether the PV has our finalizer.
+#[derive(Clone)]
+pub(super) struct Disks(Index<(Disk, bool)>);
+
+impl Disks {
+    /// Keeps a PV without our finalizer only if the attacher `compares` it with the driver's list.
+    pub(super) fn watch(driver: &Arc<Driver>, compares: bool, watches: &mut Watches) -> Self {
+        let disks = Index::default();
+        let (known, ours, driver) = (disks.clone(), finalizer(driver), Arc::clone(driver));
+        watches.volumes.push(Box::new(move |event| {
+            known.update(event, |volume| {
+                let is_protected = volume.finalizers().contains(&ours);
+                let is_kept = (is_protected || compares)
+                    && driver.owner_of_volume(volume) != Owner::OtherDriver;
+                let disk = is_kept.then(|| Disk::of(volume).ok())??;
+                Some((disk, is_protected))
+            });
+        }));
+        Self(disks)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.is_complete()
+    }
+
+    pub(super) fn get(&self, pv: &str) -> Option<Disk> {
+        self.0.get(pv).map(|(disk, _)| disk)
+    }
+
+    /// None unless the PV has our finalizer.
+    pub(super) fn protected(&self, pv: &str) -> Option<Disk> {
+        self.0.get(pv).and_then(|(disk, is_protected)| is_protected.then_some(disk))
+    }
+}

@@ -1,0 +1,218 @@
+//! Which controllers run, and whether they manage one node or the whole cluster.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kube::Config;
+
+use crate::Settings;
+use crate::config::tuning_flags::{SNAPSHOT_PREFIX, Topic, VOLUME_PREFIX};
+
+/// Selects the controllers and the API server. It is a part of [`Args`](crate::Args).
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The controllers to run in this process. None run by default.
+    pub controllers: Vec<Controller>,
+    /// The directory where the provisioner records unfinished volumes, so that a restart leaks none.
+    pub state_dir: Option<PathBuf>,
+    /// The name of the Node object, if it differs from the node ID.
+    pub node_name: Option<String>,
+    /// The name of the driver's pod, which owns the CSIStorageCapacity objects.
+    pub pod_name: Option<String>,
+    /// The UID of the driver's pod.
+    pub pod_uid: Option<String>,
+    /// The API server. By default, the controllers use the pod's service account.
+    pub api_server: Option<Config>,
+    /// If this is set, the controllers manage the volumes of the whole cluster and not of one node.
+    pub cluster: Option<ClusterOptions>,
+}
+
+/// Options for controllers that manage all volumes of a driver, and not only the volumes of one node.
+///
+/// The deprecated fields still work. Their successors in [`Settings`] take precedence.
+#[derive(Clone, Debug)]
+pub struct ClusterOptions {
+    /// Whether the replicas elect one leader that does the work.
+    pub leader_election: bool,
+    /// The namespace of the Leases. The default is the pod's namespace.
+    pub leader_election_namespace: Option<String>,
+    /// Whether a volume is created only in the topology of the selected node.
+    pub strict_topology: bool,
+    /// Whether the provisioner ignores the driver's topology.
+    #[deprecated(note = "add `Topology=false` to `Settings::feature_gates`")]
+    pub ignore_topology: bool,
+    /// Whether the driver gets the topology of the cluster for a PVC without a selected node.
+    #[deprecated(note = "use `Settings::immediate_topology`")]
+    pub immediate_topology: bool,
+    /// The filesystem of a volume whose StorageClass sets none.
+    #[deprecated(note = "use `Settings::default_fstype`")]
+    pub default_fstype: String,
+    /// Whether the provisioner publishes the free capacity of each topology segment.
+    pub enable_capacity: bool,
+    /// The owner of the CSIStorageCapacity objects: 0 for the pod, 1 for the pod's owner, and so on.
+    #[deprecated(note = "use `Settings::capacity_ownerref_level`")]
+    pub capacity_owner: Option<u32>,
+    /// Whether a PV is read-only if the only access mode of its PVC is ReadOnlyMany.
+    pub controller_publish_readonly: bool,
+    /// Whether the driver gets the names of PVCs, PVs and snapshots.
+    #[deprecated(note = "use `Settings::extra_create_metadata`")]
+    pub extra_create_metadata: bool,
+    /// Whether ControllerModifyVolume gets the names of the PVC and the PV.
+    pub extra_modify_metadata: bool,
+    /// How often the attacher compares the VolumeAttachments with the driver's list of volumes.
+    pub reconcile_sync: Duration,
+    /// The prefix of volume names.
+    #[deprecated(note = "use `Settings::volume_name_prefix`")]
+    pub volume_name_prefix: String,
+    /// How many digits of the PVC's UID a volume name has. None means all digits, with dashes.
+    #[deprecated(note = "use `Settings::volume_name_uuid_length`")]
+    pub volume_name_digits: Option<usize>,
+    /// The prefix of snapshot names.
+    #[deprecated(note = "use `Settings::snapshot_name_prefix`")]
+    pub snapshot_name_prefix: String,
+    /// How many digits of the VolumeSnapshot's UID a snapshot name has. None means all, with dashes.
+    #[deprecated(note = "use `Settings::snapshot_name_uuid_length`")]
+    pub snapshot_name_digits: Option<usize>,
+}
+
+#[expect(deprecated, reason = "this is where the old fields reach their successors")]
+impl ClusterOptions {
+    /// Copies each deprecated field to its successor, unless the successor is set.
+    pub(crate) fn copy_to(&self, settings: &mut Settings) {
+        let default = Self::default();
+        if settings.default_fstype.is_empty() {
+            settings.default_fstype.clone_from(&self.default_fstype);
+        }
+        settings.extra_create_metadata |= self.extra_create_metadata;
+        if self.ignore_topology {
+            settings.feature_gates.push("Topology=false".to_owned());
+        }
+        if !self.immediate_topology {
+            settings.immediate_topology.get_or_insert(false);
+        }
+        if let Some(level) = self.capacity_owner {
+            settings.capacity_ownerref_level.get_or_insert(level.try_into().unwrap_or(i32::MAX));
+        }
+        if self.volume_name_prefix != default.volume_name_prefix {
+            settings.volume_name_prefix.get_or_insert_with(|| self.volume_name_prefix.clone());
+        }
+        if let Some(digits) = self.volume_name_digits {
+            settings.volume_name_uuid_length.get_or_insert(digits.try_into().unwrap_or(i64::MAX));
+        }
+        if self.snapshot_name_prefix != default.snapshot_name_prefix {
+            settings.snapshot_name_prefix.get_or_insert_with(|| self.snapshot_name_prefix.clone());
+        }
+        if let Some(digits) = self.snapshot_name_digits {
+            settings.snapshot_name_uuid_length.get_or_insert(digits.try_into().unwrap_or(i64::MAX));
+        }
+    }
+}
+
+#[expect(deprecated, reason = "each field needs a value")]
+impl Default for ClusterOptions {
+    fn default() -> Self {
+        Self {
+            leader_election: false,
+            leader_election_namespace: None,
+            strict_topology: false,
+            ignore_topology: false,
+            immediate_topology: true,
+            default_fstype: String::new(),
+            enable_capacity: false,
+            capacity_owner: None,
+            controller_publish_readonly: false,
+            extra_create_metadata: false,
+            extra_modify_metadata: false,
+            reconcile_sync: Duration::from_secs(60),
+            volume_name_prefix: VOLUME_PREFIX.to_owned(),
+            volume_name_digits: None,
+            snapshot_name_prefix: SNAPSHOT_PREFIX.to_owned(),
+            snapshot_name_digits: None,
+        }
+    }
+}
+
+/// A controller, which does the work of one upstream sidecar. The names come from KEP-4958.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Controller {
+    /// Attach volumes to nodes and detach them
+    Attacher,
+    /// Create and delete volumes, and publish the free capacity
+    Provisioner,
+    /// Expand and modify volumes
+    Resizer,
+    /// Create and delete snapshots
+    Snapshotter,
+}
+
+impl Controller {
+    /// Whether a binary that runs only this controller has the flag. True for unknown flags.
+    #[doc(hidden)]
+    pub fn has_flag(self, flag: &clap::Arg) -> bool {
+        use Controller::*;
+        let controllers: &[_] = match flag.get_id().as_str() {
+            "strict_topology" | "enable_capacity" | "controller_publish_readonly" => &[Provisioner],
+            "reconcile_sync" => &[Attacher],
+            "extra_modify_metadata" => &[Resizer],
+            "default_fstype" => &[Provisioner, Attacher],
+            "extra_create_metadata" => &[Provisioner, Snapshotter],
+            id => return Topic::of(id).and_then(Topic::controller).is_none_or(|own| own == self),
+        };
+        controllers.contains(&self)
+    }
+
+    /// As in `--controllers`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Attacher => "attacher",
+            Self::Provisioner => "provisioner",
+            Self::Resizer => "resizer",
+            Self::Snapshotter => "snapshotter",
+        }
+    }
+
+    /// Name of the Lease, as the sidecar of Kubernetes with this job has it.
+    pub(crate) fn lease(self, driver: &str) -> String {
+        match self {
+            Self::Attacher => format!("external-attacher-leader-{driver}"),
+            Self::Provisioner => driver.to_owned(),
+            Self::Resizer => format!("external-resizer-{driver}"),
+            Self::Snapshotter => format!("external-snapshotter-leader-{driver}"),
+        }
+    }
+}
+
+impl Topic {
+    /// None if the topic concerns all controllers.
+    pub(crate) fn controller(self) -> Option<Controller> {
+        match self {
+            Self::General | Self::NodeDeployment | Self::Election => None,
+            Self::Provisioner | Self::ClusterTopology | Self::Placement | Self::Capacity => {
+                Some(Controller::Provisioner)
+            }
+            Self::Attacher => Some(Controller::Attacher),
+            Self::Resizer => Some(Controller::Resizer),
+            Self::Snapshotter => Some(Controller::Snapshotter),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Args {
+        #[command(flatten)]
+        _plugin: csi_identity::Options,
+        #[command(flatten)]
+        _controllers: Options,
+    }
+
+    #[test]
+    fn a_program_can_have_them_beside_the_plugins_options() {
+        Args::command().debug_assert();
+    }
+}

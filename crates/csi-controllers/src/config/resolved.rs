@@ -1,0 +1,408 @@
+//! The one value of each setting, decided at the start from options, flags and defaults.
+
+mod feature_gates;
+mod flag_warnings;
+
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use csi_identity::AgentOptions;
+use tokio::sync::watch;
+
+pub(crate) use self::feature_gates::Features;
+use crate::config::tuning_flags::{SNAPSHOT_PREFIX, VOLUME_PREFIX};
+use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
+
+/// As in external-attacher and external-resizer.
+const RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
+const RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
+
+/// Most fields have the name of their flag, whose help says what they do.
+#[derive(Debug)]
+pub(crate) struct Config {
+    pub(crate) deployment: Deployment,
+    pub(crate) node_deployment: bool,
+    pub(crate) controllers: Vec<Controller>,
+    pub(crate) features: Features,
+    /// This and the gate can change while the controllers run.
+    pub(crate) identity: watch::Sender<IdentityOptions>,
+    pub(crate) state_dir: Option<PathBuf>,
+    pub(crate) node_name: Option<String>,
+    pub(crate) pod_name: Option<String>,
+    pub(crate) pod_uid: Option<String>,
+    /// Tells the volumes of this process from those of others, as with external-provisioner.
+    pub(crate) process_id: String,
+    /// What is not obeyed, or is dangerous.
+    pub(crate) warnings: Vec<String>,
+
+    pub(crate) api_server: Option<kube::Config>,
+    pub(crate) kube_api_qps: Option<f64>,
+    pub(crate) kube_api_burst: NonZeroU32,
+    pub(crate) retry_interval_start: Duration,
+    pub(crate) longest_backoff: Duration,
+    pub(crate) resync_period: Duration,
+    pub(crate) gate_on_readiness: watch::Sender<bool>,
+    pub(crate) probe_interval: Duration,
+    timeout: Option<Duration>,
+    worker_threads: Option<NonZeroUsize>,
+    /// What was set for a single controller: its time limit and its number of workers.
+    own_limits: [(Controller, Option<Duration>, Option<NonZeroUsize>); 4],
+
+    pub(crate) leader_election_namespace: Option<String>,
+    pub(crate) leader_election_lease_duration: Duration,
+    pub(crate) leader_election_renew_deadline: Duration,
+    pub(crate) leader_election_retry_period: Option<Duration>,
+    pub(crate) leader_election_labels: Vec<(String, String)>,
+
+    pub(crate) volume_names: Names,
+    pub(crate) default_fstype: String,
+    pub(crate) extra_create_metadata: bool,
+    pub(crate) controller_publish_readonly: bool,
+    pub(crate) ignore_topology: bool,
+    pub(crate) strict_topology: bool,
+    pub(crate) immediate_topology: bool,
+    pub(crate) prevent_volume_mode_conversion: bool,
+    pub(crate) cloning_protection_threads: NonZeroUsize,
+    pub(crate) snapshot_orphan_sweep_interval: Option<Duration>,
+    pub(crate) node_deployment_immediate_binding: bool,
+    pub(crate) node_deployment_base_delay: Option<Duration>,
+    pub(crate) node_deployment_max_delay: Duration,
+
+    /// None on a node, where it is published if the driver knows it.
+    pub(crate) enable_capacity: Option<bool>,
+    /// How many levels above the pod the owner is. None for the pod, if its UID is known.
+    pub(crate) capacity_owner: Option<u32>,
+    pub(crate) capacity_namespace: Option<String>,
+    pub(crate) capacity_poll_interval: Duration,
+    pub(crate) capacity_threads: NonZeroUsize,
+    pub(crate) capacity_for_immediate_binding: bool,
+    pub(crate) kube_api_capacity_qps: Option<f64>,
+    pub(crate) kube_api_capacity_burst: NonZeroU32,
+
+    pub(crate) reconcile_sync: Duration,
+    pub(crate) max_entries: i32,
+
+    pub(crate) resize_timeout: Option<Duration>,
+    pub(crate) modify_timeout: Option<Duration>,
+    pub(crate) handle_volume_inuse_error: bool,
+    pub(crate) extra_modify_metadata: bool,
+
+    pub(crate) snapshot_names: Names,
+    pub(crate) group_snapshot_names: Names,
+}
+
+/// How the processes of a driver share the work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Deployment {
+    /// Each node manages its volumes.
+    Node,
+    /// One process manages all.
+    Single,
+    /// The replica with the Lease manages all.
+    Replicas,
+}
+
+/// How the name for the driver is made from a UID.
+#[derive(Debug)]
+pub(crate) struct Names {
+    pub(crate) prefix: String,
+    /// None for all, with dashes.
+    pub(crate) digits: Option<usize>,
+}
+
+impl Config {
+    pub(crate) fn new(agent: &AgentOptions, options: Options, mut settings: Settings) -> Self {
+        let deployment = match &options.cluster {
+            None => Deployment::Node,
+            Some(_) if settings.node_deployment => Deployment::Node,
+            Some(cluster) if cluster.leader_election => Deployment::Replicas,
+            Some(_) => Deployment::Single,
+        };
+        let flag_warnings = flag_warnings::about(deployment, &options, &settings);
+        if let Some(cluster) = &options.cluster {
+            cluster.copy_to(&mut settings);
+        }
+        let (mut features, mut warnings) = Features::parse(&settings.feature_gates);
+        features.group_snapshots &= settings.enable_volume_group_snapshots;
+        warnings.extend(flag_warnings);
+        if deployment == Deployment::Node && !features.topology {
+            warnings.push("Topology=false has no effect on a node".to_owned());
+        }
+
+        // Two of a kind would both hold the Lease.
+        let mut controllers = options.controllers;
+        controllers.sort_by_key(|it| *it as u8);
+        controllers.dedup();
+        let enable_capacity = options.cluster.as_ref().map(|it| it.enable_capacity);
+        let cluster = options.cluster.unwrap_or_default();
+        let is_default = agent.timeout == AgentOptions::default().timeout;
+        let owner_level = settings.capacity_ownerref_level;
+        let digits = |length: i64| length.try_into().ok();
+        let given = |text: Option<String>| text.filter(|it| !it.is_empty());
+        let resync_period = Some(settings.resync_period).filter(|period| !period.is_zero());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let mut config = Self {
+            deployment,
+            node_deployment: settings.node_deployment,
+            controllers,
+            features,
+            identity: watch::Sender::new(settings.identity),
+            state_dir: options.state_dir,
+            node_name: given(options.node_name),
+            pod_name: given(options.pod_name),
+            pod_uid: options.pod_uid.filter(|_| owner_level.is_none_or(|level| level >= 0)),
+            process_id: format!("{}-{}", now.as_millis(), now.subsec_nanos() % 10_000),
+            warnings,
+
+            api_server: options.api_server,
+            kube_api_qps: settings.kube_api_qps,
+            kube_api_burst: settings.kube_api_burst,
+            retry_interval_start: settings.retry_interval_start,
+            longest_backoff: settings
+                .retry_interval_max
+                .min(resync_period.unwrap_or(RESYNC_PERIOD)),
+            resync_period: resync_period.unwrap_or(match deployment {
+                Deployment::Node => RESYNC_PERIOD_ON_NODE,
+                Deployment::Single | Deployment::Replicas => RESYNC_PERIOD,
+            }),
+            gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
+            probe_interval: settings.probe_interval,
+            timeout: settings.timeout.or((!is_default).then_some(agent.timeout)),
+            worker_threads: settings.worker_threads,
+            own_limits: [
+                (Controller::Provisioner, settings.provision_timeout, settings.provision_workers),
+                (Controller::Attacher, settings.attach_timeout, settings.attach_workers),
+                // It has a limit for each of its two calls.
+                (Controller::Resizer, None, settings.resize_workers),
+                (Controller::Snapshotter, settings.snapshot_timeout, settings.snapshot_workers),
+            ],
+
+            leader_election_namespace: cluster.leader_election_namespace,
+            leader_election_lease_duration: settings.leader_election_lease_duration,
+            leader_election_renew_deadline: settings.leader_election_renew_deadline,
+            leader_election_retry_period: settings.leader_election_retry_period,
+            leader_election_labels: settings.leader_election_labels,
+
+            volume_names: Names {
+                prefix: settings.volume_name_prefix.unwrap_or_else(|| VOLUME_PREFIX.to_owned()),
+                digits: settings.volume_name_uuid_length.and_then(digits),
+            },
+            default_fstype: settings.default_fstype,
+            extra_create_metadata: settings.extra_create_metadata,
+            controller_publish_readonly: cluster.controller_publish_readonly,
+            ignore_topology: !features.topology,
+            strict_topology: cluster.strict_topology,
+            immediate_topology: settings.immediate_topology.unwrap_or(true),
+            prevent_volume_mode_conversion: settings.prevent_volume_mode_conversion,
+            cloning_protection_threads: settings.cloning_protection_threads,
+            snapshot_orphan_sweep_interval: settings.snapshot_orphan_sweep_interval,
+            node_deployment_immediate_binding: settings.node_deployment_immediate_binding,
+            node_deployment_base_delay: settings.node_deployment_base_delay,
+            node_deployment_max_delay: settings.node_deployment_max_delay,
+
+            enable_capacity,
+            capacity_owner: owner_level.and_then(|level| level.try_into().ok()),
+            capacity_namespace: settings.capacity_namespace,
+            capacity_poll_interval: settings.capacity_poll_interval,
+            capacity_threads: settings.capacity_threads,
+            capacity_for_immediate_binding: settings.capacity_for_immediate_binding,
+            kube_api_capacity_qps: settings.kube_api_capacity_qps,
+            kube_api_capacity_burst: settings.kube_api_capacity_burst,
+
+            reconcile_sync: cluster.reconcile_sync,
+            max_entries: settings.max_entries,
+
+            resize_timeout: settings.resize_timeout,
+            modify_timeout: settings.modify_timeout,
+            handle_volume_inuse_error: settings.handle_volume_inuse_error,
+            extra_modify_metadata: cluster.extra_modify_metadata,
+
+            snapshot_names: Names {
+                prefix: settings.snapshot_name_prefix.unwrap_or_else(|| SNAPSHOT_PREFIX.to_owned()),
+                digits: settings.snapshot_name_uuid_length.and_then(digits),
+            },
+            group_snapshot_names: Names {
+                prefix: settings.groupsnapshot_name_prefix,
+                digits: digits(settings.groupsnapshot_name_uuid_length),
+            },
+        };
+        config.correct_times();
+        config
+    }
+
+    pub(crate) fn runs(&self, controller: Controller) -> bool {
+        self.controllers.contains(&controller)
+    }
+
+    /// The time limit of a controller's calls. The defaults are those of the sidecars.
+    pub(crate) fn timeout(&self, controller: Controller) -> Duration {
+        let own =
+            self.own_limits.iter().find_map(|(of, limit, _)| limit.filter(|_| *of == controller));
+        own.or(self.timeout).filter(|it| !it.is_zero()).unwrap_or(Duration::from_secs(
+            match controller {
+                Controller::Provisioner | Controller::Resizer => 10,
+                Controller::Attacher => 15,
+                Controller::Snapshotter => 60,
+            },
+        ))
+    }
+
+    /// The time limit of the calls that ask the driver what it can do. A provisioner's own limit may
+    /// be hours, and all controllers wait for these calls.
+    pub(crate) fn start_timeout(&self) -> Duration {
+        self.timeout.filter(|it| !it.is_zero()).unwrap_or(AgentOptions::default().timeout)
+    }
+
+    /// On how many objects of one kind a controller works at once.
+    pub(crate) fn workers(&self, controller: Controller) -> usize {
+        let default = if controller == Controller::Provisioner { 100 } else { 10 };
+        let own =
+            self.own_limits.iter().find_map(|(of, _, count)| count.filter(|_| *of == controller));
+        own.or(self.worker_threads).map_or(default, NonZeroUsize::get)
+    }
+
+    /// Whether Probe has to be called also when no health check asks for it.
+    pub(crate) fn needs_probes(&self) -> bool {
+        *self.gate_on_readiness.borrow() || !self.identity.borrow().is_idle()
+    }
+
+    /// The name of the pod, or of the host.
+    pub(crate) fn replica(&self) -> String {
+        let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+        self.pod_name.clone().unwrap_or_else(host)
+    }
+
+    /// A leader has to stop before its Lease ends, and needs time to renew it before that.
+    fn correct_times(&mut self) {
+        let warnings = &mut self.warnings;
+        if self.reconcile_sync.is_zero() {
+            self.reconcile_sync = ClusterOptions::default().reconcile_sync;
+            warnings.push("--reconcile-sync must be more than 0; using the default".to_owned());
+        }
+        let mut limit = |flag: &str, time: &mut Duration, longer: &str, limit: Duration| {
+            if *time >= limit {
+                *time = limit / 2;
+                warnings.push(format!(
+                    "--leader-election-{flag} must be shorter than the {longer}; using {time:?}"
+                ));
+            }
+        };
+        let deadline = &mut self.leader_election_renew_deadline;
+        limit("renew-deadline", deadline, "lease duration", self.leader_election_lease_duration);
+        if let Some(period) = &mut self.leader_election_retry_period {
+            limit("retry-period", period, "renew deadline", *deadline);
+        }
+    }
+}
+
+#[cfg(test)]
+impl Default for Config {
+    fn default() -> Self {
+        Self::new(&AgentOptions::default(), Options::default(), Settings::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    #[command(no_binary_name = true)]
+    struct Args {
+        #[command(flatten)]
+        agent: AgentOptions,
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        cluster: ClusterOptions,
+        #[command(flatten)]
+        settings: Settings,
+    }
+
+    fn config(flags: &str) -> Config {
+        let args = Args::try_parse_from(flags.split_whitespace()).unwrap();
+        let options = Options { cluster: Some(args.cluster), ..args.options };
+        Config::new(&args.agent, options, args.settings)
+    }
+
+    #[test]
+    fn limits_of_calls() {
+        use Controller::*;
+        for (flags, expected) in [
+            ("", [(10, 100), (15, 10), (10, 10), (60, 10)]),
+            ("--timeout=2s --worker-threads=1", [(2, 1); 4]),
+            ("--timeout=10m --workers=25", [(600, 25); 4]),
+            ("--provision-timeout=6h", [(21600, 100), (15, 10), (10, 10), (60, 10)]),
+            (
+                "--timeout=1m --attach-timeout=15s --snapshot-timeout=5m --workers=3 \
+                 --provision-workers=4 --attach-workers=5 --resize-workers=6",
+                [(60, 4), (15, 5), (60, 6), (300, 3)],
+            ),
+        ] {
+            let config = config(flags);
+            let limits = |it| (config.timeout(it).as_secs(), config.workers(it));
+            assert_eq!([Provisioner, Attacher, Resizer, Snapshotter].map(limits), expected);
+        }
+    }
+
+    #[test]
+    fn what_is_not_obeyed_gets_a_warning() {
+        for (flags, expected) in [
+            ("--max-entries=5 --kube-api-qps=5 --kube-api-burst=20", ""),
+            ("--reconcile-sync=0", "--reconcile-sync must be more than 0; using the default"),
+            ("--modify-timeout=1m", "--modify-timeout has no effect without the resizer"),
+            ("--kube-api-burst=20", "--kube-api-burst has no effect without --kube-api-qps"),
+            (
+                "--leader-election-lease-duration=8s",
+                "--leader-election-renew-deadline must be shorter than the lease duration; using 4s",
+            ),
+        ] {
+            let config = config(&format!("--controllers=attacher --leader-election {flags}"));
+            assert_eq!(config.warnings.concat(), expected);
+        }
+        assert!(config("--controllers=attacher").warnings[0].contains("without --leader-election"));
+    }
+
+    #[test]
+    #[expect(deprecated, reason = "existing drivers set these fields")]
+    fn deprecated_options_apply_unless_their_successor_is_set() {
+        let cluster = ClusterOptions {
+            leader_election: true,
+            ignore_topology: true,
+            immediate_topology: false,
+            default_fstype: "xfs".to_owned(),
+            capacity_owner: Some(2),
+            extra_create_metadata: true,
+            volume_name_prefix: "old".to_owned(),
+            volume_name_digits: Some(8),
+            snapshot_name_prefix: "old".to_owned(),
+            snapshot_name_digits: Some(9),
+            ..ClusterOptions::default()
+        };
+        let controllers = vec![Controller::Provisioner];
+        let options = Options { controllers, cluster: Some(cluster), ..Options::default() };
+        let settings =
+            Settings { volume_name_prefix: Some("new".to_owned()), ..Settings::default() };
+        let config = Config::new(&AgentOptions::default(), options, settings);
+        assert!(config.ignore_topology && !config.immediate_topology);
+        assert!(config.extra_create_metadata && config.warnings.is_empty());
+        assert_eq!((&*config.default_fstype, config.capacity_owner), ("xfs", Some(2)));
+        assert_eq!((&*config.volume_names.prefix, config.volume_names.digits), ("new", Some(8)));
+        assert_eq!(
+            (&*config.snapshot_names.prefix, config.snapshot_names.digits),
+            ("old", Some(9))
+        );
+    }
+
+    #[test]
+    fn settings_change_the_options() {
+        let flags =
+            "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
+        let Config { volume_names, ignore_topology, immediate_topology, .. } = config(flags);
+        assert_eq!((&*volume_names.prefix, volume_names.digits), ("k8s", Some(10)));
+        assert!(ignore_topology && immediate_topology);
+    }
+}

@@ -1,0 +1,83 @@
+//! The feature gates of the sidecars.
+
+use crate::api::well_known_names::parse_bool;
+
+/// All are on by default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Features {
+    pub(crate) topology: bool,
+    pub(crate) attributes_classes: bool,
+    pub(crate) group_snapshots: bool,
+    /// Whether a PersistentVolume gets a finalizer until its volume is deleted.
+    pub(crate) volume_finalizer: bool,
+    /// Whether a PersistentVolume has its old size in an annotation until the kubelet expands it.
+    pub(crate) annotate_resize: bool,
+    /// Whether errors on a VolumeAttachment have their gRPC code.
+    pub(crate) error_codes: bool,
+    pub(crate) release_on_exit: bool,
+}
+
+impl Features {
+    /// Reads `NAME=BOOL`. Also returns a warning for each gate that is not obeyed.
+    pub(super) fn parse(gates: &[String]) -> (Self, Vec<String>) {
+        let mut features = Self {
+            topology: true,
+            attributes_classes: true,
+            group_snapshots: true,
+            volume_finalizer: true,
+            annotate_resize: true,
+            error_codes: true,
+            release_on_exit: true,
+        };
+        let warnings = gates.iter().filter(|gate| !gate.trim().is_empty()).filter_map(|gate| {
+            let problem = features.set(gate).err()?;
+            Some(format!("feature gate {gate} is ignored: {problem}"))
+        });
+        let warnings = warnings.collect();
+        (features, warnings)
+    }
+
+    fn set(&mut self, gate: &str) -> Result<(), &'static str> {
+        let (name, value) = gate.split_once('=').unwrap_or_default();
+        let is_on = parse_bool(value.trim()).ok_or("expected NAME=true or NAME=false")?;
+        match (name.trim(), is_on) {
+            ("Topology", _) => self.topology = is_on,
+            ("VolumeAttributesClass", _) => self.attributes_classes = is_on,
+            ("CSIVolumeGroupSnapshot", _) => self.group_snapshots = is_on,
+            ("HonorPVReclaimPolicy", _) => self.volume_finalizer = is_on,
+            ("AnnotateFsResize", _) => self.annotate_resize = is_on,
+            ("MutableCSINodeAllocatableCount", _) => self.error_codes = is_on,
+            ("ReleaseLeaderElectionOnExit", _) => self.release_on_exit = is_on,
+            ("CrossNamespaceVolumeDataSource" | "AllAlpha", false)
+            | ("RecoverVolumeExpansionFailure" | "AllBeta", true) => {}
+            ("CrossNamespaceVolumeDataSource", true) => {
+                return Err("for sources in other namespaces, keep the upstream csi-provisioner");
+            }
+            ("RecoverVolumeExpansionFailure", false) => return Err("it is always on"),
+            ("AllAlpha" | "AllBeta", _) => return Err("set each gate by its name"),
+            _ => return Err("the controllers have no such feature"),
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gates() {
+        let (all, _) = Features::parse(&[]);
+        for (gates, expected, warnings) in [
+            ("", all, 0),
+            ("Topology=false,Topology=True,", all, 0),
+            (" Topology = F", Features { topology: false, ..all }, 0),
+            ("Other=true,AnnotateFsResize=0", Features { annotate_resize: false, ..all }, 1),
+            ("Topology,Topology=no,CrossNamespaceVolumeDataSource=true", all, 3),
+        ] {
+            let gates: Vec<_> = gates.split(',').map(str::to_owned).collect();
+            let (features, found) = Features::parse(&gates);
+            assert_eq!((features, found.len()), (expected, warnings), "{gates:?}");
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Declares the flags that [`Options`] and [`ClusterOptions`] are parsed from, for each kind of binary.
+
+use std::path::PathBuf;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, FromArgMatches, Id, ValueEnum};
+use csi_identity::parse_duration;
+
+use crate::config::tuning_flags::Topic;
+use crate::{ClusterOptions, Controller, Options, Settings};
+
+/// The kind of binary that parses the flags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Binary {
+    /// A driver with `Args<Local>`.
+    Local,
+    /// A driver with `Args<Shared>`.
+    Shared,
+    /// A binary where `--leader-election` selects between local and shared volumes.
+    Agent,
+    /// The `csi-identity` CLI, which checks the combination of flags itself.
+    Sidecar,
+    /// A binary that flattens [`Options`] or [`ClusterOptions`] into its own arguments.
+    Custom,
+}
+
+/// The flags of [`ClusterOptions`]. With `IS_SIDECAR`, clap accepts any combination of them.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterFlags<const IS_SIDECAR: bool>(ClusterOptions);
+
+impl<const IS_SIDECAR: bool> ClusterFlags<IS_SIDECAR> {
+    /// Writes the flags that also apply to local volumes to `settings`, and returns the options.
+    pub fn apply(&self, settings: &mut Settings) -> ClusterOptions {
+        self.0.copy_to(settings);
+        self.0.clone()
+    }
+}
+
+/// The flags of [`Options`].
+pub(crate) fn general(binary: Binary) -> Vec<Arg> {
+    // A driver with local volumes still parses `attacher`, so that its error can give the reason.
+    let controllers = Controller::value_variants().iter().filter_map(|controller| {
+        let is_hidden = binary == Binary::Local && *controller == Controller::Attacher;
+        Some(controller.to_possible_value()?.hide(is_hidden))
+    });
+    let controllers =
+        PossibleValuesParser::new(controllers).try_map(|name| Controller::from_str(&name, false));
+    vec![
+        with_value("controllers", "controllers", "NAME")
+            .help("Run these controllers in this process [default: none]")
+            .action(ArgAction::Append)
+            .value_delimiter(',')
+            .value_parser(controllers),
+        with_value("state_dir", "state-dir", "DIR")
+            .help("Record unfinished volumes in this directory, so that a restart leaks no volume")
+            .value_parser(clap::value_parser!(PathBuf))
+            .hide(binary == Binary::Shared),
+        with_value("node_name", "node-name", "NAME")
+            .help("Set the name of the Node object [default: the node ID]")
+            .env("NODE_NAME"),
+        with_value("pod_name", "pod-name", "NAME")
+            .help("Set the name of the driver's pod, which owns the CSIStorageCapacity objects")
+            .env("POD_NAME"),
+        with_value("pod_uid", "pod-uid", "UID")
+            .help("Set the UID of the driver's pod")
+            .env("POD_UID"),
+    ]
+}
+
+/// The flags of [`ClusterOptions`]. A driver with local volumes gets only the two that it can use.
+pub(crate) fn cluster(binary: Binary) -> Vec<Arg> {
+    let election = |is_required: bool| is_required.then_some("leader_election");
+    let is_optional = matches!(binary, Binary::Agent | Binary::Custom);
+    let default_fstype = with_value("default_fstype", "default-fstype", "TYPE")
+        .help("Use this filesystem if the StorageClass sets none")
+        .default_value("")
+        .hide_default_value(true)
+        .requires_all(election(binary == Binary::Custom));
+    let extra_create_metadata = switch("extra_create_metadata", "extra-create-metadata")
+        .help("Pass the names of PVCs, PVs and snapshots to the driver")
+        .requires_all(election(binary == Binary::Custom));
+    if binary == Binary::Local {
+        return vec![default_fstype, extra_create_metadata];
+    }
+    vec![
+        switch("leader_election", "leader-election")
+            .help("Manage the volumes of all nodes, in one elected replica")
+            .help_heading(Topic::Election.heading())
+            // Another replica may long ago have finished what the directory records.
+            .conflicts_with_all(is_optional.then_some("state_dir"))
+            .hide(binary == Binary::Shared),
+        with_value("leader_election_namespace", "leader-election-namespace", "NAME")
+            .help("Keep the Leases in this namespace [default: the pod's namespace]")
+            .help_heading(Topic::Election.heading())
+            .requires_all(election(is_optional)),
+        switch("strict_topology", "strict-topology")
+            .help("Create a volume only in the topology of the selected node")
+            .requires_all(election(is_optional)),
+        default_fstype,
+        switch("enable_capacity", "enable-capacity")
+            .help("Publish the free capacity of each topology segment")
+            .requires_all(election(is_optional)),
+        switch("controller_publish_readonly", "controller-publish-readonly")
+            .help("Mark a PV as read-only if the only access mode of its PVC is ReadOnlyMany")
+            .requires_all(election(is_optional)),
+        extra_create_metadata,
+        switch("extra_modify_metadata", "extra-modify-metadata")
+            .help("Pass the names of the PVC and the PV to ControllerModifyVolume")
+            .requires_all(election(is_optional)),
+        with_value("reconcile_sync", "reconcile-sync", "TIME")
+            .help("Compare the VolumeAttachments with the driver's list of volumes this often")
+            .default_value("1m")
+            .value_parser(parse_duration)
+            .requires_all(election(is_optional)),
+    ]
+}
+
+impl clap::Args for Options {
+    fn group_id() -> Option<Id> {
+        Some("controller-options".into())
+    }
+
+    fn augment_args(command: Command) -> Command {
+        add_group(command, Self::group_id(), general(Binary::Custom))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Options {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        read(matches)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        if let Some(controllers) = matches.get_many("controllers") {
+            self.controllers = controllers.copied().collect();
+        }
+        self.state_dir = value(matches, "state_dir").or(self.state_dir.take());
+        self.node_name = value(matches, "node_name").or(self.node_name.take());
+        self.pod_name = value(matches, "pod_name").or(self.pod_name.take());
+        self.pod_uid = value(matches, "pod_uid").or(self.pod_uid.take());
+        Ok(())
+    }
+}
+
+impl clap::Args for ClusterOptions {
+    fn group_id() -> Option<Id> {
+        Some("cluster-options".into())
+    }
+
+    fn augment_args(command: Command) -> Command {
+        add_group(command, Self::group_id(), cluster(Binary::Custom))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for ClusterOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        read(matches)
+    }
+
+    #[expect(deprecated, reason = "existing drivers read these fields")]
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for (id, field) in [
+            ("leader_election", &mut self.leader_election),
+            ("strict_topology", &mut self.strict_topology),
+            ("enable_capacity", &mut self.enable_capacity),
+            ("controller_publish_readonly", &mut self.controller_publish_readonly),
+            ("extra_create_metadata", &mut self.extra_create_metadata),
+            ("extra_modify_metadata", &mut self.extra_modify_metadata),
+        ] {
+            *field = value(matches, id).unwrap_or(*field);
+        }
+        self.leader_election_namespace =
+            value(matches, "leader_election_namespace").or(self.leader_election_namespace.take());
+        self.default_fstype = value(matches, "default_fstype").unwrap_or_default();
+        self.reconcile_sync = value(matches, "reconcile_sync").unwrap_or(self.reconcile_sync);
+        Ok(())
+    }
+}
+
+impl<const IS_SIDECAR: bool> clap::Args for ClusterFlags<IS_SIDECAR> {
+    fn augment_args(command: Command) -> Command {
+        command.args(cluster(if IS_SIDECAR { Binary::Sidecar } else { Binary::Agent }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<const IS_SIDECAR: bool> FromArgMatches for ClusterFlags<IS_SIDECAR> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        read(matches)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
+}
+
+/// The explicit parser lets the CLI recognize a switch before clap has built the command.
+fn switch(id: &'static str, long: &'static str) -> Arg {
+    Arg::new(id).long(long).action(ArgAction::SetTrue).value_parser(clap::value_parser!(bool))
+}
+
+fn with_value(id: &'static str, long: &'static str, value_name: &'static str) -> Arg {
+    Arg::new(id).long(long).value_name(value_name).action(ArgAction::Set)
+}
+
+/// clap needs the group to flatten a type as an `Option`.
+fn add_group(command: Command, id: Option<Id>, flags: Vec<Arg>) -> Command {
+    let members = flags.iter().map(Arg::get_id);
+    let group = id.map(|id| ArgGroup::new(id).multiple(true).args(members));
+    command.groups(group).args(flags)
+}
+
+fn read<T: Default + FromArgMatches>(matches: &ArgMatches) -> Result<T, clap::Error> {
+    let mut options = T::default();
+    options.update_from_arg_matches(matches)?;
+    Ok(options)
+}
+
+/// None if the flag has no value, or if this binary does not have the flag.
+fn value<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
+    matches.try_get_one(id).ok().flatten().cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use clap::error::ErrorKind;
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    #[command(no_binary_name = true)]
+    struct Custom {
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        cluster: Option<ClusterOptions>,
+    }
+
+    fn parse(flags: &str) -> Result<Custom, ErrorKind> {
+        Custom::try_parse_from(flags.split_whitespace()).map_err(|error| error.kind())
+    }
+
+    #[test]
+    fn each_flag_reaches_its_field() {
+        Custom::command().debug_assert();
+        let flags = "--controllers=resizer,attacher --controllers=provisioner --state-dir=/state \
+                     --node-name=node --pod-name=pod --pod-uid=uid";
+        let Custom { options, cluster } = parse(flags).unwrap();
+        let expected = [Controller::Resizer, Controller::Attacher, Controller::Provisioner];
+        assert_eq!(options.controllers, expected);
+        assert_eq!(options.state_dir, Some("/state".into()));
+        let names = [options.node_name, options.pod_name, options.pod_uid];
+        assert_eq!(names.map(Option::unwrap), ["node", "pod", "uid"]);
+        assert!(cluster.is_none());
+
+        let flags = "--leader-election --leader-election-namespace=storage --strict-topology \
+                     --enable-capacity --controller-publish-readonly --extra-modify-metadata \
+                     --reconcile-sync=5s";
+        let cluster = parse(flags).unwrap().cluster.unwrap();
+        assert!(cluster.leader_election && cluster.strict_topology && cluster.enable_capacity);
+        assert!(cluster.controller_publish_readonly && cluster.extra_modify_metadata);
+        assert_eq!(cluster.leader_election_namespace.as_deref(), Some("storage"));
+        assert_eq!(cluster.reconcile_sync, Duration::from_secs(5));
+    }
+
+    #[test]
+    fn cluster_flags_need_leader_election_and_no_directory() {
+        for (flags, expected) in [
+            ("--strict-topology", ErrorKind::MissingRequiredArgument),
+            ("--default-fstype=xfs", ErrorKind::MissingRequiredArgument),
+            ("--leader-election --state-dir=/state", ErrorKind::ArgumentConflict),
+        ] {
+            assert_eq!(parse(flags).unwrap_err(), expected, "{flags}");
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! The settings of the controllers. Each entry of the table below is the only declaration of its
+//! flag, for drivers in Rust, for `csi-identity agent`, and for the replacements of the sidecars.
+
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::time::Duration;
+
+use clap::{Args, Command, FromArgMatches};
+use csi_identity::parse_duration;
+use serde::Serialize;
+
+use crate::node_status::IdentityOptions;
+
+pub(crate) const VOLUME_PREFIX: &str = "pvc";
+pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot";
+
+/// Turns the table of flags into [`Settings`], [`ScopedFlags`] and the [`Topic`] of each flag.
+macro_rules! settings {
+    ($($topic:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {
+        /// Limits, intervals and feature gates. It is a part of [`Args`](crate::Args), and its fields
+        /// are named after the flags of the upstream sidecars.
+        ///
+        /// For [`start_with`](crate::start_with), flatten it into your arguments, or change the default:
+        ///
+        /// ```
+        /// let mut settings = csi_controllers::Settings::default();
+        /// settings.worker_threads = std::num::NonZeroUsize::new(1);
+        /// ```
+        #[derive(Clone, Debug, Args, Serialize)]
+        #[command(about = None, long_about = None)]
+        #[group(id = "controller-settings")]
+        #[non_exhaustive]
+        pub struct Settings {
+            $($(
+                $(#[$attribute])*
+                #[arg(help_heading = Topic::$topic.heading())]
+                pub $field: $type,
+            )*)*
+
+            /// What the driver publishes about itself on this node, with or without controllers.
+            #[command(flatten)]
+            #[serde(skip)]
+            pub identity: IdentityOptions,
+            /// The timeout of all calls. [`Args`](crate::Args) sets it if `--timeout` is given.
+            ///
+            /// If it is None, the controllers use the plugin's timeout, unless that has its default
+            /// value. Otherwise the attacher uses 15 s, the snapshotter 1 min, and the others 10 s.
+            #[arg(skip)]
+            pub timeout: Option<Duration>,
+            /// Whether the driver gets the names of PVCs, PVs and snapshots. [`Args`](crate::Args) sets
+            /// it from `--extra-create-metadata`.
+            #[arg(skip)]
+            pub extra_create_metadata: bool,
+            /// The filesystem of a volume whose StorageClass sets none. [`Args`](crate::Args) sets it
+            /// from `--default-fstype`.
+            #[arg(skip)]
+            pub default_fstype: String,
+            /// Whether the driver's code has said if volumes are local, so that no flag can.
+            #[arg(skip)]
+            pub(crate) is_mode_fixed: bool,
+        }
+
+        // The flags of `Settings` for a driver with local or with shared volumes. Flags that do not
+        // apply are hidden and not removed, so that existing manifests keep working. This is no doc
+        // comment, because clap would take that as the description of the binary.
+        #[derive(Args)]
+        #[group(skip)]
+        #[allow(dead_code, reason = "the values are read into `Settings`")]
+        pub(crate) struct ScopedFlags<const IS_LOCAL: bool> {
+            $($(
+                $(#[$attribute])*
+                #[arg(help_heading = Topic::$topic.heading(), hide = !Topic::$topic.applies(IS_LOCAL))]
+                $field: $type,
+            )*)*
+        }
+
+        /// The name of each field that has a flag, with its topic.
+        const TOPICS: &[(&str, Topic)] = &[$($((stringify!($field), Topic::$topic),)*)*];
+
+        impl Settings {
+            /// The name and topic of each flag that does not have its default value.
+            pub(crate) fn changed(&self) -> Vec<(String, Topic)> {
+                let default = Self::default();
+                let differences = [$($(self.$field != default.$field,)*)*];
+                let changed = TOPICS.iter().zip(differences).filter(|(_, differs)| *differs);
+                changed.map(|((field, topic), _)| (field.replace('_', "-"), *topic)).collect()
+            }
+        }
+    };
+}
+
+settings! {
+    General {
+        /// Limit the concurrent calls of each kind [default: 100 for the provisioner, otherwise 10]
+        #[arg(long, visible_alias = "workers", value_name = "COUNT")]
+        worker_threads: Option<NonZeroUsize>,
+        /// Wait this long before the first retry; the delay doubles after each failure
+        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+        retry_interval_start: Duration,
+        /// Wait at most this long before a retry
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = interval)]
+        retry_interval_max: Duration,
+        /// Read all objects again and retry failed operations this often; 0 means 10m, but with local volumes the objects are read every hour
+        #[arg(long, visible_alias = "resync", value_name = "TIME", default_value = "0", value_parser = time)]
+        resync_period: Duration,
+        /// Limit the requests to the API server per second [default: no limit]
+        #[arg(long, value_name = "RATE")]
+        kube_api_qps: Option<f64>,
+        /// Allow this many requests before --kube-api-qps slows them down
+        #[arg(long, value_name = "COUNT", default_value = "10")]
+        kube_api_burst: NonZeroU32,
+        /// Turn features on or off, such as Topology=false
+        #[arg(long, value_name = "NAME=BOOL", value_delimiter = ',')]
+        feature_gates: Vec<String>,
+        /// Pause all work except detaching while Probe reports that the driver is not ready
+        #[arg(long)]
+        gate_on_readiness: bool,
+        /// Call Probe at least this often for --gate-on-readiness, --publish-identity and --startup-taint
+        #[arg(long, value_name = "TIME", default_value = "5s", value_parser = interval)]
+        probe_interval: Duration,
+    }
+    NodeDeployment {
+        /// Manage the volumes of this node like the upstream sidecars: with their RBAC permissions, and without --state-dir
+        #[arg(long)]
+        node_deployment: bool,
+    }
+    Election {
+        /// Let other replicas take a Lease that was not renewed for this long
+        #[arg(long, value_name = "TIME", default_value = "15s", value_parser = interval)]
+        leader_election_lease_duration: Duration,
+        /// Stop working if the Lease could not be renewed for this long
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = interval)]
+        leader_election_renew_deadline: Duration,
+        /// Try to acquire or renew a Lease this often [default: 1s to acquire, 3s to renew]
+        #[arg(long, value_name = "TIME", value_parser = interval)]
+        leader_election_retry_period: Option<Duration>,
+        /// Put these labels on the Leases that this replica holds
+        #[arg(long, value_name = "KEY:VALUE", value_delimiter = ',', value_parser = label)]
+        leader_election_labels: Vec<(String, String)>,
+    }
+    Provisioner {
+        /// Set the timeout of the provisioner's calls [default: --timeout]
+        #[arg(long, value_name = "TIME", value_parser = interval)]
+        provision_timeout: Option<Duration>,
+        /// Work on this many PVCs at once [default: --worker-threads]
+        #[arg(long, value_name = "COUNT")]
+        provision_workers: Option<NonZeroUsize>,
+        /// Start volume names with this prefix [default: pvc]
+        #[arg(long, value_name = "TEXT")]
+        volume_name_prefix: Option<String>,
+        /// Put this many digits of the PVC's UID in a volume name [default: -1 for all, with dashes]
+        #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
+        volume_name_uuid_length: Option<i64>,
+    }
+    ClusterTopology {
+        /// Pass the topology of the cluster to the driver if a PVC has no selected node [default: true]
+        #[arg(long, value_name = "BOOL")]
+        immediate_topology: Option<bool>,
+    }
+    Provisioner {
+        /// Restore a snapshot in another volume mode only if its VolumeSnapshotContent allows that
+        #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
+        prevent_volume_mode_conversion: bool,
+        /// Remove the finalizers of this many source PVCs at once
+        #[arg(long, value_name = "COUNT", default_value = "1")]
+        cloning_protection_threads: NonZeroUsize,
+        /// Look this often for finalizers that finished restores have left; 0 means never [default: 5m, or 1h with local volumes]
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        snapshot_orphan_sweep_interval: Option<Duration>,
+    }
+    Placement {
+        /// Select a node for PVCs with Immediate binding
+        #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
+        node_deployment_immediate_binding: bool,
+        /// Wait a random time up to this limit before taking a PVC with Immediate binding [default: 200ms per node]
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        node_deployment_base_delay: Option<Duration>,
+        /// Wait at most this long before taking such a PVC, however many nodes there are
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time)]
+        node_deployment_max_delay: Duration,
+    }
+    Capacity {
+        /// Refresh all capacities with GetCapacity this often
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = interval)]
+        capacity_poll_interval: Duration,
+        /// Make this many GetCapacity calls at once
+        #[arg(long, value_name = "COUNT", default_value = "1")]
+        capacity_threads: NonZeroUsize,
+        /// Publish the capacity of StorageClasses with Immediate binding too
+        #[arg(long)]
+        capacity_for_immediate_binding: bool,
+        /// Set the owner of the CSIStorageCapacity objects: 0 for the pod, 1 for the pod's owner, and so on; -1 for none [default: 0 with --pod-uid, 1 as csi-provisioner]
+        #[arg(long, value_name = "LEVEL", allow_negative_numbers = true)]
+        capacity_ownerref_level: Option<i32>,
+        /// Create the CSIStorageCapacity objects in this namespace [default: the pod's namespace, $NAMESPACE as csi-provisioner]
+        #[arg(long, value_name = "NAME")]
+        capacity_namespace: Option<String>,
+        /// Limit the requests for CSIStorageCapacity objects per second separately [default: share --kube-api-qps]
+        #[arg(long, value_name = "RATE")]
+        kube_api_capacity_qps: Option<f64>,
+        /// Allow this many requests before --kube-api-capacity-qps slows them down
+        #[arg(long, value_name = "COUNT", default_value = "5")]
+        kube_api_capacity_burst: NonZeroU32,
+    }
+    Attacher {
+        /// Set the timeout of the attacher's calls [default: --timeout, or 15s]
+        #[arg(long, value_name = "TIME", value_parser = interval)]
+        attach_timeout: Option<Duration>,
+        /// Work on this many VolumeAttachments at once [default: --worker-threads]
+        #[arg(long, value_name = "COUNT")]
+        attach_workers: Option<NonZeroUsize>,
+        /// Request this many volumes in one ListVolumes call; 0 means all
+        #[arg(long, value_name = "COUNT", default_value = "0", value_parser = clap::value_parser!(i32).range(0..))]
+        max_entries: i32,
+    }
+    Resizer {
+        /// Work on this many PVCs at once [default: --worker-threads]
+        #[arg(long, value_name = "COUNT")]
+        resize_workers: Option<NonZeroUsize>,
+        /// Set the timeout of ControllerExpandVolume [default: --timeout]
+        #[arg(long, value_name = "TIME", value_parser = interval)]
+        resize_timeout: Option<Duration>,
+        /// Set the timeout of ControllerModifyVolume [default: --timeout]
+        #[arg(long, value_name = "TIME", value_parser = interval)]
+        modify_timeout: Option<Duration>,
+        /// If the driver refuses an expansion with FAILED_PRECONDITION, retry when no pod uses the volume, or after --retry-interval-max
+        #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
+        handle_volume_inuse_error: bool,
+    }
+    Snapshotter {
+        /// Set the timeout of the snapshotter's calls [default: --timeout, or 1m]
+        #[arg(long, value_name = "TIME", value_parser = interval)]
+        snapshot_timeout: Option<Duration>,
+        /// Work on this many snapshots at once [default: --worker-threads]
+        #[arg(long, value_name = "COUNT")]
+        snapshot_workers: Option<NonZeroUsize>,
+        /// Start snapshot names with this prefix [default: snapshot]
+        #[arg(long, value_name = "TEXT")]
+        snapshot_name_prefix: Option<String>,
+        /// Put this many digits of the VolumeSnapshot's UID in a snapshot name [default: -1 for all, with dashes]
+        #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
+        snapshot_name_uuid_length: Option<i64>,
+        /// Start group snapshot names with this prefix
+        #[arg(long, value_name = "TEXT", default_value = "groupsnapshot")]
+        groupsnapshot_name_prefix: String,
+        /// Put this many digits of the VolumeGroupSnapshot's UID in a group snapshot name; -1 for all, with dashes
+        #[arg(long, value_name = "COUNT", default_value = "-1", allow_negative_numbers = true)]
+        groupsnapshot_name_uuid_length: i64,
+        /// Manage group snapshots, like the feature gate CSIVolumeGroupSnapshot
+        #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
+        enable_volume_group_snapshots: bool,
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let matches = Self::augment_args(Command::new("")).get_matches_from([""]);
+        Self::from_arg_matches(&matches).expect("no flag is required")
+    }
+}
+
+/// What a flag is about. This decides what has to run for the flag to have an effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Topic {
+    General,
+    NodeDeployment,
+    Election,
+    Provisioner,
+    /// How the provisioner of shared volumes uses the topology of the cluster.
+    ClusterTopology,
+    /// How the provisioners of local volumes select a node.
+    Placement,
+    Capacity,
+    Attacher,
+    Resizer,
+    Snapshotter,
+}
+
+impl Topic {
+    /// The topic of a field of [`Settings`].
+    pub(crate) fn of(field: &str) -> Option<Self> {
+        TOPICS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
+    }
+
+    /// Whether the topic applies to local volumes, or else to shared volumes.
+    fn applies(self, is_local: bool) -> bool {
+        match self {
+            Self::NodeDeployment | Self::Placement => is_local,
+            Self::Election | Self::ClusterTopology | Self::Attacher => !is_local,
+            _ => true,
+        }
+    }
+
+    /// The heading in `--help`.
+    pub(crate) fn heading(self) -> &'static str {
+        match self {
+            Self::General | Self::NodeDeployment => "Controllers",
+            Self::Election => "Leader election",
+            Self::Provisioner | Self::ClusterTopology => "Provisioner",
+            Self::Placement => "Provisioner on a node",
+            Self::Capacity => "Storage capacity",
+            Self::Attacher => "Attacher",
+            Self::Resizer => "Resizer",
+            Self::Snapshotter => "Snapshotter",
+        }
+    }
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    // Longer times would overflow the clock.
+    const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+    Ok(parse_duration(text).map_err(|error| error.to_string())?.min(TEN_YEARS))
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    Some(time(text)?).filter(|it| !it.is_zero()).ok_or_else(|| "expected more than 0".to_owned())
+}
+
+fn label(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once(':').ok_or("expected KEY:VALUE")?;
+    csi_identity::check_label_syntax(key, value).map_err(|error| error.to_string())?;
+    Ok((key.to_owned(), value.to_owned()))
+}

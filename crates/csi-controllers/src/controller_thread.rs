@@ -1,0 +1,352 @@
+//! Starts the controllers in a separate thread, and again after a panic.
+
+use std::convert::Infallible;
+use std::error::Error as _;
+use std::future::pending;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use csi_identity::{Metrics, Monitor};
+use futures_util::future::try_join;
+use tokio::runtime::Builder;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Server, Throttle};
+use crate::api::error::with_causes;
+use crate::config::resolved::{Config, Deployment};
+use crate::provisioner::Provisioner;
+use crate::runtime::driver_client::Plugin;
+use crate::runtime::driver_watch::Presence;
+use crate::runtime::health_reporter::Reporter;
+use crate::runtime::metrics::Stats;
+use crate::runtime::stuck_detection::Health;
+use crate::supervisor::Replica;
+use crate::{Controller, Options, Settings, node_status};
+
+/// After a panic or another failure of all controllers.
+const BACKOFF: Duration = Duration::from_secs(5);
+
+/// Error returned by [`start_with`].
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The process does not run in a pod, or the pod has no service account.
+    #[error("controllers need the service account of a pod")]
+    InCluster(#[from] kube::config::InClusterError),
+    /// The address or the certificate of the API server cannot be used.
+    #[error("cannot prepare the connection to the API server: {}", with_causes(.0))]
+    Client(kube::Error),
+    /// The provisioner of local volumes has no state directory.
+    #[error("the provisioner needs a directory that outlives its container; set --state-dir")]
+    NoStateDir,
+    /// The attacher was selected for local volumes.
+    #[error("the attacher works for the whole cluster; set --leader-election")]
+    AttacherOnNode,
+    /// The thread cannot be created, or the state directory is not writable.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+// Not as a source, whose text would begin with the name of a type.
+impl From<kube::Error> for StartError {
+    fn from(error: kube::Error) -> Self {
+        Self::Client(error)
+    }
+}
+
+/// A handle to the controllers, which run in their own thread. Dropping the handle does not stop them.
+#[derive(Debug)]
+pub struct Controllers {
+    stop: watch::Sender<bool>,
+    config: Arc<Config>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Controllers {
+    /// Applies the gate and the identity of other settings, without interrupting any work. Returns
+    /// false if nothing runs, so that the caller has to start again.
+    #[doc(hidden)]
+    pub fn update(&self, settings: &Settings) -> bool {
+        fn set<T: PartialEq>(setting: &watch::Sender<T>, new: T) {
+            setting.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        }
+        set(&self.config.gate_on_readiness, settings.gate_on_readiness);
+        set(&self.config.identity, settings.identity.clone());
+        self.thread.is_some()
+    }
+
+    /// Stops the controllers, so that another replica can take over at once. A leader first waits up to
+    /// 10 seconds for its running calls.
+    pub async fn stop(self) {
+        self.stop.send_replace(true);
+        if let Some(thread) = self.thread {
+            // It does not panic.
+            let _ = spawn_blocking(|| thread.join()).await;
+        }
+    }
+}
+
+/// Like [`start_with`], with the default [`Settings`].
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+#[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
+pub async fn start(
+    metrics: Metrics,
+    plugin: &csi_identity::Options,
+    options: Options,
+) -> Result<Controllers, StartError> {
+    start_with(monitor(metrics, plugin), plugin, options, Settings::default()).await
+}
+
+/// Starts the controllers for a driver that runs in another process. A driver in Rust calls
+/// [`Args::serve`](crate::Args::serve) instead.
+///
+/// The controllers run in a separate thread, and wait until the driver is ready. The same thread
+/// does what [`Settings::identity`] asks for.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+pub async fn start_with(
+    monitor: Monitor,
+    plugin: &csi_identity::Options,
+    options: Options,
+    settings: Settings,
+) -> Result<Controllers, StartError> {
+    let stop = watch::Sender::new(false);
+    let config = configure(plugin, options, settings)?;
+    let has_controllers = !config.controllers.is_empty();
+    if !has_controllers && config.identity.borrow().is_idle() {
+        return Ok(Controllers { stop, config, thread: None });
+    }
+    let server = match api_server(&config) {
+        Ok(server) => server,
+        // The driver should not start with controllers that can never work.
+        Err(error) if has_controllers => return Err(error),
+        Err(error) => {
+            let cause = with_causes(error.source().unwrap_or(&error));
+            tracing::warn!(
+                cause,
+                "no API server: --publish-identity and --startup-taint need the service account of a pod"
+            );
+            return Ok(Controllers { stop, config, thread: None });
+        }
+    };
+    match server.check().await {
+        Ok(()) => {}
+        Err(error) if has_controllers => return Err(error.into()),
+        Err(error) => tracing::warn!("cannot log in, retrying: {}", with_causes(&error)),
+    }
+    let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
+    let shared = Arc::clone(&config);
+    let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
+        let run = || {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let stop = stopped.subscribe();
+            runtime.block_on(run_until(&config, &server, &monitor, &stats, &plugin, stop))
+        };
+        while !*stopped.borrow() {
+            let reason = match catch_unwind(AssertUnwindSafe(run)) {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => format!("controllers failed: {}", with_causes(&error)),
+                Err(_) => "controllers panicked".to_owned(),
+            };
+            tracing::error!("{reason}; restarting them");
+            config.controllers.iter().for_each(|it| stats.set_stuck(it.name(), true));
+            monitor.set_controller_problem(Some(reason));
+            thread::sleep(BACKOFF);
+        }
+    })?;
+    Ok(Controllers { stop, config: shared, thread: Some(thread) })
+}
+
+/// Runs the controllers with the default [`Settings`], until the future is dropped.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+#[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
+pub async fn run(
+    metrics: Metrics,
+    plugin: &csi_identity::Options,
+    options: &Options,
+) -> Result<Infallible, StartError> {
+    run_with(monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
+}
+
+/// Runs the controllers in the caller's task, until the future is dropped. Tests use this to simulate
+/// a crash.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other, or if the controllers have no usable configuration or
+/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+#[doc(hidden)]
+pub async fn run_with(
+    monitor: Monitor,
+    plugin: &csi_identity::Options,
+    options: Options,
+    settings: Settings,
+) -> Result<Infallible, StartError> {
+    let config = configure(plugin, options, settings)?;
+    if config.controllers.is_empty() && config.identity.borrow().is_idle() {
+        return pending().await;
+    }
+    let server = api_server(&config)?;
+    server.check().await?;
+    let (stats, never) = (Stats::new(&monitor.metrics()), watch::Sender::new(false));
+    run_until(&config, &server, &monitor, &stats, plugin, never.subscribe()).await?;
+    pending().await
+}
+
+fn monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
+    Monitor::new(plugin.endpoint.clone(), plugin.agent.probe_timeout, metrics)
+}
+
+/// Refuses what can never work, and warns of what is not obeyed.
+fn configure(
+    plugin: &csi_identity::Options,
+    options: Options,
+    settings: Settings,
+) -> Result<Arc<Config>, StartError> {
+    let config = Config::new(&plugin.agent, options, settings);
+    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if config.deployment == Deployment::Node {
+        if config.runs(Controller::Attacher) {
+            return Err(StartError::AttacherOnNode);
+        }
+        let needs_dir = config.runs(Controller::Provisioner) && !config.node_deployment;
+        if needs_dir && config.state_dir.is_none() {
+            return Err(StartError::NoStateDir);
+        }
+    }
+    Ok(Arc::new(config))
+}
+
+/// Runs all that was asked for until `stop` is set.
+async fn run_until(
+    config: &Arc<Config>,
+    server: &Arc<Server>,
+    monitor: &Monitor,
+    stats: &Stats,
+    plugin: &csi_identity::Options,
+    stop: watch::Receiver<bool>,
+) -> Result<(), StartError> {
+    monitor.allow_slow_probes(config.start_timeout());
+    let identity = run_identity(config, server, monitor, plugin, stop.clone());
+    let controllers = async {
+        if config.controllers.is_empty() {
+            return Ok(());
+        }
+        run_controllers(config, server, monitor, stats, plugin, stop.clone()).await
+    };
+    tokio::select! {
+        never = keep_probing(config, monitor) => match never {},
+        result = try_join(Box::pin(identity), Box::pin(controllers)) => result.map(drop),
+    }
+}
+
+/// Calls Probe while a setting needs its result.
+async fn keep_probing(config: &Config, monitor: &Monitor) -> Infallible {
+    let mut gate = config.gate_on_readiness.subscribe();
+    let mut identity = config.identity.subscribe();
+    loop {
+        tokio::select! {
+            never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
+            _ = gate.changed() => {}
+            _ = identity.changed() => {}
+        }
+    }
+}
+
+/// Publishes the identity and removes the taint, and starts again when their options change.
+async fn run_identity(
+    config: &Config,
+    server: &Arc<Server>,
+    monitor: &Monitor,
+    plugin: &csi_identity::Options,
+    mut stop: watch::Receiver<bool>,
+) -> Result<(), StartError> {
+    let mut changes = config.identity.subscribe();
+    while !*stop.borrow() {
+        let options = changes.borrow_and_update().clone();
+        let (end, has_ended) = watch::channel(false);
+        let run = async {
+            if !options.is_idle() {
+                // A separate client, so that news of an outage does not queue behind the controllers' requests.
+                let client = server.client(FEW_REQUESTS, None)?;
+                let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
+                node_status::run(&options, node, pod, client, monitor, plugin, has_ended).await;
+            }
+            Ok::<_, StartError>(())
+        };
+        let wait = async {
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => {}
+                _ = changes.changed() => {}
+            }
+            Ok(end.send_replace(true))
+        };
+        try_join(run, wait).await?;
+    }
+    Ok(())
+}
+
+async fn run_controllers(
+    config: &Arc<Config>,
+    server: &Arc<Server>,
+    monitor: &Monitor,
+    stats: &Stats,
+    plugin: &csi_identity::Options,
+    stop: watch::Receiver<bool>,
+) -> Result<(), StartError> {
+    let at_once = if config.deployment == Deployment::Node { FEW_REQUESTS } else { MANY_REQUESTS };
+    let throttle = Throttle::new(config.kube_api_qps, config.kube_api_burst);
+    let connect = || server.client(at_once, throttle.clone());
+    let capacity_client = match config.kube_api_capacity_qps {
+        None => connect()?,
+        rate => server.client(at_once, Throttle::new(rate, config.kube_api_capacity_burst))?,
+    };
+    let plugin = Plugin::new(plugin.endpoint.clone(), config.start_timeout(), monitor.metrics());
+    let (presence, follow) = Presence::follow(&plugin, config, monitor);
+    let provisioner = Provisioner::open(config, capacity_client)?;
+    let health = Health::new(monitor.clone(), stats.clone(), Arc::clone(server));
+    health.set(&config.controllers, None);
+    let replica = Replica {
+        config: Arc::clone(config),
+        server: Arc::clone(server),
+        health,
+        shared_client: connect()?,
+        controller_clients: [connect()?, connect()?, connect()?, connect()?],
+        lease_client: server.client(at_once, None)?,
+        plugin: plugin.clone(),
+        presence,
+        stats: stats.clone(),
+        provisioner,
+        space: Arc::default(),
+        stop,
+    };
+    // The report must not queue behind the requests for the objects that it is about.
+    let client = server.client(FEW_REQUESTS, None)?;
+    let reporter = Reporter { client, config, plugin: &plugin, presence: &replica.presence, stats };
+    tokio::select! {
+        never = follow => match never {},
+        () = reporter.run_during(Box::pin(replica.run())) => Ok(()),
+    }
+}
+
+fn api_server(config: &Config) -> Result<Arc<Server>, StartError> {
+    let config = config.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
+    if config.accept_invalid_certs {
+        tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
+    }
+    Ok(Server::new(config).map_err(kube::Error::from)?)
+}

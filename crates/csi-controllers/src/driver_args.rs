@@ -1,0 +1,272 @@
+//! The entry point for a driver: one type of arguments, and one call that runs everything.
+
+use std::marker::PhantomData;
+use std::path::PathBuf;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, FromArgMatches};
+use csi_identity::Plugin;
+
+use crate::config::selection_flags::{self, Binary};
+use crate::config::tuning_flags::{ScopedFlags, Topic};
+use crate::{
+    ClusterOptions, ConnectError, Controller, IdentityOptions, Options, Settings, StartError,
+    find_cluster, start_with,
+};
+
+/// Where the volumes of a driver can be used: [`Local`] or [`Shared`].
+pub trait VolumeScope: sealed::VolumeScope {}
+
+/// A volume can be used only on the node that created it. The driver on each node manages the
+/// volumes of that node.
+#[derive(Clone, Copy, Debug)]
+pub enum Local {}
+
+/// Volumes are on network storage. The replica that holds a Lease manages all volumes.
+#[derive(Clone, Copy, Debug)]
+pub enum Shared {}
+
+impl VolumeScope for Local {}
+impl VolumeScope for Shared {}
+
+mod sealed {
+    pub trait VolumeScope {
+        const IS_LOCAL: bool;
+    }
+
+    impl VolumeScope for super::Local {
+        const IS_LOCAL: bool = true;
+    }
+
+    impl VolumeScope for super::Shared {
+        const IS_LOCAL: bool = false;
+    }
+}
+
+/// The command-line arguments of a driver. `--help` shows only the flags that apply to
+/// [`Local`] or to [`Shared`] volumes.
+///
+/// See the [crate's front page](crate) for an example.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Args<R: VolumeScope> {
+    /// The socket, the node ID, registration and health.
+    pub plugin: csi_identity::Options,
+    /// Which controllers run, and the provisioner's state directory.
+    pub controllers: Options,
+    /// Limits, intervals and feature gates.
+    pub settings: Settings,
+    kubeconfig: Option<PathBuf>,
+    scope: PhantomData<R>,
+}
+
+/// Error returned by [`Args::serve`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ServeError {
+    /// A flag or the plugin contradicts [`Local`] or [`Shared`].
+    #[error("{0}")]
+    Contradiction(&'static str),
+    /// The kubeconfig cannot be used.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The controllers cannot start.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The plugin cannot start, or has failed.
+    #[error(transparent)]
+    Plugin(#[from] csi_identity::Error),
+}
+
+impl<R: VolumeScope> Args<R> {
+    /// Serves the driver. If the arguments ask for it, also registers the driver and runs its controllers.
+    ///
+    /// At SIGTERM or SIGINT, and after an error, it lets calls finish, stops the controllers and
+    /// releases their Leases. With [`Local`], it calls [`Plugin::local_volumes`].
+    ///
+    /// # Errors
+    ///
+    /// Fails at the start if a flag contradicts [`Local`] or [`Shared`], if the kubeconfig is invalid,
+    /// or if the controllers cannot start. Fails later only if [`Plugin::run`] fails. An API server
+    /// that is unreachable is not an error, because the controllers retry.
+    pub async fn serve(mut self, plugin: Plugin) -> Result<(), ServeError> {
+        if let Some(contradiction) = self.contradiction(&plugin) {
+            return Err(ServeError::Contradiction(contradiction));
+        }
+        let plugin = if R::IS_LOCAL { plugin.local_volumes() } else { plugin };
+        if !R::IS_LOCAL {
+            self.controllers.cluster.get_or_insert_default().leader_election = true;
+        }
+        self.settings.is_mode_fixed = true;
+        if let Some(file) = &self.kubeconfig {
+            self.controllers.api_server = Some(find_cluster(Some(file), None)?);
+        }
+        let controllers =
+            start_with(plugin.monitor(), &self.plugin, self.controllers, self.settings).await?;
+        let ended = plugin.run(self.plugin).await;
+        controllers.stop().await;
+        Ok(ended?)
+    }
+
+    fn contradiction(&self, plugin: &Plugin) -> Option<&'static str> {
+        let Options { controllers, state_dir, cluster, .. } = &self.controllers;
+        let local = [
+            (
+                controllers.contains(&Controller::Attacher),
+                "local volumes are not attached; remove attacher from --controllers",
+            ),
+            (cluster.is_some(), "local volumes are managed on their node; leave `cluster` unset"),
+        ];
+        let shared = [
+            (state_dir.is_some(), "shared volumes need no state directory; remove --state-dir"),
+            (self.settings.node_deployment, "volumes are shared; remove --node-deployment"),
+            (plugin.has_local_volumes(), "the driver has local volumes; use Args<Local>"),
+        ];
+        let all = if R::IS_LOCAL { &local[..] } else { &shared };
+        all.iter().find(|(is_there, _)| *is_there).map(|(_, text)| *text)
+    }
+}
+
+impl<R: VolumeScope> clap::Args for Args<R> {
+    fn augment_args(command: Command) -> Command {
+        let binary = if R::IS_LOCAL { Binary::Local } else { Binary::Shared };
+        let kubeconfig = Arg::new("kubeconfig")
+            .long("kubeconfig")
+            .value_name("FILE")
+            .value_parser(clap::value_parser!(PathBuf))
+            .help("Use this kubeconfig [default: the pod's service account]");
+        let controllers = |part: Command| {
+            let part = part.next_help_heading(Topic::General.heading());
+            part.args(selection_flags::general(binary))
+                .args(selection_flags::cluster(binary))
+                .arg(kubeconfig)
+        };
+        let settings = if R::IS_LOCAL {
+            ScopedFlags::<true>::augment_args
+        } else {
+            ScopedFlags::<false>::augment_args
+        };
+        command
+            .args(flags_of(csi_identity::Options::augment_args))
+            .args(flags_of(controllers))
+            .args(flags_of(settings))
+            .args(flags_of(IdentityOptions::augment_args))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<R: VolumeScope> FromArgMatches for Args<R> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut controllers = Options::from_arg_matches(matches)?;
+        let mut settings = Settings::from_arg_matches(matches)?;
+        let cluster = ClusterOptions::from_arg_matches(matches)?;
+        cluster.copy_to(&mut settings);
+        controllers.cluster = (!R::IS_LOCAL).then_some(cluster);
+        let plugin = csi_identity::Options::from_arg_matches(matches)?;
+        // Some controllers have another default, so `--timeout=10s` is a change.
+        if matches.value_source("timeout") == Some(ValueSource::CommandLine) {
+            settings.timeout = Some(plugin.agent.timeout);
+        }
+        let kubeconfig = matches.get_one("kubeconfig").cloned();
+        Ok(Self { plugin, controllers, settings, kubeconfig, scope: PhantomData })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|args| *self = args)
+    }
+}
+
+/// The flags that `add` declares, without its groups and headings. A group could have the name of one
+/// of the driver's own types, and a heading would also apply to the driver's later flags.
+fn flags_of(add: impl FnOnce(Command) -> Command) -> Vec<Arg> {
+    add(Command::new("").next_display_order(None)).get_arguments().cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+    use crate::config::resolved::Config;
+
+    #[derive(Parser)]
+    #[command(no_binary_name = true)]
+    struct Driver<R: VolumeScope> {
+        #[command(flatten)]
+        csi: Args<R>,
+        #[arg(long)]
+        data_dir: Option<PathBuf>,
+    }
+
+    fn parse<R: VolumeScope>(flags: &str) -> Args<R> {
+        Driver::try_parse_from(flags.split_whitespace()).unwrap().csi
+    }
+
+    fn plugin() -> Plugin {
+        Plugin::new("disk.acme.io", "1.2.3").unwrap()
+    }
+
+    #[test]
+    fn help_shows_only_what_applies() {
+        let [local, shared] =
+            [Driver::<Local>::command(), Driver::<Shared>::command()].map(|mut it| {
+                it.clone().debug_assert();
+                it.render_long_help().to_string()
+            });
+        for (text, expected) in [
+            ("--state-dir", [true, false]),
+            ("--node-deployment-max-delay", [true, false]),
+            ("--leader-election-namespace", [false, true]),
+            ("--leader-election-lease-duration", [false, true]),
+            ("--leader-election\n", [false, false]),
+            ("- attacher", [false, true]),
+            ("--max-entries", [false, true]),
+            ("--extra-create-metadata", [true, true]),
+        ] {
+            assert_eq!([&local, &shared].map(|help| help.contains(text)), expected, "{text}");
+        }
+        assert!(local.find("--data-dir") < local.find("Controllers:"), "{local}");
+    }
+
+    #[test]
+    fn metadata_and_file_system_need_no_other_flag() {
+        fn read<R: VolumeScope>() -> (bool, String, usize) {
+            let flags = "--controllers=provisioner --extra-create-metadata --default-fstype=xfs";
+            let args = parse::<R>(flags);
+            let config = Config::new(&args.plugin.agent, args.controllers, args.settings);
+            let unused = config.warnings.iter().filter(|it| it.contains("no effect")).count();
+            (config.extra_create_metadata, config.default_fstype, unused)
+        }
+        assert_eq!([read::<Local>(), read::<Shared>()], [(); 2].map(|()| (true, "xfs".into(), 0)));
+    }
+
+    #[test]
+    fn timeout_applies_to_all_controllers_also_with_its_default_value() {
+        for (flags, expected) in [("", 60), ("--timeout=10s", 10), ("--timeout=2m", 120)] {
+            let args = parse::<Shared>(flags);
+            let config = Config::new(&args.plugin.agent, args.controllers, args.settings);
+            assert_eq!(config.timeout(Controller::Snapshotter).as_secs(), expected, "{flags}");
+        }
+    }
+
+    #[tokio::test]
+    async fn contradictions_are_refused_with_advice_that_can_be_followed() {
+        for (ended, expected) in [
+            (parse::<Local>("--controllers=attacher").serve(plugin()).await, "remove attacher"),
+            (parse::<Local>("--controllers=provisioner").serve(plugin()).await, "set --state-dir"),
+            (parse::<Local>("--node-id=").serve(plugin()).await, "invalid node ID"),
+            (parse::<Shared>("--state-dir=/a").serve(plugin()).await, "remove --state-dir"),
+            (
+                parse::<Shared>("--node-deployment").serve(plugin()).await,
+                "remove --node-deployment",
+            ),
+            (parse::<Shared>("").serve(plugin().local_volumes()).await, "Args<Local>"),
+        ] {
+            let error = ended.unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Tells the cluster about the driver on this node: with an annotation on the CSINode, and by removing
+//! a startup taint.
+
+pub(crate) mod annotation;
+mod node_object;
+mod observer;
+mod own_pod;
+mod publisher;
+mod startup_taint;
+mod write_schedule;
+
+use csi_identity::{Monitor, check_label_syntax};
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::Client;
+use tokio::sync::watch;
+
+use self::node_object::NodeObject;
+use self::own_pod::OwnPod;
+use self::publisher::Publisher;
+use self::startup_taint::StartupTaint;
+
+const HEADING: &str = "Identity in the cluster";
+
+/// Publishes the driver's state on this node, and removes a startup taint. Both are off by default,
+/// because they need RBAC permissions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+#[command(about = None, long_about = None)]
+#[group(id = "identity-options")]
+#[non_exhaustive]
+pub struct IdentityOptions {
+    /// Publish version, capabilities, readiness and registration in an annotation of the CSINode
+    #[arg(long, help_heading = HEADING)]
+    pub publish_identity: bool,
+    /// Remove this taint from the node once the driver is registered and ready
+    #[arg(long, value_name = "KEY", value_parser = parse_taint_key, help_heading = HEADING)]
+    pub startup_taint: Option<String>,
+}
+
+impl IdentityOptions {
+    /// Whether there is nothing to do.
+    pub fn is_idle(&self) -> bool {
+        !self.publish_identity && self.startup_taint.is_none()
+    }
+}
+
+/// Runs until `stop` is set, and then removes the annotation. The caller keeps `monitor` probing.
+pub(crate) async fn run(
+    options: &IdentityOptions,
+    node_name: Option<&str>,
+    pod_name: Option<&str>,
+    client: Client,
+    monitor: &Monitor,
+    plugin: &csi_identity::Options,
+    stop: watch::Receiver<bool>,
+) {
+    let stopped = async || _ = stop.clone().wait_for(|stop| *stop).await;
+    let own_pod = OwnPod::read();
+    let pod_name = pod_name.or(own_pod.name.as_deref());
+    let find_node = async {
+        match own_pod.node(&client).await {
+            Some(name) => name,
+            None => observer::node_id(plugin).await,
+        }
+    };
+    let node = match node_name {
+        Some(name) => name.to_owned(),
+        None => tokio::select! {
+            name = find_node => name,
+            () = stopped() => return,
+        },
+    };
+    let csi_node = || NodeObject::new::<CSINode>(&client, &node);
+
+    let publish = async {
+        if !options.publish_identity {
+            return;
+        }
+        let pod = pod_name.map(|name| format!("{}/{name}", client.default_namespace()));
+        if pod.is_none() {
+            tracing::warn!("without --pod-name, `csi-identity status` cannot confirm readiness");
+        }
+        let (sender, observed) = watch::channel(None);
+        let mut publisher = Publisher::new(csi_node(), observed);
+        tokio::select! {
+            never = observer::observe(monitor, plugin, pod.as_deref(), sender) => match never {},
+            never = publisher.run() => match never {},
+            () = stopped() => publisher.remove().await,
+        }
+    };
+    let remove_taint = async {
+        let Some(key) = &options.startup_taint else { return };
+        if !plugin.agent.register && plugin.agent.kubelet_registration_path.is_none() {
+            return tracing::warn!(key, "the taint stays: --startup-taint needs --register");
+        }
+        let node = NodeObject::new::<Node>(&client, &node);
+        tokio::select! {
+            never = StartupTaint { key, node, csi_node: csi_node(), monitor }.run() => match never {},
+            () = stopped() => {}
+        }
+    };
+    tokio::join!(publish, remove_taint);
+}
+
+fn parse_taint_key(key: &str) -> Result<String, &'static str> {
+    if key.starts_with("node.kubernetes.io/") {
+        return Err("expected a key in the driver's domain; Kubernetes manages this taint");
+    }
+    match check_label_syntax(key, "") {
+        Ok(()) => Ok(key.to_owned()),
+        Err(_) => Err("expected a key without value and effect, such as disk.acme.io/not-ready"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_taint_key;
+
+    #[test]
+    fn taint_keys() {
+        let of_autoscaler = "startup-taint.cluster-autoscaler.kubernetes.io/disk";
+        for key in ["starting", "disk.acme.io/not-ready", of_autoscaler] {
+            assert_eq!(parse_taint_key(key).as_deref(), Ok(key));
+        }
+        for key in ["", "a:NoSchedule", "a=b", "a/b/c", "node.kubernetes.io/unschedulable"] {
+            assert!(parse_taint_key(key).is_err(), "{key}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Finds the pod and the node of this process in its service account token.
+//!
+//! A chart in which only the images can change gives the registrar neither POD_NAME nor NODE_NAME.
+//! The token names the pod since Kubernetes 1.21, and the node since 1.30.
+//!
+//! Between these versions, the process needs the RBAC permission to `get` its pod.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Client;
+use kube::api::{ApiResource, DynamicObject};
+use serde_json::Value;
+
+use super::node_object::Retry;
+
+use crate::api::objects::Api;
+
+const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct OwnPod {
+    pub(super) name: Option<String>,
+    node: Option<String>,
+}
+
+impl OwnPod {
+    pub(super) fn read() -> Self {
+        let token = std::fs::read_to_string(TOKEN).unwrap_or_default();
+        Self::from_token(&token).unwrap_or_default()
+    }
+
+    /// None if the token names no pod, or if the pod cannot be read for good.
+    pub(super) async fn node(&self, client: &Client) -> Option<String> {
+        if self.node.is_some() {
+            return self.node.clone();
+        }
+        let name = self.name.as_ref()?;
+        let resource = ApiResource::erase::<Pod>(&());
+        let pods = Api::<DynamicObject>::namespaced_with(
+            client.clone(),
+            client.default_namespace(),
+            &resource,
+        );
+        let mut retry = Retry::new("read the pod to find its node");
+        loop {
+            match pods.get(name).await {
+                Ok(pod) => return pod.data["spec"]["nodeName"].as_str().map(str::to_owned),
+                Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => return None,
+                Err(error) => retry.wait(Err(error.into())).await,
+            }
+        }
+    }
+
+    fn from_token(token: &str) -> Option<Self> {
+        let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+        let claims: Value = serde_json::from_slice(&payload).ok()?;
+        let name = |kind: &str| claims["kubernetes.io"][kind]["name"].as_str().map(str::to_owned);
+        Some(Self { name: name("pod"), node: name("node") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_of_each_age() {
+        for (claims, pod, node) in [
+            (r#"{"kubernetes.io":{"pod":{"name":"a"},"node":{"name":"b"}}}"#, Some("a"), Some("b")),
+            (r#"{"kubernetes.io":{"pod":{"name":"a"}}}"#, Some("a"), None),
+            (r#"{"kubernetes.io/serviceaccount/namespace":"default"}"#, None, None),
+        ] {
+            let token = format!("header.{}.signature\n", URL_SAFE_NO_PAD.encode(claims));
+            let expected = OwnPod { name: pod.map(Into::into), node: node.map(Into::into) };
+            assert_eq!(OwnPod::from_token(&token), Some(expected));
+        }
+        assert_eq!(OwnPod::from_token("not a token"), None);
+    }
+}

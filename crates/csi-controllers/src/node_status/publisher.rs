@@ -1,0 +1,135 @@
+//! Keeps the annotation on the CSINode up to date, and removes it at the end.
+//!
+//! The annotation is written when something changes, and when the CSINode is created again. An idle node
+//! keeps one watch open and writes nothing. A failed request causes one warning, and is retried with a
+//! backoff of up to 15 s.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use kube::ResourceExt;
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::annotation::{Identity, PREFIX};
+use super::node_object::{NodeObject, Retry};
+use super::observer::Observed;
+use super::write_schedule::Schedule;
+use crate::api::error::Error;
+
+/// The process waits for the removal before it ends.
+const REMOVE_LIMIT: Duration = Duration::from_secs(1);
+
+pub(super) struct Publisher {
+    csi_node: NodeObject,
+    observed: watch::Receiver<Option<Observed>>,
+    /// Empty until the driver has answered.
+    driver: String,
+    schedule: Schedule,
+    /// The latest patch. It may have been stored even if no answer came.
+    sent: Option<String>,
+    retry: Retry,
+}
+
+impl Publisher {
+    pub(super) fn new(csi_node: NodeObject, observed: watch::Receiver<Option<Observed>>) -> Self {
+        let (schedule, retry) = (Schedule::new(Instant::now()), Retry::new("publish the identity"));
+        Self { csi_node, observed, driver: String::new(), schedule, sent: None, retry }
+    }
+
+    pub(super) async fn run(&mut self) -> Infallible {
+        loop {
+            let observed = self.observed.wait_for(Option::is_some).await.ok();
+            let driver = observed.and_then(|it| Some(it.as_ref()?.driver.clone()));
+            if let Some(driver) = driver.filter(|it| *it != self.driver) {
+                self.remove().await;
+                self.driver = driver;
+            }
+            let result = self.follow().await;
+            self.retry.wait(result).await;
+        }
+    }
+
+    /// Removes the annotation, unless a successor has written its own.
+    pub(super) async fn remove(&mut self) {
+        let Some(sent) = self.sent.take() else { return };
+        let attempts = async {
+            loop {
+                match self.try_remove(&sent).await {
+                    // The kubelet takes the driver out of the same object just now.
+                    Err(Error::Conflict) => {}
+                    result => return result.map_err(|error| error.to_string()),
+                }
+            }
+        };
+        let result = timeout(REMOVE_LIMIT, attempts).await;
+        if let Err(error) = result.unwrap_or_else(|_| Err("no response in time".to_owned())) {
+            tracing::info!("cannot remove the identity from the CSINode: {error}");
+        }
+    }
+
+    async fn try_remove(&self, sent: &str) -> Result<(), Error> {
+        let Some(object) = self.csi_node.get().await? else { return Ok(()) };
+        let stored = object.annotations().get(&self.key());
+        if !stored.is_some_and(|it| it == sent || self.schedule.has_written(it)) {
+            return Ok(());
+        }
+        let version = object.resource_version();
+        let metadata = json!({"resourceVersion": version, "annotations": {self.key(): null}});
+        self.csi_node.patch(json!({"metadata": metadata})).await
+    }
+
+    /// Writes what is due, until the watch ends or the driver has another name.
+    async fn follow(&mut self) -> Result<(), Error> {
+        let mut changes = self.csi_node.watch().await?;
+        loop {
+            let observed = self.observed.borrow_and_update().clone();
+            let Some(Observed { identity, .. }) = observed.filter(|it| it.driver == self.driver)
+            else {
+                return Ok(());
+            };
+            let delay = self.schedule.delay(&identity, Instant::now());
+            tokio::select! {
+                biased;
+                change = changes.next() => match change.transpose()? {
+                    Some(Some(object)) => {
+                        let stored = object.annotations().get(&self.key());
+                        self.schedule.on_object(stored.map(String::as_str), Instant::now());
+                        if stored == Some(&identity.to_string()) {
+                            self.retry.on_success();
+                        }
+                    }
+                    Some(None) => {
+                        self.schedule.on_missing_object();
+                        if self.sent.is_none() {
+                            self.retry.on_missing("CSINode", &self.csi_node.name);
+                        }
+                    }
+                    None => return Ok(()),
+                },
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.write(identity).await?,
+                Ok(()) = self.observed.changed() => {}
+            }
+        }
+    }
+
+    async fn write(&mut self, identity: Identity) -> Result<(), Error> {
+        self.sent = Some(identity.to_string());
+        self.csi_node.patch(json!({"metadata": {"annotations": {self.key(): self.sent}}})).await?;
+        tracing::info!(
+            driver = self.driver,
+            version = identity.version,
+            readiness = identity.readiness.state,
+            registration = identity.registration.as_ref().map(|it| &it.state),
+            "identity published"
+        );
+        self.schedule.on_written(identity, Instant::now());
+        Ok(())
+    }
+
+    fn key(&self) -> String {
+        format!("{PREFIX}{}", self.driver)
+    }
+}

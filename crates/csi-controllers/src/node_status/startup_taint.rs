@@ -1,0 +1,125 @@
+//! Removes the startup taint from the Node once the driver can mount volumes.
+//!
+//! The Node stays watched: it gets the taint again when it is created again, and some autoscalers add
+//! their taints after the kubelet has registered it.
+
+use std::convert::Infallible;
+use std::mem::replace;
+use std::time::Duration;
+
+use csi_identity::{Monitor, Readiness, State};
+use futures_util::StreamExt;
+use kube::ResourceExt;
+use kube::api::DynamicObject;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::node_object::{NodeObject, Retry};
+use crate::api::error::Error;
+
+/// While only the entry in the CSINode is missing.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The kubelet writes the CSINode in much less.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+pub(super) struct StartupTaint<'a> {
+    pub(super) key: &'a str,
+    pub(super) node: NodeObject,
+    pub(super) csi_node: NodeObject,
+    pub(super) monitor: &'a Monitor,
+}
+
+impl StartupTaint<'_> {
+    pub(super) async fn run(self) -> Infallible {
+        let mut retry = Retry::new("remove the startup taint");
+        // Since when only the CSINode is in the way, and whether the log says so
+        let mut blocked = None;
+        loop {
+            let result = self.follow(&mut retry, &mut blocked).await;
+            retry.wait(result).await;
+        }
+    }
+
+    /// Runs until the watch ends.
+    async fn follow(
+        &self,
+        retry: &mut Retry,
+        blocked: &mut Option<(Instant, bool)>,
+    ) -> Result<(), Error> {
+        let (mut probes, mut status) = (self.monitor.readiness(), self.monitor.registration());
+        let mut changes = self.node.watch().await?;
+        let mut tainted = None;
+        loop {
+            tokio::select! {
+                change = changes.next() => {
+                    let Some(node) = change.transpose()? else { return Ok(()) };
+                    tainted = None;
+                    match node {
+                        Some(node) if taints(&node).any(|it| it["key"] == self.key) => {
+                            tainted = Some(node);
+                        }
+                        Some(_) => retry.on_success(),
+                        None => retry.on_missing("Node", &self.node.name),
+                    }
+                }
+                Ok(()) = probes.changed() => {}
+                Ok(()) = status.changed() => {}
+                () = sleep(POLL_INTERVAL), if tainted.is_some() => {}
+            }
+            let (Some(node), Some(driver)) = (&tainted, self.ready_driver()) else {
+                *blocked = None;
+                continue;
+            };
+            if let Some(reason) = self.obstacle(node, &driver).await? {
+                let (since, has_warned) = blocked.get_or_insert((Instant::now(), false));
+                if since.elapsed() >= PATIENCE && !replace(has_warned, true) {
+                    tracing::warn!(node = self.node.name, "the startup taint stays: {reason}");
+                }
+            } else if self.ready_driver() == Some(driver) {
+                self.remove(node).await?;
+                tainted = None;
+            }
+        }
+    }
+
+    /// Why a driver that is ready cannot mount volumes on this Node. The kubelet's confirmation may be
+    /// older than that.
+    async fn obstacle(
+        &self,
+        node: &DynamicObject,
+        driver: &str,
+    ) -> Result<Option<&'static str>, Error> {
+        let Some(csi_node) = self.csi_node.get().await? else {
+            return Ok(Some("the node has no CSINode"));
+        };
+        let mut owners = csi_node.owner_references().iter().filter(|it| it.kind == "Node");
+        let mut drivers = csi_node.data["spec"]["drivers"].as_array().into_iter().flatten();
+        Ok(if owners.any(|owner| Some(&owner.uid) != node.metadata.uid.as_ref()) {
+            Some("the CSINode belongs to an earlier Node of this name; restart the kubelet")
+        } else {
+            (!drivers.any(|it| it["name"] == driver))
+                .then_some("the CSINode does not list the driver")
+        })
+    }
+
+    /// The name of the driver, if it is registered and ready.
+    fn ready_driver(&self) -> Option<String> {
+        let status = self.monitor.registration().borrow().clone()?;
+        let is_ready = *self.monitor.readiness().borrow() == Some(Readiness::Ready);
+        status.driver.filter(|_| is_ready && status.state == State::Registered && !status.problem)
+    }
+
+    async fn remove(&self, node: &DynamicObject) -> Result<(), Error> {
+        let others: Vec<_> = taints(node).filter(|it| it["key"] != self.key).collect();
+        // A patch replaces the whole list. The version protects taints that were added since.
+        let metadata = json!({"resourceVersion": node.resource_version()});
+        self.node.patch(json!({"metadata": metadata, "spec": {"taints": others}})).await?;
+        tracing::info!(node = self.node.name, key = self.key, "startup taint removed");
+        Ok(())
+    }
+}
+
+fn taints(node: &DynamicObject) -> impl Iterator<Item = &Value> {
+    node.data["spec"]["taints"].as_array().into_iter().flatten()
+}

@@ -1,0 +1,130 @@
+//! Writes CSIStorageCapacities, and remembers just enough of each to know when that is needed.
+
+use std::collections::BTreeMap;
+
+use csi_proto::csi::v1::GetCapacityResponse;
+use k8s_openapi::api::storage::v1::CSIStorageCapacity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use kube::ResourceExt;
+use kube::api::{DeleteParams, ListParams};
+
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::api::pagination;
+use crate::api::quantity::{from_bytes, to_bytes};
+use crate::api::watch_index::Index;
+use crate::volumes::driver_info::Driver;
+
+/// What one object is about: a StorageClass, and the labels of a topology segment.
+pub(super) type Subject = (String, Vec<(String, String)>);
+
+pub(super) struct Objects<'a> {
+    api: &'a Api<CSIStorageCapacity>,
+    driver: &'a Driver,
+    owner: Option<&'a OwnerReference>,
+    known: BTreeMap<Subject, CapacityObject>,
+    /// Names of objects that have to go.
+    stale: Vec<String>,
+}
+
+struct CapacityObject {
+    name: String,
+    version: Option<String>,
+    /// Capacity and largest volume. The API server may write the same size in another way.
+    bytes: [Option<i64>; 2],
+    has_owner: bool,
+}
+
+impl<'a> Objects<'a> {
+    /// Reads the objects of this driver or node. Without an `owner`, they keep the one that they have.
+    pub(super) async fn read(
+        api: &'a Api<CSIStorageCapacity>,
+        driver: &'a Driver,
+        owner: Option<&'a OwnerReference>,
+    ) -> Result<Self, Error> {
+        let mut objects = Self { api, driver, owner, known: BTreeMap::new(), stale: Vec::new() };
+        pagination::for_each(api, ListParams::default().labels(&driver.selector()), |object| {
+            let twin = objects.remember(object);
+            objects.stale.extend(twin.map(|it| it.name));
+        })
+        .await?;
+        Ok(objects)
+    }
+
+    pub(super) fn has(&self, subject: &Subject) -> bool {
+        self.known.contains_key(subject)
+    }
+
+    /// Whether there are exactly the objects that we know, in the same versions.
+    pub(super) fn have(&self, versions: &Index<String>) -> bool {
+        versions.is_complete()
+            && versions.values().len() == self.known.len()
+            && self.known.values().all(|it| versions.get(&it.name) == it.version)
+    }
+
+    /// Deletes all others.
+    pub(super) async fn retain(
+        &mut self,
+        is_wanted: impl Fn(&Subject) -> bool,
+    ) -> Result<(), Error> {
+        self.stale.extend(self.known.extract_if(.., |it, _| !is_wanted(it)).map(|(_, it)| it.name));
+        while let Some(name) = self.stale.pop() {
+            self.api.delete(&name, &DeleteParams::default()).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn set(
+        &mut self,
+        subject: &Subject,
+        free: GetCapacityResponse,
+    ) -> Result<(), Error> {
+        let bytes = [Some(free.available_capacity), free.maximum_volume_size];
+        let mut object = match self.known.get(subject) {
+            Some(known) if known.bytes == bytes && known.has_owner => return Ok(()),
+            // Charts allow to list them, but not all allow to get one.
+            Some(CapacityObject { name, .. }) => {
+                let query = ListParams::default().fields(&format!("metadata.name={name}"));
+                let mut found = self.api.list(&query).await?.items.into_iter();
+                found.find(|it| it.name_any() == *name).ok_or(Error::Conflict)?
+            }
+            None => self.new_object(subject.clone()),
+        };
+        [object.capacity, object.maximum_volume_size] = bytes.map(|it| it.map(from_bytes));
+        if let Some(owner) = self.owner {
+            object.metadata.owner_references = Some(vec![owner.clone()]);
+        }
+        let written = match &object.metadata.name {
+            Some(name) => self.api.replace(name, &object).await?,
+            None => self.api.create(&object).await?,
+        };
+        self.remember(written);
+        Ok(())
+    }
+
+    fn new_object(&self, (storage_class_name, labels): Subject) -> CSIStorageCapacity {
+        let match_labels = Some(labels.into_iter().collect());
+        CSIStorageCapacity {
+            metadata: ObjectMeta {
+                generate_name: Some("csisc-".to_owned()),
+                labels: Some(self.driver.labels()),
+                ..ObjectMeta::default()
+            },
+            storage_class_name,
+            node_topology: Some(LabelSelector { match_labels, match_expressions: None }),
+            ..CSIStorageCapacity::default()
+        }
+    }
+
+    /// Returns what was known about the same subject.
+    fn remember(&mut self, object: CSIStorageCapacity) -> Option<CapacityObject> {
+        let known = CapacityObject {
+            name: object.name_any(),
+            version: object.resource_version(),
+            bytes: [&object.capacity, &object.maximum_volume_size].map(|it| to_bytes(it.as_ref()?)),
+            has_owner: self.owner.is_none_or(|owner| object.owner_references() == [owner.clone()]),
+        };
+        let labels = object.node_topology.and_then(|it| it.match_labels).into_iter().flatten();
+        self.known.insert((object.storage_class_name, labels.collect()), known)
+    }
+}

@@ -1,0 +1,516 @@
+//! From a PVC to the call that creates its volume, and from the response to the PersistentVolume.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use csi_proto::csi::v1::volume_capability::AccessMode;
+use csi_proto::csi::v1::{
+    CapacityRange, CreateVolumeRequest, Topology, TopologyRequirement, Volume, VolumeCapability,
+};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+    ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PersistentVolumeSpec, SecretReference, VolumeNodeAffinity,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::{Resource, ResourceExt};
+use serde::{Deserialize, Serialize};
+
+use super::data_source::Source;
+use crate::api::object_id::{Id, Key};
+use crate::api::quantity;
+use crate::api::well_known_names::{
+    BIND_COMPLETED, DELETION_SECRET, FINALIZER, MODIFY_SECRET, PROVISIONED_BY, SELECTED_NODE,
+    STORAGE_CLASS, generated_name,
+};
+use crate::config::resolved::Config;
+use crate::volumes::csi_conversion::{access_mode, access_type};
+use crate::volumes::driver_info::Driver;
+use crate::volumes::parameters::{for_driver, names_for_driver};
+use crate::volumes::secrets::{Secrets, Values};
+use crate::volumes::topology::{Places, allows};
+
+const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+
+/// All that a volume is made from.
+///
+/// It is kept until the result is certain, so that a repeated call asks for the same, whatever has
+/// happened to the PVC. Its fields are the format of the files in `--state-dir`. Each volume needs
+/// a clone, so clones share the large fields.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct CreateRequest {
+    pub(super) claim: ObjectReference,
+    /// Name of the PersistentVolume, and of the volume in the driver. external-provisioner would choose
+    /// the same.
+    pub(super) name: String,
+    pub(super) spec: Arc<PersistentVolumeClaimSpec>,
+    pub(super) class: Arc<StorageClass>,
+    pub(super) source: Option<Source>,
+    /// The node that the scheduler has chosen.
+    pub(super) node: Option<String>,
+    /// Where the volume may be. Only used if the controllers work for the whole cluster.
+    pub(super) places: Option<Arc<Places>>,
+    pub(super) secrets: Secrets,
+    /// What the PVC's VolumeAttributesClass means for the driver.
+    #[serde(default)]
+    pub(super) attributes: BTreeMap<String, String>,
+    pub(super) annotations: Arc<BTreeMap<String, String>>,
+    /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) earlier: Vec<CreateRequest>,
+    /// Cleared before the PV is written, because a pod may use the volume from then on. The files of
+    /// older releases lack this proof.
+    #[serde(default)]
+    pub(super) never_had_pv: bool,
+    /// The driver's response, while its PV could not be written.
+    #[serde(skip)]
+    pub(super) created: Option<Arc<Volume>>,
+}
+
+/// Whether a PVC waits for a new volume.
+pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
+    claim.metadata.deletion_timestamp.is_none() && !is_bound(claim)
+}
+
+/// Whether a PVC names its PV. That cannot be undone.
+pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
+    let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    claim.annotations().contains_key(BIND_COMPLETED) || volume.is_some_and(|name| !name.is_empty())
+}
+
+pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
+    let field = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
+    claim.annotations().get(STORAGE_CLASS).or(field).cloned().unwrap_or_default()
+}
+
+pub(super) fn volume_name(claim: &PersistentVolumeClaim, config: &Config) -> String {
+    let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+    generated_name(&config.volume_names.prefix, uid, config.volume_names.digits)
+}
+
+pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, String> {
+    let requests = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
+    let Some(size) = requests.and_then(|requests| requests.get("storage")) else { return Ok(0) };
+    quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
+}
+
+impl CreateRequest {
+    /// What PVC and class say. Places, source and attributes are in other objects.
+    pub(super) fn new(
+        claim: PersistentVolumeClaim,
+        class: Arc<StorageClass>,
+        config: &Config,
+    ) -> Result<Self, String> {
+        let (key, name) = (Key::of(&claim), volume_name(&claim, config));
+        let reference =
+            ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
+        let annotations = claim.metadata.annotations.unwrap_or_default();
+        let values = Values {
+            volume: &name,
+            namespace: &key.namespace,
+            claim: &key.name,
+            annotations: &annotations,
+        };
+        let secrets = Secrets::of(class.parameters.as_ref().unwrap_or(&BTreeMap::new()), &values)?;
+        let spec = PersistentVolumeClaimSpec {
+            storage_class_name: class.metadata.name.clone(),
+            ..claim.spec.unwrap_or_default()
+        };
+        Ok(Self {
+            name,
+            claim: reference,
+            spec: Arc::new(spec),
+            class,
+            source: None,
+            node: annotations.get(SELECTED_NODE).cloned(),
+            places: None,
+            secrets,
+            attributes: BTreeMap::new(),
+            annotations: Arc::new(annotations),
+            earlier: Vec::new(),
+            never_had_pv: true,
+            created: None,
+        })
+    }
+
+    /// The PVC, which may be gone.
+    pub(super) fn id(&self) -> Id {
+        Id::from(&self.claim)
+    }
+
+    /// The call for the driver. Fails if no volume can be what the PVC and its class ask for.
+    pub(super) fn to_csi(
+        &self,
+        driver: &Driver,
+        config: &Config,
+    ) -> Result<CreateVolumeRequest, String> {
+        let spec = &self.spec;
+        if spec.selector.is_some() {
+            return Err("a PVC with a selector cannot be provisioned".to_owned());
+        }
+        let fs_type = self.fs_type(config)?;
+        let mut parameters = for_driver(self.class.parameters.iter().flatten());
+        if config.extra_create_metadata {
+            parameters.extend(names_for_driver(&self.id().key, &self.name));
+        }
+        let access =
+            access_type(Some(self.mode()), Some(fs_type), self.class.mount_options.clone());
+        let modes = spec.access_modes.iter().flatten().map(|mode| access_mode(mode, driver));
+        let capabilities = modes.map(|mode| {
+            let access_mode = Some(AccessMode { mode: mode?.into() });
+            Ok(VolumeCapability { access_mode, access_type: Some(access.clone()) })
+        });
+        Ok(CreateVolumeRequest {
+            name: self.name.clone(),
+            capacity_range: Some(CapacityRange {
+                required_bytes: requested_bytes(spec)?,
+                limit_bytes: 0,
+            }),
+            volume_capabilities: capabilities.collect::<Result<_, String>>()?,
+            parameters,
+            accessibility_requirements: self.place(driver)?,
+            volume_content_source: self.source.as_ref().map(Source::content),
+            mutable_parameters: self.attributes.clone().into_iter().collect(),
+            ..CreateVolumeRequest::default()
+        })
+    }
+
+    /// The PersistentVolume for a volume that the driver has created.
+    pub(super) fn volume(
+        &self,
+        driver: &Driver,
+        config: &Config,
+        created: Volume,
+    ) -> PersistentVolume {
+        let spec = &self.spec;
+        let is_block = self.mode() == "Block";
+        let modes = spec.access_modes.as_deref().unwrap_or_default();
+        let is_read_only = config.controller_publish_readonly && modes == ["ReadOnlyMany"];
+        let mut attributes = BTreeMap::from([(
+            "storage.kubernetes.io/csiProvisionerIdentity".to_owned(),
+            driver.identity.clone(),
+        )]);
+        attributes.extend(created.volume_context);
+        // Drivers may not know the size.
+        let size = match created.capacity_bytes {
+            0 => requested_bytes(spec).unwrap_or_default(),
+            size => size,
+        };
+        let annotate = |keys: [&str; 2], secret: &SecretReference| {
+            let values = [&secret.name, &secret.namespace].map(|it| it.clone().unwrap_or_default());
+            keys.map(str::to_owned).into_iter().zip(values)
+        };
+        let secrets = self.secrets.clone();
+        let for_deletion = annotate(DELETION_SECRET, &secrets.provisioner.unwrap_or_default());
+        let for_changes =
+            secrets.controller_modify.iter().flat_map(|it| annotate(MODIFY_SECRET, it));
+        let provisioned_by = (PROVISIONED_BY.to_owned(), self.class.provisioner.clone());
+        let annotations = [provisioned_by].into_iter().chain(for_deletion).chain(for_changes);
+        PersistentVolume {
+            metadata: ObjectMeta {
+                name: Some(self.name.clone()),
+                labels: driver.node().is_some().then(|| driver.labels()),
+                annotations: Some(annotations.collect()),
+                finalizers: Some(vec![FINALIZER.to_owned()]),
+                ..ObjectMeta::default()
+            },
+            spec: Some(PersistentVolumeSpec {
+                access_modes: spec.access_modes.clone(),
+                capacity: Some([("storage".to_owned(), quantity::from_bytes(size))].into()),
+                claim_ref: Some(self.claim.clone()),
+                csi: Some(CSIPersistentVolumeSource {
+                    driver: driver.name.clone(),
+                    fs_type: self.fs_type(config).ok().filter(|fs| !fs.is_empty() && !is_block),
+                    volume_attributes: Some(attributes),
+                    volume_handle: created.volume_id,
+                    controller_expand_secret_ref: secrets.controller_expand,
+                    controller_publish_secret_ref: secrets.controller_publish,
+                    node_expand_secret_ref: secrets.node_expand,
+                    node_publish_secret_ref: secrets.node_publish,
+                    node_stage_secret_ref: secrets.node_stage,
+                    read_only: is_read_only.then_some(true),
+                }),
+                mount_options: self.class.mount_options.clone(),
+                node_affinity: affinity(created.accessible_topology)
+                    .filter(|_| driver.has_topology()),
+                persistent_volume_reclaim_policy: self.class.reclaim_policy.clone(),
+                storage_class_name: Some(self.class.name_any()),
+                volume_attributes_class_name: self.attributes_class().map(str::to_owned),
+                volume_mode: spec.volume_mode.clone(),
+                ..PersistentVolumeSpec::default()
+            }),
+            status: None,
+        }
+    }
+
+    /// `Filesystem` or `Block`.
+    pub(super) fn mode(&self) -> &str {
+        self.spec.volume_mode.as_deref().unwrap_or("Filesystem")
+    }
+
+    /// The VolumeAttributesClass that the PVC names.
+    pub(super) fn attributes_class(&self) -> Option<&str> {
+        self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
+    }
+
+    /// Empty if the driver chooses.
+    fn fs_type(&self, config: &Config) -> Result<String, String> {
+        let parameters = self.class.parameters.iter().flatten();
+        let mut found = parameters
+            .filter(|(key, _)| *key == FS_TYPE || key.eq_ignore_ascii_case("fstype"))
+            .map(|(_, value)| value.clone())
+            .filter(|value| !value.is_empty());
+        let fs_type = found.next().unwrap_or_else(|| config.default_fstype.clone());
+        match found.next() {
+            None => Ok(fs_type),
+            Some(_) => {
+                Err(format!("the StorageClass sets the filesystem twice, in fstype and {FS_TYPE}"))
+            }
+        }
+    }
+
+    /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
+    fn place(&self, driver: &Driver) -> Result<Option<TopologyRequirement>, String> {
+        let Some(here) = driver.topology() else {
+            return Ok(self.places.as_deref().map(TopologyRequirement::from));
+        };
+        allows(&self.class, here)?;
+        let here = vec![here.clone()];
+        Ok(Some(TopologyRequirement { requisite: here.clone(), preferred: here }))
+    }
+}
+
+fn affinity(topology: Vec<Topology>) -> Option<VolumeNodeAffinity> {
+    let terms = topology.into_iter().filter(|place| !place.segments.is_empty()).map(|place| {
+        let expressions = place.segments.into_iter().map(|(key, value)| NodeSelectorRequirement {
+            key,
+            operator: "In".to_owned(),
+            values: Some(vec![value]),
+        });
+        NodeSelectorTerm {
+            match_expressions: Some(expressions.collect()),
+            ..NodeSelectorTerm::default()
+        }
+    });
+    let terms: Vec<_> = terms.collect();
+    let selector = NodeSelector { node_selector_terms: terms };
+    (!selector.node_selector_terms.is_empty())
+        .then_some(VolumeNodeAffinity { required: Some(selector) })
+}
+
+#[cfg(test)]
+mod tests {
+    use csi_identity::ControllerCapability;
+    use csi_proto::csi::v1::volume_capability::access_mode::Mode;
+    use csi_proto::csi::v1::volume_capability::{AccessType, BlockVolume, MountVolume};
+    use serde_json::{Value, from_value, json, to_value};
+
+    use super::*;
+    use crate::volumes::driver_info::{Node, Scope};
+
+    const NODE: &str = "topology.loop.csi.internal/node";
+
+    fn driver() -> Driver {
+        let topology = Topology { segments: [(NODE.into(), "node-1".into())].into() };
+        Driver {
+            scope: Scope::Node(Node { name: "node-1".into(), topology }),
+            capabilities: vec![ControllerCapability::SingleNodeMultiWriter],
+            identity: "1-2-loop.csi.internal-node-1".into(),
+            ..Driver::example()
+        }
+    }
+
+    /// A PVC as the API server has it, with changes to its `spec` and its class.
+    fn example(spec: Value, class: Value) -> CreateRequest {
+        let mut claim = json!({
+            "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": "50Mi"}},
+                "storageClassName": "loop",
+                "volumeMode": "Filesystem",
+            },
+        });
+        let mut all = json!({
+            "metadata": {"name": "loop"},
+            "provisioner": "loop.csi.internal",
+            "parameters": {"csi.storage.k8s.io/fstype": "ext4", "thin": "false"},
+            "reclaimPolicy": "Delete",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        });
+        let merge = |into: &mut Value, changes: Value| {
+            into.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        };
+        merge(&mut claim["spec"], spec);
+        merge(&mut all, class);
+        CreateRequest::new(from_value(claim).unwrap(), from_value(all).unwrap(), &Config::default())
+            .unwrap()
+    }
+
+    fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
+        example(spec, class).to_csi(&driver(), &Config::default())
+    }
+
+    #[test]
+    fn plain_claim() {
+        let pending = example(json!({}), json!({"mountOptions": ["noatime"]}));
+        let here = vec![driver().topology().unwrap().clone()];
+        let expected = CreateVolumeRequest {
+            name: "pvc-f0e1".into(),
+            capacity_range: Some(CapacityRange { required_bytes: 50 << 20, limit_bytes: 0 }),
+            volume_capabilities: vec![VolumeCapability {
+                access_mode: Some(AccessMode { mode: Mode::SingleNodeMultiWriter.into() }),
+                access_type: Some(AccessType::Mount(MountVolume {
+                    fs_type: "ext4".into(),
+                    mount_flags: vec!["noatime".into()],
+                    ..Default::default()
+                })),
+            }],
+            parameters: [("thin".into(), "false".into())].into(),
+            accessibility_requirements: Some(TopologyRequirement {
+                requisite: here.clone(),
+                preferred: here.clone(),
+            }),
+            ..Default::default()
+        };
+        assert_eq!(pending.to_csi(&driver(), &Config::default()), Ok(expected));
+
+        let created = Volume {
+            volume_id: "pvc-f0e1.node-1".into(),
+            capacity_bytes: 64 << 20,
+            accessible_topology: here,
+            volume_context: [("pool".into(), "a".into())].into(),
+            ..Default::default()
+        };
+        let expected = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {
+                "name": "pvc-f0e1",
+                "finalizers": ["external-provisioner.volume.kubernetes.io/finalizer"],
+                "labels": {
+                    "csi.storage.k8s.io/drivername": "loop.csi.internal",
+                    "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
+                },
+                "annotations": {
+                    "pv.kubernetes.io/provisioned-by": "loop.csi.internal",
+                    "volume.kubernetes.io/provisioner-deletion-secret-name": "",
+                    "volume.kubernetes.io/provisioner-deletion-secret-namespace": "",
+                },
+            },
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "capacity": {"storage": "64Mi"},
+                "claimRef": {
+                    "apiVersion": "v1",
+                    "kind": "PersistentVolumeClaim",
+                    "namespace": "default",
+                    "name": "data",
+                    "uid": "f0e1",
+                    "resourceVersion": "7",
+                },
+                "csi": {
+                    "driver": "loop.csi.internal",
+                    "fsType": "ext4",
+                    "volumeHandle": "pvc-f0e1.node-1",
+                    "volumeAttributes": {
+                        "pool": "a",
+                        "storage.kubernetes.io/csiProvisionerIdentity": "1-2-loop.csi.internal-node-1",
+                    },
+                },
+                "mountOptions": ["noatime"],
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [
+                    {"matchExpressions": [{"key": NODE, "operator": "In", "values": ["node-1"]}]}
+                ]}},
+                "persistentVolumeReclaimPolicy": "Delete",
+                "storageClassName": "loop",
+                "volumeMode": "Filesystem",
+            },
+        });
+        assert_eq!(
+            to_value(pending.volume(&driver(), &Config::default(), created)).unwrap(),
+            expected
+        );
+    }
+
+    #[test]
+    fn raw_block_volumes_have_no_file_system() {
+        let pending = example(json!({"volumeMode": "Block"}), json!({}));
+        let request = pending.to_csi(&driver(), &Config::default()).unwrap();
+        let access = request.volume_capabilities[0].access_type.clone();
+        assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
+        // The driver does not know the size, so it is the one of the PVC.
+        let volume =
+            to_value(pending.volume(&driver(), &Config::default(), Volume::default())).unwrap();
+        assert_eq!(volume["spec"]["csi"].get("fsType"), None);
+        assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
+    }
+
+    #[test]
+    fn each_access_mode_is_a_capability() {
+        use Mode::*;
+        let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
+        let pending = example(json!({"accessModes": modes}), json!({}));
+        let mut driver = driver();
+        for expected in [
+            [
+                SingleNodeMultiWriter,
+                SingleNodeSingleWriter,
+                MultiNodeReaderOnly,
+                MultiNodeMultiWriter,
+            ],
+            [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
+        ] {
+            let request = pending.to_csi(&driver, &Config::default()).unwrap();
+            let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
+            assert_eq!(modes.collect::<Vec<_>>(), expected);
+            driver.capabilities.clear();
+        }
+    }
+
+    #[test]
+    fn impossible_claims() {
+        let (key, ours, other) = (NODE, "node-1", "node-2");
+        let allowed = |node| json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": key, "values": [node]}]}]});
+        assert!(request(json!({}), allowed(ours)).is_ok());
+        for (spec, class, expected) in [
+            (
+                json!({"selector": {"matchLabels": {"a": "b"}}}),
+                json!({}),
+                "a PVC with a selector cannot be provisioned",
+            ),
+            (json!({"resources": {"requests": {"storage": "x"}}}), json!({}), "invalid size \"x\""),
+            (json!({}), allowed(other), "the StorageClass does not allow volumes on this node"),
+            (
+                json!({}),
+                json!({"parameters": {"csi.storage.k8s.io/fstype": "xfs", "FSType": "ext4"}}),
+                "the StorageClass sets the filesystem twice, in fstype and csi.storage.k8s.io/fstype",
+            ),
+        ] {
+            assert_eq!(request(spec, class).unwrap_err(), expected);
+        }
+    }
+
+    /// The driver gets the old parameter too, as from external-provisioner.
+    #[test]
+    fn file_systems() {
+        for (parameters, fs_type, rest) in [
+            (json!({"csi.storage.k8s.io/fstype": "xfs"}), "xfs", 0),
+            (json!({"fstype": "xfs"}), "xfs", 1),
+            (json!({"FsType": "xfs"}), "xfs", 1),
+            (json!({}), "ext3", 0),
+            (json!({"csi.storage.k8s.io/fstype": ""}), "ext3", 0),
+        ] {
+            let mut config = Config::default();
+            config.default_fstype = "ext3".into();
+            let request = example(json!({}), json!({"parameters": parameters}))
+                .to_csi(&driver(), &config)
+                .unwrap();
+            let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
+                panic!("{request:?}");
+            };
+            assert_eq!((&*mount.fs_type, request.parameters.len()), (fs_type, rest));
+        }
+    }
+}

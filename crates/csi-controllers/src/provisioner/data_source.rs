@@ -1,0 +1,457 @@
+//! What a volume is copied from: a snapshot, or the volume of another PVC.
+
+use csi_identity::ControllerCapability;
+use csi_proto::csi::v1::VolumeContentSource;
+use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+};
+use kube::{Client, ResourceExt};
+use serde::{Deserialize, Serialize};
+
+use crate::api::error::Error;
+use crate::api::event_cause::Cause;
+use crate::api::object_id::{Id, Key};
+use crate::api::objects::Api;
+use crate::volumes::migration::InTree;
+
+use crate::api::quantity;
+use crate::api::snapshot_types::{self, Content, VolumeSnapshot};
+use crate::api::well_known_names::{
+    ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool,
+};
+use crate::volumes::driver_info::Driver;
+use crate::volumes::ownership::Owner;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) enum Kind {
+    Snapshot,
+    Claim,
+}
+
+/// An object with something to copy. Nobody may delete it meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Source {
+    pub(super) kind: Kind,
+    pub(super) key: Key,
+    uid: Option<String>,
+    /// What the driver calls it.
+    handle: String,
+    /// Whether it is this node that can copy it, and so protects it meanwhile.
+    pub(super) is_here: bool,
+}
+
+/// What a PVC says about its source.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DataSource {
+    /// An empty volume.
+    Nothing,
+    Copy(Kind, String),
+    /// Something that another program fills the volume with.
+    Populator(String),
+}
+
+impl DataSource {
+    pub(super) fn of(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
+        let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
+            (Some(source), _) => (&source.api_group, &source.kind, &source.name),
+            (None, Some(source)) if source.namespace.as_ref().is_some_and(|it| !it.is_empty()) => {
+                return Err(
+                    "sources in another namespace need the upstream csi-provisioner".to_owned()
+                );
+            }
+            (None, Some(source)) => (&source.api_group, &source.kind, &source.name),
+            (None, None) => return Ok(Self::Nothing),
+        };
+        Ok(match (group.as_deref().unwrap_or_default(), &**kind) {
+            (snapshot_types::GROUP, "VolumeSnapshot") => Self::Copy(Kind::Snapshot, name.clone()),
+            ("", "PersistentVolumeClaim") => Self::Copy(Kind::Claim, name.clone()),
+            _ => Self::Populator(kind.clone()),
+        })
+    }
+}
+
+/// What is asked for, to compare it with a source.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target<'a> {
+    pub(super) driver: &'a Driver,
+    pub(super) namespace: &'a str,
+    pub(super) size: i64,
+    pub(super) mode: &'a str,
+    /// Whether a snapshot may have another mode, whatever its content says.
+    pub(super) may_convert: bool,
+}
+
+impl Source {
+    /// Finds the source of a PVC, if it can be copied now.
+    pub(super) async fn find(
+        client: &Client,
+        kind: Kind,
+        name: &str,
+        target: Target<'_>,
+    ) -> Result<Self, Error> {
+        let driver = target.driver;
+        let (uid, handle, is_here) = match kind {
+            Kind::Snapshot => {
+                let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
+                let Some(snapshot) = snapshots.get_opt(name).await? else {
+                    return Err(missing(format!("VolumeSnapshot {name} does not exist")));
+                };
+                let content = content_of(client, &snapshot).await?;
+                let owner = content.as_ref().map(|it| driver.owner_of_content(&it.spec.driver, it));
+                let is_here = owner != Some(Owner::OtherNode);
+                (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
+            }
+            Kind::Claim => {
+                let claims =
+                    Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
+                let Some(claim) = claims.get_opt(name).await? else {
+                    return Err(missing(format!("PVC {name} does not exist")));
+                };
+                let volume = volume_of(client, &claim).await?;
+                let is_here =
+                    volume.as_ref().is_some_and(|it| driver.owner_of_volume(it) == Owner::Us);
+                (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
+            }
+        };
+        let key = Key { namespace: target.namespace.to_owned(), name: name.to_owned() };
+        Ok(Self { kind, key, uid, handle: handle?, is_here })
+    }
+
+    pub(super) fn id(&self) -> Id {
+        Id { key: self.key.clone(), uid: self.uid.clone() }
+    }
+
+    /// The source as the driver knows it.
+    pub(super) fn content(&self) -> VolumeContentSource {
+        let handle = self.handle.clone();
+        let source = match self.kind {
+            Kind::Snapshot => Type::Snapshot(SnapshotSource { snapshot_id: handle }),
+            Kind::Claim => Type::Volume(VolumeSource { volume_id: handle }),
+        };
+        VolumeContentSource { r#type: Some(source) }
+    }
+}
+
+pub(super) async fn content_of(
+    client: &Client,
+    snapshot: &VolumeSnapshot,
+) -> Result<Option<Content>, Error> {
+    match snapshot.status.as_ref().and_then(|it| it.bound_volume_snapshot_content_name.as_ref()) {
+        Some(name) => Ok(Api::all_with(client.clone(), &Default::default()).get_opt(name).await?),
+        None => Ok(None),
+    }
+}
+
+pub(super) async fn volume_of(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+) -> Result<Option<PersistentVolume>, Error> {
+    match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
+        Some(name) => Ok(Api::all(client.clone()).get_opt(name).await?),
+        None => Ok(None),
+    }
+}
+
+/// Whether an object is being deleted, and not kept for a copy.
+fn is_leaving(object: &impl ResourceExt, finalizer: &str) -> bool {
+    object.meta().deletion_timestamp.is_some()
+        && !object.finalizers().iter().any(|it| it == finalizer)
+}
+
+/// The handle of a snapshot, or why it cannot become the wanted volume.
+fn check_snapshot(
+    snapshot: &VolumeSnapshot,
+    content: Option<&Content>,
+    target: Target<'_>,
+) -> Result<String, Error> {
+    let name = snapshot.name_any();
+    let Target { driver, size, mode, .. } = target;
+    if !driver.can(ControllerCapability::CreateDeleteSnapshot) {
+        return Err("the driver does not support snapshots".into());
+    }
+    if is_leaving(snapshot, RESTORE_FINALIZER) {
+        return Err(format!("VolumeSnapshot {name} is being deleted").into());
+    }
+    let content = content.filter(|it| it.spec.user.uid == snapshot.metadata.uid);
+    let status = snapshot.status.clone().unwrap_or_default();
+    let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
+    let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
+        return Err(Error::Blocked(
+            Cause::SnapshotNotReady,
+            format!("VolumeSnapshot {name} is not ready"),
+        ));
+    };
+    if driver.owner_of_content(&content.spec.driver, content) == Owner::OtherDriver {
+        return Err(
+            format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver).into()
+        );
+    }
+    let min_size = status.restore_size.as_ref().and_then(quantity::to_bytes).unwrap_or_default();
+    if size < min_size {
+        let min_size = quantity::from_bytes(min_size).0;
+        return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}").into());
+    }
+    let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
+    let may_change =
+        content.annotations().get(ALLOW_MODE_CHANGE).and_then(|it| parse_bool(it)) == Some(true);
+    if has_other_mode && !may_change && !target.may_convert {
+        return Err(format!(
+            "VolumeSnapshot {name} has another volume mode, and its VolumeSnapshotContent lacks the annotation {ALLOW_MODE_CHANGE}: \"true\""
+        ).into());
+    }
+    Ok(handle)
+}
+
+/// The handle of a PVC's volume, or why it cannot be copied to the wanted volume.
+fn check_claim(
+    claim: &PersistentVolumeClaim,
+    volume: Option<&PersistentVolume>,
+    target: Target<'_>,
+) -> Result<String, Error> {
+    let name = claim.name_any();
+    let Target { driver, size, mode, .. } = target;
+    if !driver.can(ControllerCapability::CloneVolume) {
+        return Err("the driver cannot clone volumes".into());
+    }
+    if is_leaving(claim, CLONE_FINALIZER) {
+        return Err(format!("PVC {name} is being deleted").into());
+    }
+    let owner = volume.map(|it| driver.owner_of_volume(it));
+    let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
+        volume.claim_ref.as_ref().is_some_and(|reference| reference.uid == claim.metadata.uid)
+    });
+    let is_bound = claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound"));
+    let Some(volume) = volume.filter(|_| is_bound) else {
+        return Err(missing(format!("PVC {name} has no volume yet")));
+    };
+    if InTree::of_volume(volume).is_some() {
+        return Err(format!("PVC {name} has an in-tree volume, which cannot be cloned").into());
+    }
+    let csi = volume.csi.as_ref().filter(|_| owner != Some(Owner::OtherDriver));
+    let Some(csi) = csi else {
+        return Err(format!("the volume of PVC {name} belongs to another driver").into());
+    };
+    if volume.volume_mode.as_deref().unwrap_or("Filesystem") != mode {
+        return Err(format!("PVC {name} has another volume mode").into());
+    }
+    let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
+    let min_size =
+        requests.and_then(|it| quantity::to_bytes(it.get("storage")?)).unwrap_or_default();
+    if size < min_size {
+        let min_size = quantity::from_bytes(min_size).0;
+        return Err(format!("a clone of PVC {name} needs at least {min_size}").into());
+    }
+    Ok(csi.volume_handle.clone())
+}
+
+fn missing(reason: String) -> Error {
+    Error::Blocked(Cause::DependencyMissing, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    /// Size in GiB, volume mode, a change of the objects, and what the error begins with.
+    type Case = (i64, &'static str, fn(&mut Value), &'static str);
+
+    const NOTHING: fn(&mut Value) = |_| {};
+
+    fn driver() -> Driver {
+        Driver {
+            name: "disk.acme.io".into(),
+            capabilities: vec![
+                ControllerCapability::CreateDeleteSnapshot,
+                ControllerCapability::CloneVolume,
+            ],
+            ..Driver::example()
+        }
+    }
+
+    #[test]
+    fn data_sources() {
+        let group = "snapshot.storage.k8s.io";
+        for (spec, expected) in [
+            (json!({}), Ok(DataSource::Nothing)),
+            (
+                json!({"dataSource": {"apiGroup": group, "kind": "VolumeSnapshot", "name": "s"}}),
+                Ok(DataSource::Copy(Kind::Snapshot, "s".into())),
+            ),
+            (
+                json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}),
+                Ok(DataSource::Copy(Kind::Claim, "c".into())),
+            ),
+            (
+                json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c"}}),
+                Ok(DataSource::Copy(Kind::Claim, "c".into())),
+            ),
+            (
+                json!({"dataSourceRef": {"apiGroup": "acme.io", "kind": "Backup", "name": "b"}}),
+                Ok(DataSource::Populator("Backup".into())),
+            ),
+            (
+                json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c", "namespace": "other"}}),
+                Err("sources in another namespace need the upstream csi-provisioner".into()),
+            ),
+        ] {
+            assert_eq!(DataSource::of(&from_value(spec).unwrap()), expected);
+        }
+    }
+
+    #[test]
+    fn snapshots() {
+        let check = |size: i64, mode: &str, change: fn(&mut Value)| {
+            let mut objects = json!({
+                "snapshot": {
+                    "metadata": {"name": "s", "uid": "1"},
+                    "status": {"readyToUse": true, "restoreSize": "2Gi"},
+                },
+                "content": {
+                    "metadata": {"name": "c", "annotations": {}},
+                    "spec": {
+                        "driver": "disk.acme.io",
+                        "sourceVolumeMode": "Filesystem",
+                        "volumeSnapshotRef": {"name": "s", "uid": "1"},
+                    },
+                    "status": {"snapshotHandle": "snap-7"},
+                },
+            });
+            change(&mut objects);
+            let snapshot: VolumeSnapshot = from_value(objects["snapshot"].take()).unwrap();
+            let content: Option<Content> = from_value(objects["content"].take()).unwrap();
+            let driver = driver();
+            check_snapshot(
+                &snapshot,
+                content.as_ref(),
+                Target {
+                    driver: &driver,
+                    namespace: "default",
+                    size: size << 30,
+                    mode,
+                    may_convert: false,
+                },
+            )
+            .map_err(|error| error.to_string())
+        };
+        let ok = Ok("snap-7".to_owned());
+        assert_eq!(check(2, "Filesystem", NOTHING), ok);
+        assert_eq!(
+            check(3, "Filesystem", |it| it["snapshot"]["status"]["restoreSize"] = Value::Null),
+            ok
+        );
+        let may_change: fn(&mut Value) =
+            |it| it["content"]["metadata"]["annotations"][ALLOW_MODE_CHANGE] = json!("true");
+        assert_eq!(check(2, "Block", may_change), ok);
+
+        let not_ready = "VolumeSnapshot s is not ready";
+        let cases: [Case; 8] = [
+            (1, "Filesystem", NOTHING, "VolumeSnapshot s needs a volume of at least 2Gi"),
+            (2, "Block", NOTHING, "VolumeSnapshot s has another volume mode, and"),
+            (2, "Filesystem", |it| it["content"] = Value::Null, not_ready),
+            (2, "Filesystem", |it| it["content"]["status"] = Value::Null, not_ready),
+            (
+                2,
+                "Filesystem",
+                |it| it["snapshot"]["status"]["readyToUse"] = json!(false),
+                not_ready,
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["content"]["spec"]["volumeSnapshotRef"]["uid"] = json!("2"),
+                not_ready,
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["content"]["spec"]["driver"] = json!("other"),
+                "VolumeSnapshot s belongs to the driver other",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| {
+                    it["snapshot"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
+                },
+                "VolumeSnapshot s is being deleted",
+            ),
+        ];
+        for (size, mode, change, expected) in cases {
+            let error = check(size, mode, change).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn clones() {
+        let check = |size: i64, mode: &str, change: fn(&mut Value)| {
+            let mut objects = json!({
+                "claim": {
+                    "metadata": {"name": "c", "uid": "1"},
+                    "spec": {"resources": {"requests": {"storage": "2Gi"}}, "volumeName": "v"},
+                    "status": {"phase": "Bound"},
+                },
+                "volume": {
+                    "metadata": {"name": "v"},
+                    "spec": {
+                        "claimRef": {"uid": "1"},
+                        "csi": {"driver": "disk.acme.io", "volumeHandle": "vol-7"},
+                        "volumeMode": "Filesystem",
+                    },
+                },
+            });
+            change(&mut objects);
+            let claim: PersistentVolumeClaim = from_value(objects["claim"].take()).unwrap();
+            let volume: Option<PersistentVolume> = from_value(objects["volume"].take()).unwrap();
+            let driver = driver();
+            check_claim(
+                &claim,
+                volume.as_ref(),
+                Target {
+                    driver: &driver,
+                    namespace: "default",
+                    size: size << 30,
+                    mode,
+                    may_convert: false,
+                },
+            )
+            .map_err(|error| error.to_string())
+        };
+        assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));
+        let cases: [Case; 7] = [
+            (1, "Filesystem", NOTHING, "a clone of PVC c needs at least 2Gi"),
+            (2, "Block", NOTHING, "PVC c has another volume mode"),
+            (2, "Filesystem", |it| it["volume"] = Value::Null, "PVC c has no volume yet"),
+            (
+                2,
+                "Filesystem",
+                |it| it["claim"]["status"]["phase"] = json!("Pending"),
+                "PVC c has no volume yet",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["volume"]["spec"]["claimRef"]["uid"] = json!("2"),
+                "PVC c has no volume yet",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["volume"]["spec"]["csi"]["driver"] = json!("other"),
+                "the volume of PVC c belongs to another driver",
+            ),
+            (
+                2,
+                "Filesystem",
+                |it| it["claim"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z"),
+                "PVC c is being deleted",
+            ),
+        ];
+        for (size, mode, change, expected) in cases {
+            assert_eq!(check(size, mode, change).unwrap_err(), expected);
+        }
+    }
+}

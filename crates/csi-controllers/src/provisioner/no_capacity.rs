@@ -1,0 +1,168 @@
+//! Explains a PVC whose StorageClass has no capacity on any node, where each node has a provisioner.
+//!
+//! The scheduler only says that the nodes lack free storage. It chooses none, so Kubernetes never asks
+//! a provisioner for the volume.
+//!
+//! One node reports the driver's reason in an event. That node may be down, so two more nodes report
+//! after two and four minutes. external-provisioner emits no such event.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use csi_identity::ControllerCapability;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::CSIStorageCapacity;
+use kube::ResourceExt;
+use kube::api::ListParams;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::create_request::{class_name, is_pending};
+use super::storage_classes::{Classes, is_immediate};
+use crate::api::error::Error;
+use crate::api::object_id::Id;
+use crate::api::objects::Api;
+use crate::api::pagination;
+use crate::api::quantity::to_bytes;
+use crate::api::well_known_names::SELECTED_NODE;
+use crate::runtime::context::Context;
+use crate::runtime::queue::{Attempts, Queue, Worker};
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::driver_info::DRIVER_LABEL;
+
+/// By then most claims have a node, and a new class has its capacities.
+const DELAY: Duration = Duration::from_secs(10);
+/// The nodes of the first capacities of a class report, one after the other, because some may be down.
+const REPORTERS: u32 = 3;
+const TIME_PER_REPORTER: Duration = Duration::from_secs(2 * 60);
+/// Further claims go without an explanation. They may all be those of other drivers.
+const MAX_CLAIMS: usize = 200;
+
+pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes) {
+    let Context { driver, config, .. } = context;
+    let has_capacity =
+        driver.can(ControllerCapability::GetCapacity) && config.enable_capacity != Some(false);
+    let Some(node) = driver.node().filter(|_| has_capacity).map(|node| node.name.clone()) else {
+        return;
+    };
+    let (classes, claims) = (classes.clone(), Mutex::default());
+    let ranks = Default::default();
+    let shortage = Arc::new(Shortage { context: context.clone(), node, classes, claims, ranks });
+    let queue = Queue::start(context, watches, Arc::clone(&shortage));
+    watches.claims.push(Box::new(move |event| {
+        if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
+            queue.set(Id::of(claim), shortage.see(claim, matches!(event, Event::Delete(_))));
+        }
+    }));
+}
+
+struct Shortage {
+    context: Context,
+    node: String,
+    classes: Classes,
+    /// Those that wait for the scheduler, with their class.
+    claims: Mutex<HashMap<Id, String>>,
+    /// The latest result of [`Self::rank`] for each class, which all claims of the class share.
+    ranks: tokio::sync::Mutex<HashMap<String, (Instant, Option<u32>)>>,
+}
+
+impl Worker for Shortage {
+    const NAME: &str = "shortage";
+    const BY_UID: bool = true;
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let Some(class) = self.claims.lock().get(id).cloned() else { return Ok(()) };
+        attempts.begin("explain", &class)?;
+        attempts.delay(DELAY)?;
+        let result = match self.reason(&class).await? {
+            Some((rank, reason)) => {
+                attempts.delay(TIME_PER_REPORTER * rank)?;
+                // A break of the watch can hide the deletion of a claim.
+                match id.read::<PersistentVolumeClaim>(&self.context.client).await {
+                    Ok(claim) if waits_for_scheduler(&claim) => return Err(reason.into()),
+                    read => read.map(drop),
+                }
+            }
+            None => Ok(()),
+        };
+        if matches!(result, Ok(()) | Err(Error::Gone)) {
+            self.claims.lock().remove(id);
+        }
+        result
+    }
+
+    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+        let about = id.reference::<PersistentVolumeClaim>(&());
+        self.context.events.warning(about, "ProvisioningFailed", error);
+    }
+}
+
+impl Shortage {
+    /// Returns whether the claim may need an explanation.
+    fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
+        let (id, mut claims) = (Id::of(claim), self.claims.lock());
+        claims.remove(&id);
+        if is_deleted || claims.len() >= MAX_CLAIMS || !waits_for_scheduler(claim) {
+            return false;
+        }
+        let class = class_name(claim);
+        self.classes.has(&class) != Some(false) && claims.insert(id, class).is_none()
+    }
+
+    /// Why the class has no free space, and how many nodes report that before this one. None if some node
+    /// may have free space, or if only other nodes report.
+    async fn reason(&self, name: &str) -> Result<Option<(u32, String)>, Error> {
+        let Context { driver, plugin, .. } = &self.context;
+        let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
+        let Some(class) = class.filter(|class| !is_immediate(class)) else { return Ok(None) };
+        let answer = plugin.capacity(&class, driver.topology()).await;
+        let Some(refusal) = answer.ok().and_then(|capacity| capacity.refusal) else {
+            return Ok(None);
+        };
+
+        let mut ranks = self.ranks.lock().await;
+        ranks.retain(|_, (time, _)| time.elapsed() < DELAY);
+        let rank = match ranks.get(name) {
+            Some((_, rank)) => *rank,
+            None => {
+                let rank = self.rank(name).await?;
+                ranks.insert(name.to_owned(), (Instant::now(), rank));
+                rank
+            }
+        };
+        let node = &self.node;
+        let reason =
+            format!("no node has capacity for StorageClass {name}; on node {node}: {refusal}");
+        Ok(rank.map(|rank| (rank, reason)))
+    }
+
+    /// The place of this node among the reporters of a class, unless some node has free space.
+    async fn rank(&self, class: &str) -> Result<Option<u32>, Error> {
+        let Context { client, driver, config, .. } = &self.context;
+        let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
+        let api = Api::<CSIStorageCapacity>::namespaced(client.clone(), namespace);
+        let query = ListParams::default().labels(&format!("{DRIVER_LABEL}={}", driver.name));
+        // All nodes but the reporters stop reading after the first objects.
+        let (mut count, mut rank) = (0, None);
+        let is_not_needed = pagination::any(&api, query, |capacity: CSIStorageCapacity| {
+            if capacity.storage_class_name != class {
+                return false;
+            }
+            rank = rank.or(driver.has_labelled(capacity.labels()).then_some(count));
+            count += 1;
+            let largest = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
+            (rank.is_none() && count >= REPORTERS) || largest.and_then(to_bytes) > Some(0)
+        });
+        match is_not_needed.await.map_err(Error::from) {
+            // The scheduler does not wait for capacities then, and the log already names the API.
+            Ok(true) | Err(Error::MissingApi(_)) => Ok(None),
+            result => result.map(|_| rank),
+        }
+    }
+}
+
+fn waits_for_scheduler(claim: &PersistentVolumeClaim) -> bool {
+    is_pending(claim) && !claim.annotations().contains_key(SELECTED_NODE)
+}

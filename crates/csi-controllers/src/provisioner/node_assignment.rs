@@ -1,0 +1,251 @@
+//! Finds a node for claims that have none, or one that is gone, where each node has a provisioner.
+//!
+//! All nodes see such a claim. Each waits for a random turn, and sends no request before it. The first
+//! one changes the claim, and the others see that in their watch.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use csi_identity::ControllerCapability;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::ResourceExt;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+
+use super::create_request::{class_name, is_pending, requested_bytes};
+use super::selected_node::{self, REPORTER};
+use super::storage_classes::{Classes, is_immediate};
+use crate::api::error::Error;
+use crate::api::metadata::update;
+use crate::api::object_id::Id;
+use crate::api::quantity::from_bytes;
+use crate::api::well_known_names::SELECTED_NODE;
+use crate::runtime::context::Context;
+use crate::runtime::node_count::Peers;
+use crate::runtime::queue::{Attempts, Queue, Worker};
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::driver_info::Node;
+use crate::volumes::ownership::Owner;
+use crate::volumes::topology::allows;
+
+/// The mean time between the turns of two nodes. A change has to reach all nodes in much less.
+const TURN_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a full node asks its driver again.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// How often some node checks that the selected node of a waiting claim still exists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes) {
+    let Some(node) = context.driver.node().cloned() else { return };
+    let placement = Arc::new(Placement {
+        context: context.clone(),
+        node,
+        classes: classes.clone(),
+        peers: watches.peers(),
+        claims: Mutex::default(),
+        refused: Once::new(),
+    });
+    let queue = Queue::start(context, watches, Arc::clone(&placement));
+    watches.claims.push(Box::new(move |event| {
+        if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
+            queue.set(Id::of(claim), placement.see(claim, matches!(event, Event::Delete(_))));
+        }
+    }));
+}
+
+struct Placement {
+    context: Context,
+    node: Node,
+    classes: Classes,
+    peers: Peers,
+    claims: Mutex<HashMap<Id, Claim>>,
+    refused: Once,
+}
+
+/// A claim that waits for this driver.
+#[derive(Clone)]
+struct Claim {
+    class: String,
+    size: i64,
+    node: Option<String>,
+    reporter: Option<String>,
+    /// Where in a round the turn of this node is, from 0 to 1.
+    turn: f64,
+    /// How often this node has given it up.
+    refusals: u32,
+    /// Whether the last check has found no driver on its node.
+    lacks_driver: bool,
+}
+
+impl Worker for Placement {
+    const NAME: &str = "placement";
+    const BY_UID: bool = true;
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let Some(claim) = self.claims.lock().get(id).cloned() else { return Ok(()) };
+        attempts.begin("place", &(&claim.node, claim.refusals))?;
+        match &claim.node {
+            None => self.take(id, &claim, attempts).await,
+            Some(node) if *node == self.node.name => Ok(()),
+            Some(node) => self.check_other_node(id, &claim, node, attempts).await,
+        }
+    }
+
+    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+        let about = id.reference::<PersistentVolumeClaim>(&());
+        self.context.events.warning(about, "ProvisioningFailed", error);
+    }
+}
+
+impl Placement {
+    /// Remembers what is needed of a claim. Returns whether it waits for another node, or for any.
+    fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
+        let (id, mut claims) = (Id::of(claim), self.claims.lock());
+        let old = claims.remove(&id);
+        let owner = self.context.driver.owner_of_claim(claim).unwrap_or(Owner::OtherDriver);
+        if is_deleted || owner == Owner::OtherDriver || !is_pending(claim) {
+            return false;
+        }
+        let was_here = old.as_ref().is_some_and(|it| it.node.as_ref() == Some(&self.node.name));
+        let (turn, refusals) =
+            old.map_or_else(|| (fastrand::f64(), 0), |it| (it.turn, it.refusals));
+        let refusals = refusals + u32::from(was_here && owner != Owner::Us);
+        let [node, reporter] =
+            [SELECTED_NODE, REPORTER].map(|it| claim.annotations().get(it).cloned());
+        let size = claim.spec.as_ref().and_then(|it| requested_bytes(it).ok()).unwrap_or_default();
+        claims.insert(
+            id,
+            Claim {
+                class: class_name(claim),
+                size,
+                node,
+                reporter,
+                turn,
+                refusals,
+                lacks_driver: false,
+            },
+        );
+        owner != Owner::Us
+    }
+
+    /// Takes a claim for this node, unless the scheduler will choose one.
+    async fn take(&self, id: &Id, claim: &Claim, attempts: &mut Attempts) -> Result<(), Error> {
+        let (Context { client, config, .. }, node) = (&self.context, &self.node.name);
+        let round =
+            config.node_deployment_base_delay.unwrap_or(self.peers.round(TURN_INTERVAL).await);
+        let round = round.min(config.node_deployment_max_delay);
+        // After this node has failed, the others come first.
+        let backoff = round
+            .max(config.retry_interval_start)
+            .saturating_mul(2_u32.saturating_pow(claim.refusals) - 1);
+        let turn = round.mul_f64(claim.turn) + backoff.min(config.longest_backoff);
+        attempts.delay(turn)?;
+
+        let reason = match self.can_take(claim).await {
+            Ok(true) => return selected_node::select(client, id, None, Some(node)).await.map(drop),
+            Ok(false) => return Ok(()),
+            Err(reason) => reason,
+        };
+        // When all nodes have had their turn, one of them tells the user.
+        attempts.delay(turn + round)?;
+        attempts.retry_within(POLL_INTERVAL);
+        if !self.is_reporter(id, claim).await? {
+            return Err(Error::Pending("waiting for free capacity, or for another node"));
+        }
+        Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
+    }
+
+    /// Makes this node the one that reports on a claim, unless another does.
+    async fn is_reporter(&self, id: &Id, claim: &Claim) -> Result<bool, Error> {
+        let node = &self.node.name;
+        let other = claim.reporter.as_ref().filter(|it| *it != node);
+        // Now and then, some node checks that the other still exists.
+        if other.is_some() && self.peers.turn(REPORTER_CHECK_INTERVAL).await > POLL_INTERVAL {
+            return Ok(false);
+        }
+        self.forget_if_gone(id).await?;
+        match other {
+            Some(other)
+                if !matches!(
+                    selected_node::problem(&self.context, other, Duration::MAX).await,
+                    Ok(Some(_))
+                ) =>
+            {
+                return Ok(false);
+            }
+            None if claim.reporter.is_some() => return Ok(true),
+            _ => {}
+        }
+        update::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
+            let annotations = metadata.annotations.get_or_insert_default();
+            annotations.insert(REPORTER.to_owned(), node.clone()) == claim.reporter
+                && !annotations.contains_key(SELECTED_NODE)
+        })
+        .await
+    }
+
+    /// False if it is not for the nodes to choose. Fails with the reason why this node cannot.
+    async fn can_take(&self, claim: &Claim) -> Result<bool, Error> {
+        let Context { driver, config, presence, .. } = &self.context;
+        let mut classes = self.classes.all().await?.into_iter();
+        let class = classes.find(|class| class.name_any() == claim.class);
+        let class =
+            class.ok_or_else(|| format!("the driver has no StorageClass {}", claim.class))?;
+        if !is_immediate(&class) || !config.node_deployment_immediate_binding {
+            return Ok(false);
+        }
+        allows(&class, &self.node.topology)?;
+        presence.check_ready()?;
+        if driver.can(ControllerCapability::GetCapacity) {
+            let capacity = self.context.plugin.capacity(&class, driver.topology()).await?;
+            if capacity.largest_volume() < claim.size {
+                let full = || format!("less than {} free", from_bytes(claim.size).0);
+                return Err(capacity.refusal.unwrap_or_else(full).into());
+            }
+        }
+        Ok(true)
+    }
+
+    /// Gives a claim back to the scheduler if no provisioner will ever work on its node.
+    async fn check_other_node(
+        &self,
+        id: &Id,
+        claim: &Claim,
+        node: &str,
+        attempts: &mut Attempts,
+    ) -> Result<(), Error> {
+        let round = self.peers.round(CHECK_INTERVAL).await;
+        // Most claims have their volume long before.
+        attempts.delay(CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
+        self.forget_if_gone(id).await?;
+        let problem = selected_node::problem(&self.context, node, Duration::MAX).await;
+        let is_first = matches!(problem, Ok(Some(_))) && !claim.lacks_driver;
+        self.claims.lock().entry(id.clone()).and_modify(|it| it.lacks_driver = is_first);
+        // During a rolling update, the driver is missing for a moment.
+        if is_first && selected_node::problem(&self.context, node, Duration::ZERO).await?.is_none()
+        {
+            return Err(attempts.wait(selected_node::REGISTRATION_TIME));
+        }
+        match problem {
+            Ok(Some(reason)) => {
+                Err(selected_node::reschedule(&self.context.client, id, node, reason).await)
+            }
+            Err(error @ Error::Forbidden(_)) => {
+                self.refused.call_once(|| tracing::warn!("cannot check other nodes: {error}"));
+                Ok(())
+            }
+            Ok(None) | Err(_) => Err(attempts.wait(round * 3)),
+        }
+    }
+
+    /// A break of the watch can hide the deletion of a claim.
+    async fn forget_if_gone(&self, id: &Id) -> Result<(), Error> {
+        let result = id.read::<PersistentVolumeClaim>(&self.context.client).await;
+        if matches!(result, Err(Error::Gone)) {
+            self.claims.lock().remove(id);
+        }
+        result.map(drop)
+    }
+}

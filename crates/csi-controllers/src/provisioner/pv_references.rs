@@ -1,0 +1,231 @@
+//! Finds the PVs that refer to a volume. A volume has two PVs if an operator writes a PV for it.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::ResourceExt;
+use kube::api::ListParams;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::api::pagination;
+use crate::runtime::context::Context;
+use crate::runtime::shared_watches::Watches;
+use crate::volumes::csi_conversion::csi_source;
+use crate::volumes::driver_info::Driver;
+use crate::volumes::migration::InTree;
+
+/// Follows the watch, so that an ordinary deletion needs no list of all PVs.
+#[derive(Clone, Default)]
+pub(super) struct References(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// By the hash of a PV's name: the hash of its [`disk_key`], and whether it [`needs_volume`].
+    volumes: HashMap<u64, (u64, bool)>,
+    /// By the hash of a [`disk_key`]: the number of its PVs.
+    counts: HashMap<u64, u32>,
+    is_listing: bool,
+}
+
+impl State {
+    fn set(&mut self, name: u64, volume: Option<(u64, bool)>) {
+        if let Some((id, _)) = self.volumes.remove(&name)
+            && let Some(count @ 2..) = self.counts.remove(&id)
+        {
+            self.counts.insert(id, count - 1);
+        }
+        if let Some(volume @ (id, _)) = volume {
+            self.volumes.insert(name, volume);
+            *self.counts.entry(id).or_default() += 1;
+        }
+    }
+}
+
+impl References {
+    pub(super) fn watch(context: &Context, watches: &mut Watches) -> Self {
+        let references = Self::default();
+        let (state, driver) = (Arc::clone(&references.0), Arc::clone(&context.driver));
+        watches.volumes.push(Box::new(move |event| {
+            let mut state = state.lock();
+            match event {
+                Event::Init => *state = State { is_listing: true, ..State::default() },
+                Event::InitDone => state.is_listing = false,
+                Event::Apply(volume) | Event::InitApply(volume) | Event::Delete(volume) => {
+                    let id = id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_)));
+                    state.set(
+                        hash(&volume.name_any()),
+                        id.map(|id| (hash(&disk_key(&driver, &id)), needs_volume(volume))),
+                    );
+                }
+            }
+        }));
+        references
+    }
+
+    pub(super) fn is_listing(&self) -> bool {
+        self.0.lock().is_listing
+    }
+
+    /// Whether [`find`] may find more than this released PV. None while the watch lists the PVs.
+    ///
+    /// False only if the watch has shown the PV's release, and so every PV that was written before it.
+    pub(super) fn may_be_shared(
+        &self,
+        driver: &Driver,
+        volume_id: &str,
+        released_pv: &str,
+    ) -> Option<bool> {
+        let (state, id) = (self.0.lock(), hash(&disk_key(driver, volume_id)));
+        let is_released = state.volumes.get(&hash(released_pv)) == Some(&(id, false));
+        let is_only_pv = is_released && state.counts.get(&id) == Some(&1);
+        (!state.is_listing).then_some(!is_only_pv)
+    }
+}
+
+/// Lists all PVs, and returns those that refer to a volume.
+pub(super) async fn find(
+    context: &Context,
+    volume_id: &str,
+) -> Result<Vec<PersistentVolume>, Error> {
+    let driver = &context.driver;
+    let key = disk_key(driver, volume_id);
+    let mut found = Vec::new();
+    pagination::for_each(&Api::all(context.client.clone()), ListParams::default(), |volume| {
+        if id_of(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
+            found.push(volume);
+        }
+    })
+    .await?;
+    Ok(found)
+}
+
+/// False if a PV asks for the deletion of its volume.
+pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    let policy =
+        volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    (phase, policy) != (Some("Released"), Some("Delete"))
+}
+
+/// The ID of a PV's volume, unless the volume is surely managed elsewhere.
+fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
+    let spec = volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?;
+    // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
+    // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
+    let ids = [
+        spec.csi.as_ref().map(|csi| &csi.volume_handle),
+        spec.cinder.as_ref().map(|cinder| &cinder.volume_id),
+        spec.portworx_volume.as_ref().map(|portworx| &portworx.volume_id),
+        spec.vsphere_volume.as_ref().map(|vsphere| &vsphere.volume_path),
+    ];
+    match ids.into_iter().flatten().next() {
+        Some(id) => Some(id.into()),
+        None => Some(csi_source(volume).ok()?.into_owned().volume_handle.into()),
+    }
+}
+
+/// Whether a PV refers to a volume. A false match would hide a leak.
+pub(super) fn refers_to(driver: &Driver, volume: &PersistentVolume, volume_id: &str) -> bool {
+    let handle = &csi_source(volume).unwrap_or_default().volume_handle;
+    let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
+    // The key of a GCE disk lacks the zone, but a CSI PV has the zone.
+    if is_csi && driver.in_tree() == Some(InTree::GcePd) {
+        return handle == volume_id;
+    }
+    disk_key(driver, handle) == disk_key(driver, volume_id)
+}
+
+/// Equal for all IDs that may mean the same disk. A false match only leaks the disk.
+fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
+    match InTree::of_driver(&driver.name) {
+        // An in-tree PV names no project, and perhaps no zone.
+        Some(InTree::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
+        Some(InTree::AzureDisk) => volume_id.to_lowercase().into(),
+        _ => volume_id.into(),
+    }
+}
+
+fn hash(text: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_volume_is_shared_unless_only_the_released_pv_refers_to_it() {
+        let references = References::default();
+        for (pv, volume, expected) in [
+            ("own", Some(("disk", true)), true),
+            ("own", Some(("disk", false)), false),
+            ("other", Some(("disk", true)), true),
+            ("other", Some(("disk", false)), true),
+            ("other", Some(("second disk", true)), false),
+            ("other", Some(("disk", true)), true),
+            ("own", None, true),
+            ("other", None, true),
+        ] {
+            references.0.lock().set(hash(pv), volume.map(|(id, is_needed)| (hash(id), is_needed)));
+            let is_shared = references.may_be_shared(&Driver::example(), "disk", "own");
+            assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");
+        }
+        assert!(references.0.lock().counts.is_empty());
+    }
+
+    #[test]
+    fn an_in_tree_pv_refers_to_its_disk_also_without_a_translation() {
+        for (name, spec) in [
+            ("cinder.csi.openstack.org", json!({"cinder": {"volumeID": "disk"}})),
+            ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),
+            ("csi.vsphere.vmware.com", json!({"vsphereVolume": {"volumePath": "disk"}})),
+        ] {
+            let driver = Driver { name: name.into(), ..Driver::example() };
+            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(id_of(&volume, &driver).as_deref(), Some("disk"), "{spec}");
+        }
+    }
+
+    #[test]
+    fn a_pv_refers_to_its_disk_in_any_spelling_but_not_to_another_zone() {
+        let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
+        let csi = |handle: &str| json!({"csi": {"volumeHandle": handle}});
+        let gce_id = "projects/shop/zones/us-east1-b/disks/data";
+        for (name, spec, id, expected) in [
+            (gce, csi(gce_id), gce_id, true),
+            (gce, csi("projects/shop/zones/us-east1-c/disks/data"), gce_id, false),
+            (gce, json!({"gcePersistentDisk": {"pdName": "data"}}), gce_id, true),
+            (gce, json!({"gcePersistentDisk": {"pdName": "logs"}}), gce_id, false),
+            (azure, csi("/resourcegroups/mc/disks/a"), "/resourceGroups/MC/disks/a", true),
+            ("disk.acme.io", csi("data"), "DATA", false),
+        ] {
+            let driver = Driver { name: name.into(), ..Driver::example() };
+            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(refers_to(&driver, &volume, id), expected, "{spec}");
+        }
+    }
+
+    #[test]
+    fn spellings_of_one_disk_have_one_key() {
+        let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
+        let in_tree = "projects/UNSPECIFIED/zones/UNSPECIFIED/disks/data";
+        for (name, ids, is_same) in [
+            (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/data"], true),
+            (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/logs"], false),
+            (azure, ["/resourceGroups/MC_shop/disks/a", "/resourcegroups/mc_shop/disks/a"], true),
+            ("disk.acme.io", ["pool-1/data", "pool-2/data"], false),
+            ("disk.acme.io", ["data", "DATA"], false),
+        ] {
+            let driver = Driver { name: name.into(), ..Driver::example() };
+            assert_eq!(disk_key(&driver, ids[0]) == disk_key(&driver, ids[1]), is_same, "{ids:?}");
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! Calls CreateVolume, and acts on its response.
+//!
+//! If a local clone or restore fits neither on its node nor on the source's node, the PVC waits with an
+//! event. With `--node-deployment`, the PVC returns to the scheduler instead.
+
+use std::sync::Arc;
+
+use csi_proto::csi::v1::{DeleteVolumeRequest, Volume};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::ResourceExt;
+use tonic::Code;
+
+use super::{Claims, source_node};
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::provisioner::create_request::{CreateRequest, requested_bytes};
+use crate::provisioner::unfinished_volumes::ClaimState;
+use crate::provisioner::{pv_references, selected_node};
+use crate::runtime::call_tracking;
+use crate::runtime::context::Context;
+use crate::runtime::driver_client::UNCERTAIN;
+use crate::volumes::capacity_changes::Change;
+use crate::volumes::ownership::Owner;
+use crate::volumes::{csi_conversion, secrets};
+
+impl Claims {
+    /// Returns whether the PVC has a new volume. Otherwise another node takes care of it.
+    pub(super) async fn create(&self, request: &Arc<CreateRequest>) -> Result<bool, Error> {
+        let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
+        presence.check_ready()?;
+        let mut call = request.to_csi(driver, config)?;
+        let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await;
+        call.secrets = secrets
+            .inspect_err(|error| call_tracking::fail_without_secret("CreateVolume", error))?;
+        let id = request.id();
+        let is_retry = self.unfinished.has(&id);
+        self.bypass_cache(&id);
+        self.protection.begin(request).await?;
+        let place = driver.node().map(|node| format!(" on node {}", node.name));
+        let note = format!("Creating a volume{}", place.unwrap_or_default());
+        events.normal(request.claim.clone(), "Provisioning", &note);
+        call_tracking::set_copy(request.source.is_some());
+        match plugin.call(plugin.controller().create_volume(call)).await {
+            Ok(response) => Box::pin(self.save(request, response.volume.unwrap_or_default())).await,
+            Err(error) => Box::pin(self.recover(request, error, is_retry)).await.map(|()| false),
+        }
+    }
+
+    /// Decides where to try again. Fails unless the PVC has moved to the node of its source, or no
+    /// longer needs this volume.
+    async fn recover(
+        &self,
+        request: &CreateRequest,
+        error: Error,
+        is_retry: bool,
+    ) -> Result<(), Error> {
+        let Context { client, driver, config, events, space, .. } = &self.context;
+        let (id, node) = (request.id(), request.node.as_deref().filter(|_| driver.has_topology()));
+        let outcome = Outcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
+        if outcome == Outcome::Uncertain {
+            return Err(format!("{error} (retrying)").into());
+        }
+        // Many drivers return a final error although an earlier call has created the volume.
+        if is_retry
+            && request.earlier.is_empty()
+            && self.unfinished.state(&id) >= ClaimState::Deleted
+        {
+            let reason =
+                format!("its PVC no longer needs it, and CreateVolume now returns {error}");
+            return self.report_leak(request, None, &reason).await;
+        }
+        self.protection.abandon(request).await?;
+        if outcome == Outcome::NoSpace {
+            space.add(Change::Class(request.class.name_any()));
+        }
+        // The driver was asked first, because some can copy from other nodes.
+        let is_elsewhere =
+            error.code().is_some_and(|it| may_mean_elsewhere(it, driver.node().is_some()));
+        let source_node =
+            match request.source.as_ref().filter(|_| is_elsewhere && driver.has_topology()) {
+                Some(source) => {
+                    source_node::find(&self.context, source, &request.class, node).await
+                }
+                None => Ok(None),
+            };
+        // The scheduler cannot help a driver that copies only on the node of the source. One that was
+        // written for external-provisioner may copy anywhere.
+        let mut can_leave = config.node_deployment;
+        let reason = match source_node {
+            Ok(None) if outcome != Outcome::NoSpace => return Err(error),
+            Ok(None) => {
+                can_leave = true;
+                error.to_string()
+            }
+            Ok(Some(source_node)) if node == Some(&source_node) => {
+                format!("{error} (on node {source_node}, which has the source)")
+            }
+            Ok(Some(source_node)) => {
+                selected_node::select(client, &id, node, Some(&source_node)).await?;
+                let note = format!(
+                    "The source is on node {source_node}, so the volume and its pods have to be there"
+                );
+                events.normal(request.claim.clone(), "SourceNodeSelected", &note);
+                return Ok(());
+            }
+            Err(why @ Error::Forbidden(_)) => {
+                can_leave = true;
+                format!("{error} (cannot find the node of the source: {why})")
+            }
+            Err(why) => format!("{error} (cannot use the node of the source: {why})"),
+        };
+        match node.filter(|_| can_leave && outcome == Outcome::NoSpace) {
+            Some(node) => Err(selected_node::reschedule(client, &id, node, reason).await),
+            None => Err(reason.into()),
+        }
+    }
+
+    /// Saves a new volume in the API server, where Kubernetes binds it to the PVC.
+    pub(super) async fn save(
+        &self,
+        request: &Arc<CreateRequest>,
+        created: Volume,
+    ) -> Result<bool, Error> {
+        let Context { client, driver, events, space, .. } = &self.context;
+        let (name, id) = (&request.name, created.volume_id.clone());
+        // An operator may have bound the PVC to this volume during the call.
+        let claim = request.id();
+        let state = self.unfinished.state(&claim);
+        if state == ClaimState::Bound {
+            return self.settle(request, id).await.map(|()| false);
+        }
+        // The new PV would delete the volume. A node never knows whether its watch has shown all PVs.
+        if state == ClaimState::Deleted
+            && driver.node().is_some()
+            && let Some(other) = pv_references::find(&self.context, &id).await?.first()
+        {
+            let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
+            return self.report_leak(request, Some(&id), &reason).await.map(|()| false);
+        }
+        let volume = match self.new_pv(request, created.clone()) {
+            Ok(volume) => volume,
+            Err(reason) if id.is_empty() || self.saved(name).await?.is_some() => {
+                return Err(reason.into());
+            }
+            Err(reason) => {
+                self.discard(request, id)
+                    .await
+                    .map_err(|it| format!("{reason} (cannot delete it: {it})"))?;
+                return Err(reason.into());
+            }
+        };
+        space.add(Change::of(&volume));
+        let created = Some(Arc::new(created));
+        let may_have_pv = Arc::new(CreateRequest {
+            never_had_pv: false,
+            created,
+            ..CreateRequest::clone(request)
+        });
+        self.unfinished.add(may_have_pv).await?;
+        match Api::<PersistentVolume>::all(client.clone()).add(volume).await {
+            Ok(()) => {}
+            Err(kube::Error::Api(status)) if status.is_already_exists() => {
+                // This attempt has written no PV after all.
+                self.unfinished.add(Arc::clone(request)).await?;
+                return self.settle(request, id).await.map(|()| false);
+            }
+            Err(error) => {
+                return Err(match Error::of_change(error) {
+                    Error::Unreachable(error) => {
+                        Error::Unreachable(format!("cannot create the PV: {error}"))
+                    }
+                    error => format!("cannot create the PV: {error}").into(),
+                });
+            }
+        }
+        self.protection.finish(request).await?;
+        tracing::info!(volume = name, claim = %claim.key, "volume created");
+        let note = format!("Successfully provisioned volume {name}");
+        events.normal(request.claim.clone(), "ProvisioningSucceeded", &note);
+        Ok(true)
+    }
+
+    /// Fails if the PVC cannot use the volume.
+    fn new_pv(
+        &self,
+        request: &CreateRequest,
+        created: Volume,
+    ) -> Result<Box<PersistentVolume>, String> {
+        let Context { driver, config, .. } = &self.context;
+        check(request, &created)?;
+        let mut volume = request.volume(driver, config, created);
+        if let Some(kind) = driver.replaces(&request.class.provisioner) {
+            volume = kind.volume_from_csi(volume)?;
+        }
+        volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
+        Ok(Box::new(volume))
+    }
+
+    /// Ends a request whose PVC has a PV already.
+    async fn settle(&self, request: &CreateRequest, id: String) -> Result<(), Error> {
+        let Some(saved) = self.saved(&request.name).await? else {
+            if self.unfinished.state(&request.id()) != ClaimState::Bound {
+                return Err(Error::Conflict);
+            }
+            return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
+        };
+        if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
+            if !pv_references::refers_to(&self.context.driver, &saved, &id) {
+                return self
+                    .report_leak(request, Some(&id), "its PV refers to another volume")
+                    .await;
+            }
+            return self.protection.finish(request).await;
+        }
+        let claim = saved.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        // With the same ID, it could be the same volume.
+        if csi_conversion::csi_source(&saved)?.volume_handle != id
+            && claim.is_some_and(|claim| claim.uid == request.claim.uid)
+        {
+            return self.discard(request, id).await;
+        }
+        self.report_leak(request, Some(&id), "its PV belongs to another node").await
+    }
+
+    /// Ends a request, and leaves its volume to the operator.
+    pub(super) async fn report_leak(
+        &self,
+        request: &CreateRequest,
+        volume_id: Option<&str>,
+        reason: &str,
+    ) -> Result<(), Error> {
+        let Context { driver, events, .. } = &self.context;
+        let id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
+        let node = driver.node().map(|node| format!(" on node {}", node.name)).unwrap_or_default();
+        let text = format!(
+            "volume {}{id} may exist{node}, but {reason}; if no PV refers to the volume and nobody \
+             needs its data, delete it in the storage system",
+            request.name
+        );
+        events.leak(request.claim.clone(), &text);
+        self.protection.finish(request).await
+    }
+
+    /// Deletes a volume, unless it may have had a PV. After a failure, the request is still
+    /// unfinished, so the next attempt gets the volume again.
+    async fn discard(&self, request: &CreateRequest, volume_id: String) -> Result<(), Error> {
+        let Context { client, plugin, .. } = &self.context;
+        if !request.never_had_pv
+            || !pv_references::find(&self.context, &volume_id).await?.is_empty()
+        {
+            return self.report_leak(request, Some(&volume_id), "its PVC cannot use it").await;
+        }
+        let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
+        plugin
+            .call(plugin.controller().delete_volume(DeleteVolumeRequest { volume_id, secrets }))
+            .await?;
+        tracing::info!(volume = request.name, "unused volume deleted");
+        self.protection.abandon(request).await
+    }
+}
+
+/// Fails if a new volume is not what the PVC asks for.
+fn check(request: &CreateRequest, created: &Volume) -> Result<(), String> {
+    let (size, wanted) = (created.capacity_bytes, requested_bytes(&request.spec)?);
+    if size != 0 && size < wanted {
+        return Err(format!("the volume has {size} bytes instead of {wanted}"));
+    }
+    if request.source.is_some() && created.content_source.is_none() {
+        return Err(
+            "the driver has created an empty volume instead of a clone or restore".to_owned()
+        );
+    }
+    Ok(())
+}
+
+/// Whether drivers return this code for a source that is on another node. A moved PVC binds its pod to
+/// that node, so an error that may pass is not enough.
+fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
+    match code {
+        Code::NotFound | Code::InvalidArgument => true,
+        // For a driver that manages all nodes, the selected one may just be full.
+        Code::ResourceExhausted => is_on_node,
+        _ => false,
+    }
+}
+
+/// What an error of CreateVolume means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// The volume may have been created, or still be.
+    Uncertain,
+    /// There is no volume. The next attempt may succeed, also after INVALID_ARGUMENT: some drivers
+    /// return that code for a wrong key in a Secret.
+    Failed,
+    /// There is no volume, but another node may have space for it.
+    NoSpace,
+}
+
+impl Outcome {
+    fn of(code: Code, can_move: bool) -> Self {
+        match code {
+            Code::ResourceExhausted if can_move => Self::NoSpace,
+            Code::ResourceExhausted => Self::Failed,
+            code if UNCERTAIN.contains(&code) => Self::Uncertain,
+            _ => Self::Failed,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    /// The codes and what follows are those of external-provisioner's own test.
+    #[test]
+    fn errors_of_create_volume() {
+        for (code, expected) in [
+            (Code::Cancelled, Outcome::Uncertain),
+            (Code::DeadlineExceeded, Outcome::Uncertain),
+            (Code::Unavailable, Outcome::Uncertain),
+            (Code::Aborted, Outcome::Uncertain),
+            (Code::InvalidArgument, Outcome::Failed),
+            (Code::Unknown, Outcome::Failed),
+            (Code::NotFound, Outcome::Failed),
+            (Code::AlreadyExists, Outcome::Failed),
+            (Code::PermissionDenied, Outcome::Failed),
+            (Code::FailedPrecondition, Outcome::Failed),
+            (Code::OutOfRange, Outcome::Failed),
+            (Code::Unimplemented, Outcome::Failed),
+            (Code::Internal, Outcome::Failed),
+            (Code::DataLoss, Outcome::Failed),
+            (Code::Unauthenticated, Outcome::Failed),
+        ] {
+            for can_move in [true, false] {
+                assert_eq!(Outcome::of(code, can_move), expected, "{code:?}");
+            }
+        }
+        assert_eq!(Outcome::of(Code::ResourceExhausted, true), Outcome::NoSpace);
+        assert_eq!(Outcome::of(Code::ResourceExhausted, false), Outcome::Failed);
+    }
+}

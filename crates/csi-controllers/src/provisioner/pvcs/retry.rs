@@ -1,0 +1,158 @@
+//! Retries a CreateVolume whose outcome is unknown, or reports that its volume may have leaked.
+//!
+//! If the PVC is gone, the retry leads to a released PV, and so to DeleteVolume. That is safe only if
+//! the PVC was never bound.
+//!
+//! A PVC's selected node can change, or its StorageClass can be replaced, after CreateVolume has
+//! timed out. The retry then uses the new node or StorageClass. If the driver returns
+//! ALREADY_EXISTS, the earlier call is repeated, and the PVC gets the volume from that call.
+
+use std::mem::take;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::ResourceExt;
+use tonic::Code;
+
+use super::{Claims, Step, needs_volume, next_step};
+use crate::api::error::Error;
+use crate::api::well_known_names::SELECTED_NODE;
+use crate::provisioner::create_request::CreateRequest;
+use crate::provisioner::unfinished_volumes::ClaimState;
+use crate::runtime::call_tracking;
+use crate::runtime::context::Context;
+use crate::runtime::queue::Attempts;
+use crate::volumes::ownership::Owner;
+use crate::volumes::secrets;
+
+/// A user can change the selected node again and again.
+const MAX_EARLIER_CALLS: usize = 4;
+
+impl Claims {
+    /// Returns whether a volume was created.
+    pub(super) async fn retry(
+        &self,
+        mut request: CreateRequest,
+        attempts: &mut Attempts,
+    ) -> Result<bool, Error> {
+        let Context { client, driver, .. } = &self.context;
+        let class = self.classes.get(&request.class.name_any()).await.ok();
+        let claim = self.read_claim(&request).await?.filter(|claim| needs_volume(claim, driver));
+        if claim.is_none() || class.is_none() {
+            call_tracking::ignore();
+        }
+        let state = self.unfinished.state(&request.id());
+        let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
+        let node = node.or_else(|| request.node.clone());
+        // A new step does not wait for the backoff of the last step.
+        let step = if state == ClaimState::Bound { "finish" } else { "create" };
+        attempts.begin(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
+        let owner = self.saved(&request.name).await?.map(|volume| driver.owner_of_volume(&volume));
+        match decide(state, owner, !request.never_had_pv) {
+            Decision::Retry => {}
+            Decision::Finish => return self.protection.finish(&request).await.map(|()| false),
+            Decision::Report(reason) => {
+                return self.report_leak(&request, None, reason).await.map(|()| false);
+            }
+        }
+        // Only the PV is missing, and a driver that is not idempotent would create another volume.
+        if let Some(created) = request.created.take()
+            && claim.is_some()
+        {
+            return Box::pin(self.save(&Arc::new(request), Arc::unwrap_or_clone(created))).await;
+        }
+        // A namespace that is being deleted has lost PVC and secret, and waits for the source.
+        if request.source.as_ref().is_some_and(|it| it.is_here)
+            && let Err(error @ Error::Failed(_)) =
+                secrets::read(client, request.secrets.provisioner.as_ref()).await
+            && let Err(Error::Gone) = request.id().read::<PersistentVolumeClaim>(client).await
+        {
+            return self.protection.unprotect(request).await.and(Err(error));
+        }
+        // The old class may name a pool that will never respond, and the old node may be dead.
+        if let Some(class) =
+            class.filter(|it| it.uid() != request.class.uid() || node != request.node)
+            && let Some(claim) = claim
+            && matches!(next_step(&claim, &class), Step::Create)
+        {
+            let (new, mut earlier) =
+                (self.collect(Box::new(claim), class, attempts).await?, take(&mut request.earlier));
+            tracing::info!(
+                volume = request.name,
+                earlier_node = request.node,
+                "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call is unknown"
+            );
+            let never_had_pv = request.never_had_pv;
+            earlier.truncate(MAX_EARLIER_CALLS - 1);
+            earlier.push(request);
+            request = CreateRequest { never_had_pv, earlier, ..new };
+        }
+        loop {
+            let result = self.create(&Arc::new(request.clone())).await;
+            let is_refused = result.is_err() && !self.unfinished.has(&request.id());
+            let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
+            // The refusal says nothing about the call before, which may have left a volume.
+            request = CreateRequest {
+                earlier: request.earlier,
+                never_had_pv: request.never_had_pv,
+                ..before
+            };
+            self.protection.begin(&Arc::new(request.clone())).await?;
+            self.unfinished.observe(&request.id(), state);
+            // It has worked after all, and only the same call gets its volume.
+            if !matches!(result, Err(Error::Driver(Code::AlreadyExists, _))) {
+                return result;
+            }
+        }
+    }
+
+    /// Reads the PVC, and updates its [`ClaimState`]. None if the PVC is deleted.
+    async fn read_claim(
+        &self,
+        request: &CreateRequest,
+    ) -> Result<Option<PersistentVolumeClaim>, Error> {
+        let id = &request.id();
+        let (read, state) = (id.read(&self.context.client).await, self.unfinished.state(id));
+        match read {
+            Ok(claim) => {
+                self.unfinished.observe(id, ClaimState::of(&claim, false));
+                Ok(Some(claim))
+            }
+            Err(Error::Gone) => {
+                // Only this node writes the PV of a local volume.
+                let never_had_pv = self.context.driver.node().is_some() && request.never_had_pv;
+                if state == ClaimState::Pending || never_had_pv {
+                    self.unfinished.observe(id, ClaimState::Deleted);
+                }
+                Ok(None)
+            }
+            Err(_) if state == ClaimState::Deleted => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+enum Decision {
+    Retry,
+    /// The volume has its PV.
+    Finish,
+    /// Leave the volume alone, for this reason.
+    Report(&'static str),
+}
+
+/// `pv` is the owner of the PV with the volume's name, if that PV exists.
+fn decide(claim: ClaimState, pv: Option<Owner>, may_have_had_pv: bool) -> Decision {
+    match (pv, claim) {
+        (Some(Owner::OtherNode), _) if may_have_had_pv => {
+            Decision::Report("its PV belongs to another node")
+        }
+        // The PVC got a volume on another node. The retry returns the ID of our unused volume.
+        (Some(Owner::OtherNode), _) => Decision::Retry,
+        (Some(_), _) => Decision::Finish,
+        (None, ClaimState::Pending | ClaimState::Deleted) => Decision::Retry,
+        (None, ClaimState::Bound) => Decision::Report("its PVC was bound to another PV"),
+        (None, ClaimState::Unknown) => {
+            Decision::Report("its PVC was deleted while this provisioner was not active")
+        }
+    }
+}

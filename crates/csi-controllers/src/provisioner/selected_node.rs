@@ -1,0 +1,67 @@
+//! The node that is selected for a PVC: whether it can get the volume, and how to select another.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::Client;
+use kube::core::PartialObjectMeta;
+
+use crate::api::error::Error;
+use crate::api::metadata::update;
+use crate::api::object_id::Id;
+use crate::api::objects::Api;
+use crate::api::well_known_names::{BIND_COMPLETED, SELECTED_NODE};
+use crate::runtime::context::Context;
+
+/// On a PVC that no node takes: the one node that tells the user so.
+pub(super) const REPORTER: &str = "csi-identity/unplaced-reporter";
+/// How long a driver may take to start on a new node.
+pub(super) const REGISTRATION_TIME: Duration = Duration::from_secs(3 * 60);
+
+/// Why a PVC that has `waited` for a node will not get its volume there.
+pub(super) async fn problem(
+    context: &Context,
+    node: &str,
+    waited: Duration,
+) -> Result<Option<String>, Error> {
+    let Context { client, driver, .. } = context;
+    if Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(node).await?.is_none() {
+        return Ok(Some(format!("node {node} does not exist")));
+    }
+    Ok(match Api::<CSINode>::all(client.clone()).get_opt(node).await? {
+        None => Some(format!("node {node} has no CSINode")),
+        Some(drivers) if driver.entry_in(&drivers).is_none() && waited >= REGISTRATION_TIME => {
+            Some(format!("the driver is not registered on node {node}"))
+        }
+        Some(_) => None,
+    })
+}
+
+/// Changes the selected node of a PVC, if it still is `from`. Returns whether it was.
+pub(super) async fn select(
+    client: &Client,
+    claim: &Id,
+    from: Option<&str>,
+    to: Option<&str>,
+) -> Result<bool, Error> {
+    update::<PersistentVolumeClaim>(client, claim, |claim| {
+        let annotations = claim.annotations.get_or_insert_default();
+        let old = annotations.remove(SELECTED_NODE);
+        annotations.remove(REPORTER);
+        annotations.extend(to.map(|node| (SELECTED_NODE.to_owned(), node.to_owned())));
+        old.as_deref() == from && !annotations.contains_key(BIND_COMPLETED)
+    })
+    .await
+}
+
+/// Lets the scheduler choose another node. Returns the error for the user.
+pub(super) async fn reschedule(client: &Client, claim: &Id, node: &str, reason: String) -> Error {
+    match select(client, claim, Some(node), None).await {
+        Ok(true) => format!("{reason} (asking the scheduler for another node)").into(),
+        Ok(false) => reason.into(),
+        Err(error) => {
+            format!("{reason} (cannot ask the scheduler for another node: {error})").into()
+        }
+    }
+}

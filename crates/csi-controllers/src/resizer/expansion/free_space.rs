@@ -1,0 +1,73 @@
+//! Whether a volume can grow, for a driver that leaves the expansion to the kubelet.
+
+use csi_identity::{ControllerCapability, NodeCapability};
+use csi_proto::csi::v1::NodeGetCapabilitiesRequest;
+use csi_proto::csi::v1::node_service_capability::Type;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
+
+use super::pvc_status::{OLD_SIZE, actual, capacity, has_expanded};
+use crate::api::error::Error;
+use crate::api::object_id::Id;
+use crate::api::objects::Api;
+use crate::api::quantity::{from_bytes, to_bytes};
+use crate::runtime::context::Context;
+
+/// Why a volume cannot get a size.
+pub(super) async fn find_obstacle(
+    context: &Context,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    size: &Quantity,
+) -> Result<Option<String>, Error> {
+    let Context { client, driver, plugin, .. } = context;
+    let request = NodeGetCapabilitiesRequest {};
+    let answer = plugin.call(plugin.node().node_get_capabilities(request)).await?;
+    let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
+    if !all.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume) {
+        return Ok(Some("the driver cannot expand volumes".to_owned()));
+    }
+    let Some(node) = driver.node().filter(|_| driver.can(ControllerCapability::GetCapacity)) else {
+        return Ok(None);
+    };
+    let class = match volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref()) {
+        Some(name) if !name.is_empty() => {
+            Api::<StorageClass>::all(client.clone()).get_opt(name).await?
+        }
+        _ => None,
+    };
+    let labels = ListParams::default().labels(&driver.selector());
+    let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?.items;
+    let answer = plugin.capacity(&class.unwrap_or_default(), driver.topology()).await?;
+    // The volume may be elsewhere than new ones of its class, as in a renamed pool. The kubelet finds out.
+    if answer.refusal.is_some() {
+        return Ok(None);
+    }
+    let mut free = answer.largest_volume();
+    for other in volumes.iter().filter(|it| it.metadata.uid != volume.metadata.uid) {
+        free -= promised_bytes(client, other).await?;
+    }
+    let actual = actual(claim).and_then(to_bytes).unwrap_or_default();
+    let needed = to_bytes(size).unwrap_or(i64::MAX) - actual;
+    if needed <= free {
+        return Ok(None);
+    }
+    let [needed, free] = [needed, free.max(0) >> 20 << 20].map(|bytes| from_bytes(bytes).0);
+    Ok(Some(format!("{needed} more needed, but only {free} free on {}", node.name)))
+}
+
+/// What a volume may still grow, because the kubelet has not expanded it yet.
+async fn promised_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, Error> {
+    let old = volume.annotations().get(OLD_SIZE).and_then(|size| to_bytes(&Quantity(size.clone())));
+    let new = capacity(volume).and_then(to_bytes);
+    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    let (Some(old), Some(new), Some(claim)) = (old, new, claim) else { return Ok(0) };
+    match Id::from(claim).read(client).await {
+        Ok(claim) if !has_expanded(&claim, volume) => Ok((new - old).max(0)),
+        Ok(_) | Err(Error::Gone) => Ok(0),
+        Err(error) => Err(error),
+    }
+}

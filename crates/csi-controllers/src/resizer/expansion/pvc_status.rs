@@ -1,0 +1,344 @@
+//! What the status of a claim says about its expansion, and what has to be written there.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::ResourceExt;
+use kube::api::DynamicObject;
+use serde_json::{Value, json};
+
+use crate::api::pvc_conditions::{self, Condition};
+use crate::api::quantity::to_bytes;
+
+/// On a PersistentVolume that is larger than its volume: the old size.
+pub(super) const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
+const STORAGE: &str = "storage";
+const NODE_EXPANSION_NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
+
+const RESIZING: &str = "Resizing";
+const RESIZE_ERROR: &str = "ControllerResizeError";
+const FILE_SYSTEM_PENDING: &str = "FileSystemResizePending";
+/// The words of external-resizer. In truth the kubelet also expands volumes of running pods.
+const PENDING: &str =
+    "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
+/// Conditions that belong to an expansion. The last one is written by the kubelet.
+const CONDITIONS: [&str; 4] = [RESIZING, RESIZE_ERROR, FILE_SYSTEM_PENDING, "NodeResizeError"];
+
+/// How far an expansion has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress<'a> {
+    Begun,
+    /// It has failed, and may succeed later.
+    Failed(&'a str),
+    /// It cannot succeed as long as nothing else changes.
+    Infeasible(&'a str),
+    /// The kubelet has to do the rest.
+    NodePending,
+    Finished,
+}
+
+/// The size that a claim asks for.
+pub(super) fn asked(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE)
+}
+
+/// The size that its volume really has.
+pub(super) fn actual(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.status.as_ref()?.capacity.as_ref()?.get(STORAGE)
+}
+
+/// The size that it was last promised.
+fn allocated(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE)
+}
+
+/// Whether a claim has no volume yet, or has never asked for more than it has.
+pub(super) fn is_finished(claim: &PersistentVolumeClaim) -> bool {
+    let Some(actual) = actual(claim).and_then(to_bytes) else { return true };
+    asked(claim).and_then(to_bytes) <= Some(actual) && allocated(claim).is_none()
+}
+
+/// The size that a PersistentVolume says it has.
+pub(super) fn capacity(volume: &PersistentVolume) -> Option<&Quantity> {
+    volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)
+}
+
+/// Whether the kubelet has done its part.
+pub(super) fn has_expanded(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+    actual(claim).and_then(to_bytes) >= capacity(volume).and_then(to_bytes)
+}
+
+fn state(claim: &PersistentVolumeClaim) -> Option<&str> {
+    Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE)?)
+}
+
+fn is_allocated(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    allocated(claim).and_then(to_bytes) == to_bytes(size)
+}
+
+pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    state(claim) == Some("NodeResizeInfeasible") && is_allocated(claim, size)
+}
+
+/// Whether a pod of the same namespace has the volume on a node.
+pub(super) fn is_used_by(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
+    let (spec, phase) = (&pod.data["spec"], &pod.data["status"]["phase"]);
+    let is_claim = |volume: &Value| {
+        let generated =
+            format!("{}-{}", pod.name_any(), volume["name"].as_str().unwrap_or_default());
+        volume["persistentVolumeClaim"]["claimName"] == claim.name_any()
+            || (volume["ephemeral"].is_object() && generated == claim.name_any())
+    };
+    spec["nodeName"].is_string()
+        && phase != "Succeeded"
+        && phase != "Failed"
+        && spec["volumes"].as_array().is_some_and(|volumes| volumes.iter().any(is_claim))
+}
+
+/// The size that a volume has to get now. None if it has it, or if the node is busy with it.
+///
+/// A driver that `expands_itself` may still be busy with an earlier size, which has to be finished
+/// first. For other drivers, nothing has begun before the PersistentVolume has its new size.
+pub(super) fn next_size<'a>(
+    claim: &'a PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    expands_itself: bool,
+) -> Option<&'a Quantity> {
+    let status = claim.status.as_ref()?;
+    let asked = asked(claim)?;
+    if status.phase.as_deref() != Some("Bound") || to_bytes(asked)? <= to_bytes(actual(claim)?)? {
+        return None;
+    }
+    let promised = to_bytes(capacity(volume)?)?;
+    let is_promised = promised >= to_bytes(asked)?;
+    let begun = allocated(claim).unwrap_or(asked);
+    let has = |condition| pvc_conditions::find(claim, condition).is_some();
+    let size = match state(claim) {
+        Some("NodeResizePending" | "NodeResizeInProgress") => {
+            return Some(begun).filter(|size| !is_promised && to_bytes(size) > Some(promised));
+        }
+        // API servers before 1.32 do not store the state.
+        None if is_promised && has(FILE_SYSTEM_PENDING) => return None,
+        _ if !expands_itself => asked,
+        Some("NodeResizeInfeasible") => begun,
+        Some("ControllerResizeInProgress") if !has(RESIZE_ERROR) => begun,
+        _ if is_promised => begun,
+        _ => asked,
+    };
+    Some(size)
+}
+
+/// Changes the status of a claim. Fails if somebody else has changed the claim.
+pub(super) fn patch(
+    claim: &PersistentVolumeClaim,
+    size: &Quantity,
+    progress: Progress<'_>,
+) -> Value {
+    let condition = |type_, message| Condition { type_, reason: None, message };
+    let resizing = || condition(RESIZING, None);
+    let (state, new) = match progress {
+        Progress::Begun => (Some("ControllerResizeInProgress"), vec![resizing()]),
+        Progress::Failed(reason) => (
+            Some("ControllerResizeInProgress"),
+            vec![resizing(), condition(RESIZE_ERROR, Some(reason))],
+        ),
+        Progress::Infeasible(reason) => (
+            Some("ControllerResizeInfeasible"),
+            vec![resizing(), condition(RESIZE_ERROR, Some(reason))],
+        ),
+        Progress::NodePending => {
+            let pending = condition(FILE_SYSTEM_PENDING, Some(PENDING));
+            (Some("NodeResizePending"), vec![resizing(), pending])
+        }
+        Progress::Finished => (None, vec![]),
+    };
+    let is_finished = progress == Progress::Finished;
+    // The driver may have rounded the size up. Quotas count the size that was requested.
+    let requested = match progress {
+        Progress::NodePending | Progress::Finished => allocated(claim).unwrap_or(size),
+        _ => size,
+    };
+    // The kubelet's error holds as long as the size is the same.
+    let replaced =
+        if is_allocated(claim, requested) && !is_finished { &CONDITIONS[..3] } else { &CONDITIONS };
+    let conditions = pvc_conditions::replace(claim, replaced, new);
+    let mut patch = json!({
+        "metadata": {
+            "resourceVersion": claim.metadata.resource_version,
+            "annotations": {NODE_EXPANSION_NOT_REQUIRED: is_finished.then_some("true")},
+        },
+        "status": {
+            "conditions": conditions,
+            "allocatedResources": {STORAGE: requested},
+            "allocatedResourceStatuses": {STORAGE: state},
+        },
+    });
+    if is_finished {
+        patch["status"]["capacity"] = json!({STORAGE: size});
+    }
+    patch
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::from_value;
+
+    use super::*;
+
+    fn claim(asked: &str, actual: &str, allocated: &str, state: &str) -> PersistentVolumeClaim {
+        let mut status = json!({"phase": "Bound", "capacity": {"storage": actual}});
+        if !allocated.is_empty() {
+            status["allocatedResources"] = json!({"storage": allocated});
+        }
+        if !state.is_empty() {
+            status["allocatedResourceStatuses"] = json!({"storage": state});
+        }
+        let claim = json!({
+            "metadata": {"resourceVersion": "7"},
+            "spec": {"resources": {"requests": {"storage": asked}}},
+            "status": status,
+        });
+        from_value(claim).unwrap()
+    }
+
+    fn volume(size: &str) -> PersistentVolume {
+        from_value(json!({"metadata": {}, "spec": {"capacity": {"storage": size}}})).unwrap()
+    }
+
+    /// The values are those of external-resizer's own test.
+    #[test]
+    fn sizes() {
+        let final_error = "ControllerResizeInProgress with an error";
+        for (asked, actual, allocated, state, promised, by_driver, by_node) in [
+            ("2G", "1G", "", "", "1Gi", "2G", "2G"),
+            ("1G", "1G", "", "", "1Gi", "", ""),
+            ("5G", "3G", "10G", "ControllerResizeInfeasible", "3Gi", "5G", "5G"),
+            ("5G", "3G", "10G", final_error, "3Gi", "5G", "5G"),
+            ("5G", "3G", "10G", "ControllerResizeInProgress", "3Gi", "10G", "5G"),
+            ("5G", "3G", "10G", "NodeResizeInfeasible", "10Gi", "10G", "5G"),
+            ("1G", "1G", "1G", "NodeResizePending", "1Gi", "", ""),
+            ("2G", "1G", "2G", "NodeResizeInfeasible", "2Gi", "2G", "2G"),
+            ("10G", "1G", "3G", "NodeResizePending", "3Gi", "", ""),
+            ("10G", "1G", "3G", "NodeResizeInProgress", "3Gi", "", ""),
+            // Our own: a restart after the PersistentVolume has grown
+            ("2G", "1G", "2G", "ControllerResizeInProgress", "2G", "2G", "2G"),
+            ("2G", "1G", "3G", "ControllerResizeInProgress", "3G", "3G", "2G"),
+            ("2G", "1G", "3G", "NodeResizePending", "3G", "", ""),
+            // A size that is no longer asked for
+            ("1G", "1G", "3G", "ControllerResizeInfeasible", "1G", "", ""),
+        ] {
+            let has_error = state == final_error;
+            let mut claim = claim(asked, actual, allocated, state.split(' ').next().unwrap());
+            if has_error {
+                let error = json!([{"type": "ControllerResizeError", "status": "True"}]);
+                claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
+            }
+            for (expands_itself, expected) in [(true, by_driver), (false, by_node)] {
+                let size = next_size(&claim, &volume(promised), expands_itself);
+                let size = size.map_or("", |size| &*size.0);
+                assert_eq!(size, expected, "{asked} {actual} {allocated} {state} {expands_itself}");
+            }
+        }
+    }
+
+    #[test]
+    fn claims_that_need_no_look() {
+        assert!(is_finished(&claim("1Gi", "1Gi", "", "")));
+        assert!(!is_finished(&claim("2Gi", "1Gi", "", "")));
+        // The kubelet has expanded it, but its PersistentVolume may still say the old size.
+        assert!(!is_finished(&claim("2Gi", "2Gi", "2Gi", "")));
+        let mut pending = claim("1Gi", "", "", "");
+        pending.status.as_mut().unwrap().capacity = None;
+        assert!(is_finished(&pending));
+    }
+
+    #[test]
+    fn old_api_servers_do_not_store_the_state() {
+        let mut claim = claim("2G", "1G", "", "");
+        let pending = json!([{"type": "FileSystemResizePending", "status": "True"}]);
+        claim.status.as_mut().unwrap().conditions = from_value(pending).unwrap();
+        assert_eq!(next_size(&claim, &volume("2G"), false), None);
+        assert!(next_size(&claim, &volume("1G"), false).is_some());
+    }
+
+    #[test]
+    fn the_error_of_the_kubelet_stays_while_the_size_is_the_same() {
+        let mut claim = claim("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
+        let error = json!([{"type": "NodeResizeError", "status": "True"}]);
+        claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
+        for (size, stays) in [("2048Mi", true), ("1500Mi", false)] {
+            let size = Quantity(size.to_owned());
+            assert_eq!(is_refused_by_node(&claim, &size), stays);
+            // The result of a call belongs to the allocated size, also if the driver has rounded it.
+            for (progress, stays) in [(Progress::Begun, stays), (Progress::NodePending, true)] {
+                assert_eq!(
+                    patch(&claim, &size, progress).to_string().contains("NodeResizeError"),
+                    stays
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn patches() {
+        let time = "2026-01-02T03:04:05Z";
+        let old = json!([
+            {"type": "ModifyingVolume", "status": "True"},
+            {"type": "Resizing", "status": "True", "lastTransitionTime": time},
+            {"type": "NodeResizeError", "status": "True", "message": "no"},
+        ]);
+        let mut claim = claim("400Mi", "300Mi", "", "");
+        claim.status.as_mut().unwrap().conditions = from_value(old).unwrap();
+        let size = Quantity("400Mi".to_owned());
+        for (progress, state, conditions) in [
+            (Progress::Begun, json!("ControllerResizeInProgress"), "Resizing"),
+            (
+                Progress::Failed("disk is broken"),
+                json!("ControllerResizeInProgress"),
+                "Resizing, ControllerResizeError disk is broken",
+            ),
+            (
+                Progress::Infeasible("disk is full"),
+                json!("ControllerResizeInfeasible"),
+                "Resizing, ControllerResizeError disk is full",
+            ),
+            (
+                Progress::NodePending,
+                json!("NodeResizePending"),
+                &format!("Resizing, FileSystemResizePending {PENDING}"),
+            ),
+            (Progress::Finished, Value::Null, ""),
+        ] {
+            let mut patch = patch(&claim, &size, progress);
+            let Value::Array(written) = patch["status"]["conditions"].take() else { panic!() };
+            assert_eq!(written[0]["type"], "ModifyingVolume");
+            let written: Vec<_> = written[1..]
+                .iter()
+                .map(|it| {
+                    assert_eq!(it["lastTransitionTime"] == time, it["type"] == "Resizing");
+                    let text = format!("{} {}", it["type"], it["message"]);
+                    text.replace('"', "").replace(" null", "")
+                })
+                .collect();
+            assert_eq!(written.join(", "), conditions);
+            let is_finished = progress == Progress::Finished;
+            let mut expected = json!({
+                "metadata": {
+                    "resourceVersion": "7",
+                    "annotations": {
+                        "volume.kubernetes.io/node-expansion-not-required":
+                            is_finished.then_some("true"),
+                    },
+                },
+                "status": {
+                    "conditions": null,
+                    "allocatedResources": {"storage": "400Mi"},
+                    "allocatedResourceStatuses": {"storage": state},
+                },
+            });
+            if is_finished {
+                expected["status"]["capacity"] = json!({"storage": "400Mi"});
+            }
+            assert_eq!(patch, expected);
+        }
+    }
+}

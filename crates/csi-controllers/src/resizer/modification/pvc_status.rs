@@ -1,0 +1,205 @@
+//! What a claim says about the attributes of its volume, and what has to be written there.
+
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use crate::api::pvc_conditions::{self, Condition};
+use crate::runtime::driver_client::UNCERTAIN;
+
+const MODIFYING: &str = "ModifyingVolume";
+const MODIFY_ERROR: &str = "ModifyVolumeError";
+const IN_PROGRESS: &str = "InProgress";
+
+/// What has to be done for a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step<'a> {
+    Nothing,
+    /// The user no longer wants the change that has failed.
+    Cancel,
+    /// The volume has to get the attributes of this class.
+    Change(&'a str),
+}
+
+/// How far a change has come.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Progress<'a> {
+    /// Its class cannot be used yet.
+    Pending,
+    Begun,
+    Failed(&'a Status),
+    Cancelled,
+    Finished,
+}
+
+pub(super) fn next_step(claim: &PersistentVolumeClaim) -> Step<'_> {
+    let (Some(spec), Some(status)) = (&claim.spec, &claim.status) else { return Step::Nothing };
+    let wanted = spec.volume_attributes_class_name.as_deref().unwrap_or_default();
+    let current = status.current_volume_attributes_class_name.as_deref().unwrap_or_default();
+    let Some(change) = &status.modify_volume_status else {
+        let is_bound = status.phase.as_deref() == Some("Bound");
+        let is_new = is_bound && !wanted.is_empty() && wanted != current;
+        return if is_new { Step::Change(wanted) } else { Step::Nothing };
+    };
+    // Until the driver has surely failed, the volume may be half way.
+    let error = pvc_conditions::find(claim, MODIFY_ERROR).and_then(|it| it.reason.as_deref());
+    let has_failed = error.is_some_and(|reason| UNCERTAIN.iter().all(|it| name(*it) != reason));
+    let target = change.target_volume_attributes_class_name.as_deref().unwrap_or_default();
+    if change.status == IN_PROGRESS && !target.is_empty() && (wanted.is_empty() || !has_failed) {
+        Step::Change(target)
+    } else if !wanted.is_empty() {
+        Step::Change(wanted)
+    } else if pvc_conditions::find(claim, MODIFYING).is_some() {
+        Step::Cancel
+    } else {
+        Step::Nothing
+    }
+}
+
+/// Changes the status of a claim. Fails if somebody else has changed the claim.
+pub(super) fn patch(claim: &PersistentVolumeClaim, class: &str, progress: Progress<'_>) -> Value {
+    let conditions = |message: String, error: Option<&Status>| {
+        let modifying = Condition { type_: MODIFYING, reason: None, message: Some(&message) };
+        let reason = error.map(|status| name(status.code()));
+        let error = error.map(|status| Condition {
+            type_: MODIFY_ERROR,
+            reason: reason.as_deref(),
+            message: Some(status.message()),
+        });
+        let new = [modifying].into_iter().chain(error);
+        let mut all = pvc_conditions::replace(claim, &[MODIFYING, MODIFY_ERROR], new);
+        for condition in all.iter_mut().filter(|it| [MODIFYING, MODIFY_ERROR].contains(&&*it.type_))
+        {
+            condition.last_probe_time = condition.last_transition_time.clone();
+        }
+        all
+    };
+    let change = |state| json!({"status": state, "targetVolumeAttributesClassName": class});
+    let status = match progress {
+        Progress::Pending => json!({"modifyVolumeStatus": {"status": "Pending"}}),
+        Progress::Begun => json!({
+            "modifyVolumeStatus": change(IN_PROGRESS),
+            "conditions": conditions(format!("Modifying volume to {class:?} is in progress."), None),
+        }),
+        Progress::Failed(status) => {
+            let end = if UNCERTAIN.contains(&status.code()) {
+                "is still in progress."
+            } else {
+                "failed. Waiting for retry."
+            };
+            let is_invalid = status.code() == Code::InvalidArgument;
+            let message = format!("Modifying volume to {class:?} {end}");
+            json!({
+                "modifyVolumeStatus": change(if is_invalid { "Infeasible" } else { IN_PROGRESS }),
+                "conditions": conditions(message, Some(status)),
+            })
+        }
+        Progress::Cancelled => {
+            json!({"conditions": pvc_conditions::replace(claim, &[MODIFYING], [])})
+        }
+        Progress::Finished => json!({
+            "currentVolumeAttributesClassName": class,
+            "modifyVolumeStatus": null,
+            "conditions": pvc_conditions::replace(claim, &[MODIFYING, MODIFY_ERROR], []),
+        }),
+    };
+    json!({"metadata": {"resourceVersion": claim.metadata.resource_version}, "status": status})
+}
+
+/// What the sidecars of Kubernetes call an error.
+fn name(code: Code) -> String {
+    match code {
+        Code::Cancelled => "Canceled".to_owned(),
+        code => format!("{code:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::from_value;
+
+    use super::*;
+
+    fn claim(wanted: &str, current: &str, state: &str, error: &str) -> PersistentVolumeClaim {
+        let change = state.split_once(' ').map(
+            |(state, class)| json!({"status": state, "targetVolumeAttributesClassName": class}),
+        );
+        let mut conditions = vec![json!({"type": "Resizing", "status": "True"})];
+        if !error.is_empty() {
+            conditions.push(json!({"type": MODIFYING, "status": "True"}));
+            conditions.push(json!({"type": MODIFY_ERROR, "status": "True", "reason": error}));
+        }
+        from_value(json!({
+            "metadata": {"resourceVersion": "7"},
+            "spec": {"volumeAttributesClassName": wanted},
+            "status": {
+                "phase": "Bound",
+                "currentVolumeAttributesClassName": current,
+                "modifyVolumeStatus": change,
+                "conditions": conditions,
+            },
+        }))
+        .unwrap()
+    }
+
+    /// What external-resizer does, also after its own restart.
+    #[test]
+    fn steps() {
+        use Step::{Cancel, Change, Nothing};
+        for (wanted, current, state, error, expected) in [
+            ("", "", "", "", Nothing),
+            ("gold", "gold", "", "", Nothing),
+            ("gold", "silver", "", "", Change("gold")),
+            ("gold", "", "", "", Change("gold")),
+            ("", "silver", "", "", Nothing),
+            // The class did not exist.
+            ("gold", "silver", "Pending gold", "", Change("gold")),
+            ("", "silver", "Pending gold", "", Nothing),
+            // The driver may be busy with the first class.
+            ("gold", "silver", "InProgress bronze", "", Change("bronze")),
+            ("gold", "silver", "InProgress bronze", "DeadlineExceeded", Change("bronze")),
+            ("gold", "silver", "InProgress bronze", "Canceled", Change("bronze")),
+            ("", "", "InProgress bronze", "Internal", Change("bronze")),
+            ("gold", "silver", "InProgress bronze", "Internal", Change("gold")),
+            ("gold", "silver", "Infeasible bronze", "InvalidArgument", Change("gold")),
+            ("silver", "silver", "Infeasible bronze", "InvalidArgument", Change("silver")),
+            ("", "", "Infeasible bronze", "InvalidArgument", Cancel),
+        ] {
+            let claim = claim(wanted, current, state, error);
+            assert_eq!(next_step(&claim), expected, "{wanted} {current} {state} {error}");
+        }
+    }
+
+    #[test]
+    fn patches() {
+        let claim = claim("gold", "silver", "InProgress gold", "Internal");
+        let (invalid, late) = (Status::invalid_argument("no"), Status::deadline_exceeded("late"));
+        for (progress, state, conditions) in [
+            (Progress::Begun, json!("InProgress"), "ModifyingVolume is in progress."),
+            (
+                Progress::Failed(&invalid),
+                json!("Infeasible"),
+                "ModifyingVolume failed. Waiting for retry., ModifyVolumeError no",
+            ),
+            (
+                Progress::Failed(&late),
+                json!("InProgress"),
+                "ModifyingVolume is still in progress., ModifyVolumeError late",
+            ),
+            (Progress::Finished, Value::Null, ""),
+        ] {
+            let patch = patch(&claim, "gold", progress);
+            assert_eq!(patch["metadata"]["resourceVersion"], "7");
+            let status = &patch["status"];
+            assert_eq!(status["modifyVolumeStatus"]["status"], state);
+            let written = status["conditions"].as_array().unwrap();
+            assert_eq!(written[0]["type"], "Resizing");
+            let written = written[1..].iter().map(|it| {
+                let message = it["message"].as_str().unwrap();
+                let message = message.trim_start_matches("Modifying volume to \"gold\" ");
+                format!("{} {message}", it["type"].as_str().unwrap())
+            });
+            assert_eq!(written.collect::<Vec<_>>().join(", "), conditions);
+        }
+    }
+}

@@ -1,0 +1,408 @@
+//! Calls the driver over its socket.
+
+use std::any::type_name;
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::error::Error as _;
+use std::os::unix::fs::MetadataExt;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use csi_identity::NO_CAPACITY;
+use csi_identity::{Backoff, Counted, Metrics};
+use csi_proto::csi::v1::controller_client::ControllerClient;
+use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
+use csi_proto::csi::v1::group_controller_client::GroupControllerClient;
+use csi_proto::csi::v1::identity_client::IdentityClient;
+use csi_proto::csi::v1::node_client::NodeClient;
+use csi_proto::csi::v1::plugin_capability::Type as PluginType;
+use csi_proto::csi::v1::plugin_capability::service::Type as Service;
+use csi_proto::csi::v1::{
+    ControllerGetCapabilitiesRequest, GetCapacityRequest, GetCapacityResponse,
+    GetPluginCapabilitiesRequest, GetPluginInfoRequest, GroupControllerGetCapabilitiesRequest,
+    NodeGetInfoRequest, ProbeRequest, Topology,
+};
+use futures_util::FutureExt;
+use grpc_socket::{Channel, ConnectOptions, Endpoint};
+use k8s_openapi::api::storage::v1::StorageClass;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tonic::service::interceptor::{InterceptedService, Interceptor};
+use tonic::{Code, Request, Response, Status};
+
+use crate::Controller;
+use crate::api::error::Error;
+use crate::config::resolved::{Config, Deployment};
+use crate::runtime::call_tracking;
+use crate::volumes::driver_info::{Driver, Node, Scope};
+use crate::volumes::parameters::for_driver;
+
+/// After these errors, a driver may still be busy with the call, or have done it.
+pub(crate) const UNCERTAIN: [Code; 5] = [
+    Code::Cancelled,
+    Code::DeadlineExceeded,
+    Code::Unavailable,
+    Code::ResourceExhausted,
+    Code::Aborted,
+];
+
+/// After the deadline, so that the driver's own answer arrives.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
+
+/// How long a call waits before its connection is checked, and each question of that check.
+const SILENCE: Duration = Duration::from_secs(10);
+
+/// A connection to a driver.
+#[derive(Clone, Debug)]
+pub(crate) struct Plugin {
+    /// Replaced when it is dead.
+    channel: watch::Sender<Channel>,
+    /// Notified while a call has no answer.
+    is_silent: Arc<Notify>,
+    /// The socket that the driver had when it last described itself.
+    socket: Arc<Mutex<Option<FileId>>>,
+    /// The name that the driver last returned.
+    name: Arc<Mutex<Option<String>>>,
+    /// Ends the running calls.
+    is_abandoned: Arc<Notify>,
+    metrics: Metrics,
+    time_limit: Duration,
+}
+
+/// Device and inode.
+type FileId = (u64, u64);
+
+type Connection = InterceptedService<Counted<Channel>, Deadline>;
+
+/// Sends the time limit as `grpc-timeout`. Some drivers plan their work by it.
+pub(crate) struct Deadline(Duration);
+
+impl Interceptor for Deadline {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.set_timeout(self.0);
+        Ok(request)
+    }
+}
+
+/// The answer to GetCapacity.
+pub(crate) struct CapacityReport {
+    pub(crate) free: GetCapacityResponse,
+    /// Why the class can have no volumes in this place, if the driver says so.
+    pub(crate) refusal: Option<String>,
+}
+
+impl CapacityReport {
+    pub(crate) fn largest_volume(&self) -> i64 {
+        self.free.maximum_volume_size.unwrap_or(self.free.available_capacity)
+    }
+}
+
+impl Plugin {
+    /// Connects at the first call. Each call may take `time_limit`.
+    pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
+        let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
+        let (is_silent, socket, name, is_abandoned) = Default::default();
+        Self { channel, is_silent, socket, name, is_abandoned, metrics, time_limit }
+    }
+
+    pub(crate) fn with_time_limit(&self, time_limit: Duration) -> Self {
+        Self { time_limit, ..self.clone() }
+    }
+
+    pub(crate) fn name(&self) -> Option<String> {
+        self.name.lock().clone()
+    }
+
+    pub(crate) fn backoff(&self) -> Backoff {
+        Backoff::new(self.channel().endpoint().clone())
+    }
+
+    pub(crate) fn controller(&self) -> ControllerClient<Connection> {
+        ControllerClient::new(self.connection())
+    }
+
+    pub(crate) fn group_controller(&self) -> GroupControllerClient<Connection> {
+        GroupControllerClient::new(self.connection())
+    }
+
+    pub(crate) fn node(&self) -> NodeClient<Connection> {
+        NodeClient::new(self.connection())
+    }
+
+    fn connection(&self) -> Connection {
+        InterceptedService::new(self.metrics.count(self.channel()), Deadline(self.time_limit))
+    }
+
+    fn channel(&self) -> Channel {
+        self.channel.borrow().clone()
+    }
+
+    fn current_socket(&self) -> Option<FileId> {
+        let file = std::fs::metadata(self.channel().endpoint().path()).ok()?;
+        Some((file.dev(), file.ino()))
+    }
+
+    /// Waits until the connection is lost.
+    pub(crate) async fn closed(&self) {
+        let (mut replaced, channel) = (self.channel.subscribe(), self.channel());
+        tokio::select! {
+            () = channel.closed() => {}
+            _ = replaced.changed() => {}
+        }
+    }
+
+    /// Replaces a connection that does not answer while a new one does: the socket leads to another
+    /// process by now. Pings would be simpler, but drivers in Go hang up on them.
+    ///
+    /// Running calls end only if the socket is a new file. Otherwise the old connection may just have
+    /// no stream left.
+    pub(crate) async fn keep_connected(&self) -> Infallible {
+        let ask = async |channel: &Channel| {
+            let mut identity = IdentityClient::new(channel.clone());
+            timeout(SILENCE, identity.get_plugin_info(GetPluginInfoRequest {})).await
+        };
+        loop {
+            self.is_silent.notified().await;
+            let old = self.channel();
+            let new = Channel::new(old.endpoint().clone(), &ConnectOptions::default());
+            // The driver may have been busy until the second question.
+            if ask(&old).await.is_err()
+                && matches!(ask(&new).await, Ok(Ok(_)))
+                && ask(&old).await.is_err()
+            {
+                tracing::warn!("the connection to the driver does not respond; reconnecting");
+                if self.socket.lock().take().is_some_and(|it| self.current_socket() != Some(it)) {
+                    self.is_abandoned.notify_waiters();
+                }
+                self.channel.send_replace(new);
+            }
+        }
+    }
+
+    /// Waits for an answer, but not too long. Each error is an [`Error::Driver`].
+    pub(crate) async fn call<T>(
+        &self,
+        answer: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Error> {
+        let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
+        let method = response.trim_end_matches("Response");
+        call_tracking::begin(method);
+        let failed = |code, message: String, has_response| {
+            let error = Error::Driver(code, message.clone());
+            Err(match call_tracking::fail(&error, has_response) {
+                Some(earlier) => {
+                    Error::Driver(code, format!("{message}; the last error was {earlier}"))
+                }
+                None => error,
+            })
+        };
+        let (start, limit) = (Instant::now(), self.time_limit);
+        // tonic panics if the details of an error are not what they should be.
+        let mut answer =
+            pin!(timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()));
+        let mut is_abandoned = pin!(self.is_abandoned.notified());
+        let answer = loop {
+            tokio::select! {
+                biased;
+                answer = &mut answer => break answer,
+                () = &mut is_abandoned => {
+                    let message = "no response, and another process now owns the socket";
+                    return failed(Code::Unavailable, message.to_owned(), false);
+                }
+                () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
+            }
+        };
+        let has_response = matches!(&answer, Ok(Ok(Err(status))) if status.source().is_none());
+        let (code, message) = match answer {
+            Ok(Ok(Ok(answer))) => {
+                tracing::debug!(method, took = ?start.elapsed(), "driver responded");
+                call_tracking::succeed(method);
+                return Ok(answer.into_inner());
+            }
+            // At the deadline, grpc-go resets the stream. Only such errors of the transport have a source.
+            Ok(Ok(Err(status))) if start.elapsed() >= limit && status.source().is_some() => {
+                (Code::DeadlineExceeded, format!("no response within {limit:?}"))
+            }
+            // Many drivers answer INTERNAL when their deadline passes, while their storage goes on.
+            Ok(Ok(Err(status))) if start.elapsed() >= limit => (
+                Code::DeadlineExceeded,
+                format!("no result within {limit:?}: {}", status.message()),
+            ),
+            Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),
+            Ok(Err(_)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
+            Err(_) => (Code::DeadlineExceeded, format!("no response within {limit:?}")),
+        };
+        failed(code, message, has_response)
+    }
+
+    /// Asks how much free space there is for one volume of a class.
+    pub(crate) async fn capacity(
+        &self,
+        class: &StorageClass,
+        segment: Option<&Topology>,
+    ) -> Result<CapacityReport, Error> {
+        // A wrong parameter is reported on the claim, which needs a node with capacity for that.
+        self.capacity_for(for_driver(class.parameters.iter().flatten()), segment).await
+    }
+
+    /// Like `capacity`, but the driver gets exactly these parameters.
+    pub(crate) async fn capacity_for(
+        &self,
+        parameters: HashMap<String, String>,
+        segment: Option<&Topology>,
+    ) -> Result<CapacityReport, Error> {
+        let request = GetCapacityRequest {
+            parameters,
+            accessible_topology: segment.cloned(),
+            ..GetCapacityRequest::default()
+        };
+        let (mut controller, mut refusal) = (self.controller(), None);
+        let answer = async {
+            let answer = controller.get_capacity(request).await?;
+            refusal = answer.metadata().get_bin(NO_CAPACITY).and_then(|it| it.to_bytes().ok());
+            Ok(answer)
+        };
+        let free = self.call(answer).await?;
+        Ok(CapacityReport {
+            free,
+            refusal: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()),
+        })
+    }
+
+    /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
+    pub(crate) async fn describe(&self, config: &Config) -> Result<Driver, Error> {
+        let mut identity = IdentityClient::new(self.connection());
+        let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
+        *self.socket.lock() = self.current_socket();
+        self.metrics.set_plugin(&info);
+        let name = self.name.lock().insert(info.name).clone();
+        let has_gate = *config.gate_on_readiness.borrow();
+        if !has_gate && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false) {
+            return Err(Error::Pending("Probe returned ready=false"));
+        }
+
+        let request = GetPluginCapabilitiesRequest {};
+        let answer = self.call(identity.get_plugin_capabilities(request)).await?;
+        let mut services = answer.capabilities.iter().map(|capability| capability.r#type);
+        let has_topology = services.any(|it| matches!(it, Some(PluginType::Service(it)) if it.r#type() == Service::VolumeAccessibilityConstraints));
+        let request = ControllerGetCapabilitiesRequest {};
+        let answer = match self.call(self.controller().controller_get_capabilities(request)).await {
+            // It has no Controller service, and volumes that need none.
+            Err(Error::Driver(Code::Unimplemented, _)) => Default::default(),
+            answer => answer?,
+        };
+        let capabilities = answer.capabilities.into_iter().filter_map(|capability| {
+            let ControllerType::Rpc(rpc) = capability.r#type?;
+            Some(rpc.r#type())
+        });
+        let mut capabilities: Vec<_> = capabilities.collect();
+        // Another order is not a change.
+        capabilities.sort();
+
+        let mut identity = format!("{}-{name}", config.process_id);
+        let scope = if config.deployment == Deployment::Node {
+            let node = self.describe_node(config, has_topology).await?;
+            identity = format!("{identity}-{}", node.name);
+            Scope::Node(node)
+        } else {
+            Scope::Cluster { has_topology: has_topology && !config.ignore_topology }
+        };
+        let wants_groups = config.runs(Controller::Snapshotter) && config.features.group_snapshots;
+        let has_groups = wants_groups && self.has_groups().await?;
+        Ok(Driver { name, scope, capabilities, has_groups, identity })
+    }
+
+    /// Asks the service itself, as csi-snapshotter does: not each driver that has it declares it.
+    async fn has_groups(&self) -> Result<bool, Error> {
+        use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
+        let request = GroupControllerGetCapabilitiesRequest {};
+        let answer = match self
+            .call(self.group_controller().group_controller_get_capabilities(request))
+            .await
+        {
+            // After another error, the call for a group shows whether it works.
+            Err(Error::Driver(code, _)) if !UNCERTAIN.contains(&code) => {
+                return Ok(code != Code::Unimplemented);
+            }
+            answer => answer?,
+        };
+        let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
+        Ok(all.any(|Type::Rpc(it)| it.r#type() == rpc::Type::CreateDeleteGetVolumeGroupSnapshot))
+    }
+
+    async fn describe_node(&self, config: &Config, has_topology: bool) -> Result<Node, Error> {
+        let name = config.node_name.clone();
+        // csi-snapshotter finds the snapshots of its node by their label alone.
+        if config.node_deployment
+            && config.controllers == [Controller::Snapshotter]
+            && let Some(name) = name
+        {
+            return Ok(Node { name, topology: Default::default() });
+        }
+        let hint = "to manage the volumes of all nodes, set --leader-election";
+        let info = self.call(self.node().node_get_info(NodeGetInfoRequest::default())).await;
+        let info = info.map_err(|error| format!("NodeGetInfo: {error}; {hint}"))?;
+        match info.accessible_topology.filter(|it| has_topology && !it.segments.is_empty()) {
+            Some(topology) => Ok(Node { name: name.unwrap_or(info.node_id), topology }),
+            // Pods could use a volume on other nodes too, and no node would delete it.
+            None => Err(format!("volumes on a node need a topology; {hint}").into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_that_is_reset_at_the_deadline_reads_as_a_timeout() {
+        let plugin = Plugin::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
+        let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
+        for (status, expected) in [
+            (reset, "DEADLINE_EXCEEDED: no response within 0ns"),
+            (
+                Status::internal("array is slow"),
+                "DEADLINE_EXCEEDED: no result within 0ns: array is slow",
+            ),
+        ] {
+            let error = plugin.call::<()>(async { Err(status) }).await.unwrap_err();
+            assert_eq!(error.to_string(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_hangs_is_replaced_if_a_new_one_answers() {
+        let folder = tempfile::tempdir().unwrap();
+        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+        let hung = UnixListener::bind(endpoint.path()).unwrap();
+        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
+        *plugin.socket.lock() = plugin.current_socket();
+        let probe = async || {
+            plugin.call(IdentityClient::new(plugin.connection()).probe(ProbeRequest {})).await
+        };
+        let replace = async {
+            let (connection, _) = hung.accept().await.unwrap();
+            connection.writable().await.unwrap();
+            // An empty SETTINGS frame is all that it ever says.
+            connection.try_write(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
+            std::fs::remove_file(endpoint.path()).unwrap();
+            let options = csi_identity::Options { endpoint, ..Default::default() };
+            let driver = csi_identity::Plugin::new("disk.acme.io", "1").unwrap();
+            driver.run_until(options, std::future::pending()).await
+        };
+        let calls = async {
+            assert_eq!(probe().await.unwrap_err().code(), Some(Code::Unavailable));
+            probe().await
+        };
+        tokio::select! {
+            ended = replace => panic!("{ended:?}"),
+            never = plugin.keep_connected() => match never {},
+            answer = timeout(Duration::from_secs(45), calls) => assert!(answer.unwrap().is_ok()),
+        }
+    }
+}

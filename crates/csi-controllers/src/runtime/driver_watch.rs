@@ -1,0 +1,184 @@
+//! Follows whether the driver is there and ready, and what it can do.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use csi_identity::{Backoff, Monitor, Readiness};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::api::error::Error;
+use crate::config::resolved::Config;
+use crate::runtime::driver_client::Plugin;
+use crate::volumes::driver_info::Driver;
+
+/// A driver that is back within this time keeps its Leases.
+const GRACE: Duration = Duration::from_secs(10);
+/// The reason of a pause until the driver's first response or error.
+const NO_RESPONSE: &str = "no response yet to Probe or to another first call";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What is known about the driver, now and as it changes.
+#[derive(Clone)]
+pub(crate) struct Presence {
+    /// None before its first answer, and while it stays away.
+    driver: watch::Receiver<Option<Arc<Driver>>>,
+    /// Changes each time that the driver is back, or ready again.
+    recoveries: watch::Receiver<()>,
+    /// Why the driver has not described itself.
+    problem: watch::Receiver<Option<String>>,
+    /// Whether readiness counts.
+    gate: watch::Receiver<bool>,
+    readiness: watch::Receiver<Option<Readiness>>,
+    faults: watch::Receiver<Option<String>>,
+}
+
+impl Presence {
+    /// Also returns the future that keeps it up to date.
+    pub(crate) fn follow<'a>(
+        plugin: &'a Plugin,
+        config: &'a Config,
+        monitor: &Monitor,
+    ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
+        let (current, driver) = watch::channel(None);
+        let (recovered, recoveries) = watch::channel(());
+        let (problems, problem) = watch::channel(Some(NO_RESPONSE.to_owned()));
+        let gate = config.gate_on_readiness.subscribe();
+        let readiness = monitor.readiness();
+        let presence =
+            Self { driver, recoveries, problem, gate, readiness, faults: monitor.faults() };
+        let mut own = presence.clone();
+        let follow = async move {
+            tokio::select! {
+                _ = own.readiness.wait_for(Option::is_some) => {}
+                _ = own.gate.wait_for(|is_on| !is_on) => {}
+            }
+            loop {
+                let mut answer = pin!(wait_for_driver(plugin, config, &problems));
+                let driver = match timeout(GRACE, &mut answer).await {
+                    Ok(driver) => driver,
+                    Err(_) => {
+                        tracing::warn!("the driver has not been usable for {GRACE:?}");
+                        current.send_replace(None);
+                        answer.await
+                    }
+                };
+                recovered.send_replace(());
+                current.send_replace(Some(Arc::new(driver)));
+                tokio::select! {
+                    () = plugin.closed() => sleep(POLL_INTERVAL).await,
+                    () = own.becomes_ready(&recovered) => {}
+                }
+            }
+        };
+        (presence, async move { tokio::join!(plugin.keep_connected(), follow).0 })
+    }
+
+    /// Waits until the driver is there, and is what `accept` wants.
+    pub(crate) async fn driver(&self, accept: impl Fn(&Driver) -> bool) -> Arc<Driver> {
+        let mut driver = self.driver.clone();
+        let found = driver.wait_for(|it| it.as_deref().is_some_and(&accept));
+        let found = found.await.ok().and_then(|it| it.clone());
+        match found {
+            Some(driver) => driver,
+            None => pending().await,
+        }
+    }
+
+    /// Waits until the driver with this name stays away.
+    pub(crate) async fn gone(&self, name: &str) {
+        _ = self.driver.clone().wait_for(|it| it.as_ref().is_none_or(|it| it.name != name)).await;
+    }
+
+    /// Waits until the driver is back, or ready again.
+    pub(crate) async fn recovered(&mut self) {
+        changed(&mut self.recoveries).await;
+    }
+
+    /// Waits until the readiness changes, or the faults of the storage do.
+    pub(crate) async fn health_changed(&mut self) {
+        tokio::select! {
+            () = gate_changed(&mut self.gate, &mut self.readiness) => {}
+            () = changed(&mut self.faults) => {}
+        }
+    }
+
+    /// Fails while the driver must get no new work.
+    pub(crate) fn check_ready(&self) -> Result<(), Error> {
+        match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
+            Some(reason) if *self.gate.borrow() => {
+                Err(format!("the driver is not ready: {reason}").into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Why the controllers wait, at the gate or for the driver's start.
+    pub(crate) fn pause_reason(&self) -> Option<String> {
+        let at_gate = self.check_ready().err().map(|error| error.to_string());
+        let problem = self.problem.borrow();
+        at_gate.or_else(|| Some(format!("waiting for the driver: {}", problem.as_ref()?)))
+    }
+
+    /// The node of a driver with local volumes.
+    pub(crate) fn node(&self) -> Option<String> {
+        Some(self.driver.borrow().as_ref()?.node()?.name.clone())
+    }
+
+    /// Waits until the driver is ready again. Turning the gate off only ends the backoffs.
+    async fn becomes_ready(&mut self, recovered: &watch::Sender<()>) {
+        loop {
+            gate_changed(&mut self.gate, &mut self.readiness).await;
+            if !*self.gate.borrow() {
+                recovered.send_replace(());
+            } else if self.check_ready().is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+/// Waits until the gate is turned on or off, or the readiness changes while the gate is on.
+async fn gate_changed(
+    gate: &mut watch::Receiver<bool>,
+    readiness: &mut watch::Receiver<Option<Readiness>>,
+) {
+    let is_on = *gate.borrow();
+    tokio::select! {
+        () = changed(gate) => {}
+        () = changed(readiness), if is_on => {}
+    }
+}
+
+async fn changed<T>(receiver: &mut watch::Receiver<T>) {
+    if receiver.changed().await.is_err() {
+        pending::<()>().await;
+    }
+}
+
+async fn wait_for_driver(
+    plugin: &Plugin,
+    config: &Config,
+    problems: &watch::Sender<Option<String>>,
+) -> Driver {
+    let mut backoff = plugin.backoff();
+    problems.send_replace(Some(NO_RESPONSE.to_owned()));
+    loop {
+        let result = plugin.describe(config).await;
+        let last_problem = problems.send_replace(result.as_ref().err().map(Error::to_string));
+        let error = match result {
+            Ok(driver) => return driver,
+            Err(error) => error,
+        };
+        if last_problem != Some(error.to_string()) {
+            tracing::info!("controllers wait for the driver: {error}");
+        }
+        let is_starting = matches!(error, Error::Pending(_));
+        backoff
+            .wait(if is_starting { Backoff::WHILE_STARTING } else { Backoff::AFTER_ERROR })
+            .await;
+    }
+}

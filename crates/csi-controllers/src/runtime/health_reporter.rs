@@ -1,0 +1,219 @@
+//! Reports outages, paused controllers and unsupported APIs in the metrics, the log and an event. It changes nothing.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::Client;
+use kube::api::Patch;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::api::error::Error;
+use crate::api::health_report::{ANNOTATION, HEARTBEAT, NAMESPACE, Outage, Pause, REASON, Report};
+use crate::api::objects::Api;
+use crate::api::single_line::one_line;
+use crate::config::resolved::{Config, Deployment};
+use crate::runtime::driver_client::Plugin;
+use crate::runtime::driver_watch::Presence;
+use crate::runtime::metrics::Stats;
+use crate::runtime::outdated_apis;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A shorter pause is part of an ordinary start.
+const SHORT_PAUSE: SignedDuration = SignedDuration::from_secs(10);
+/// How often to look for CRDs that were installed or upgraded.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// How long a stop waits for the last write.
+const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
+
+pub(crate) struct Reporter<'a> {
+    pub(crate) client: Client,
+    pub(crate) config: &'a Config,
+    pub(crate) plugin: &'a Plugin,
+    pub(crate) presence: &'a Presence,
+    pub(crate) stats: &'a Stats,
+}
+
+impl Reporter<'_> {
+    /// Reports until the controllers have stopped, and then withdraws the report.
+    pub(crate) async fn run_during(&self, controllers: impl Future<Output = ()>) {
+        let (sender, reports) = watch::channel(Report::default());
+        tokio::select! {
+            never = self.observe(&sender) => match never {},
+            never = self.watch_apis(&sender) => match never {},
+            never = self.publish(reports) => match never {},
+            () = controllers => {}
+        }
+        if !sender.borrow().is_empty() {
+            _ = timeout(WITHDRAW_LIMIT, self.write(&Report::default())).await;
+        }
+    }
+
+    async fn observe(&self, reports: &watch::Sender<Report>) -> Infallible {
+        let mut paused_since = None;
+        loop {
+            sleep(INTERVAL).await;
+            let now = Timestamp::now();
+            let reason = self.presence.pause_reason();
+            paused_since = reason.as_ref().and(paused_since.or(Some(now)));
+            let since = paused_since.filter(|since| now.duration_since(*since) >= SHORT_PAUSE);
+            self.stats.paused.set(since.is_some().into());
+            let pause = reason.zip(since).and_then(|(reason, since)| self.pause(&reason, since));
+            let warnings = reports.borrow().warnings.clone();
+            let report = Report { outages: self.outages(now), pause, warnings };
+            // Other numbers and texts wait for the next heartbeat.
+            reports.send_if_modified(|old| {
+                let has_changed = subjects(old).ne(subjects(&report));
+                match (has_changed, report.is_empty()) {
+                    (true, true) => tracing::info!("{report}"),
+                    (true, false) => tracing::warn!("{report}"),
+                    (false, _) => {}
+                }
+                *old = report;
+                has_changed
+            });
+        }
+    }
+
+    /// Warns of each feature whose API is too old. A node only logs its warnings, and only at its start,
+    /// because thousands of nodes would repeat them.
+    async fn watch_apis(&self, reports: &watch::Sender<Report>) -> Infallible {
+        loop {
+            let driver = self.presence.driver(|_| true).await;
+            match outdated_apis::warnings(&self.client, self.config, &driver).await {
+                Ok(warnings) if warnings != reports.borrow().warnings => {
+                    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                    if self.config.deployment != Deployment::Node {
+                        reports.send_modify(|report| report.warnings = warnings);
+                    }
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!("cannot read the API versions: {error}"),
+            }
+            if self.config.deployment == Deployment::Node {
+                return pending().await;
+            }
+            sleep(DISCOVERY_INTERVAL).await;
+        }
+    }
+
+    fn outages(&self, now: Timestamp) -> Vec<Outage> {
+        let mut outages = Vec::new();
+        let history = self.stats.calls.history();
+        for (method, last_success) in &history.last_success {
+            let outage = history.outage(method, now);
+            self.stats.set_calls(method, outage.as_ref(), *last_success, now);
+            outages.extend(outage.map(|outage| Outage {
+                instance: self.instance(),
+                since: whole_seconds(outage.since),
+                last_success: outage.last_success.map(whole_seconds),
+                last_attempt: outage.last_attempt.map(whole_seconds),
+                ..outage
+            }));
+        }
+        outages
+    }
+
+    /// None if the CSINode already shows why the driver on this node is not ready.
+    fn pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
+        let is_published = self.config.deployment == Deployment::Node
+            && self.config.identity.borrow().publish_identity;
+        let controllers = self.controllers().map(str::to_owned).collect();
+        let since = whole_seconds(since);
+        (!is_published).then(|| Pause {
+            instance: self.instance(),
+            controllers,
+            since,
+            reason: one_line(reason),
+        })
+    }
+
+    async fn publish(&self, mut reports: watch::Receiver<Report>) -> Infallible {
+        // A killed container may have left a report.
+        tokio::select! {
+            _ = self.presence.driver(|_| true) => drop(self.write(&Report::default()).await),
+            _ = reports.changed() => reports.mark_changed(),
+        }
+        let mut needs_write = false;
+        let mut has_warned = false;
+        loop {
+            tokio::select! {
+                // It cannot fail while `run_during` has the sender.
+                _ = reports.changed() => {}
+                () = sleep(HEARTBEAT), if needs_write => {}
+            }
+            let report = reports.borrow_and_update().clone();
+            let result = self.write(&report).await.map_err(Error::from);
+            needs_write = !report.is_empty() || matches!(result, Err(Error::Unreachable(_)));
+            if let Err(error) = &result
+                && !has_warned
+            {
+                tracing::warn!("cannot write the event that `csi-identity status` reads: {error}");
+            }
+            has_warned = result.is_err();
+        }
+    }
+
+    async fn write(&self, report: &Report) -> kube::Result<()> {
+        let Some(driver) = self.plugin.name() else { return Ok(()) };
+        let instance = self.instance();
+        // A restarted container continues with the same event.
+        let hash = Sha256::digest(format!("{instance}/{}", String::from_iter(self.controllers())));
+        let suffix: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = format!("{}.{suffix}", driver.to_lowercase());
+        let now = Some(Time(Timestamp::now()));
+        let event = Event {
+            metadata: ObjectMeta {
+                name: Some(name.clone()),
+                namespace: Some(NAMESPACE.to_owned()),
+                annotations: Some([(ANNOTATION.to_owned(), json!(report).to_string())].into()),
+                ..ObjectMeta::default()
+            },
+            involved_object: ObjectReference {
+                api_version: Some("storage.k8s.io/v1".to_owned()),
+                kind: Some("CSIDriver".to_owned()),
+                name: Some(driver.clone()),
+                ..ObjectReference::default()
+            },
+            last_timestamp: now.clone(),
+            message: Some(one_line(&report.to_string())),
+            reason: Some(REASON.to_owned()),
+            source: Some(EventSource { component: Some(driver), host: Some(instance) }),
+            type_: Some(if report.is_empty() { "Normal" } else { "Warning" }.to_owned()),
+            ..Event::default()
+        };
+        let events = Api::<Event>::namespaced(self.client.clone(), NAMESPACE);
+        match events.patch(&name, &Patch::Merge(json!(event))).await {
+            Err(kube::Error::Api(status)) if status.is_not_found() && report.is_empty() => Ok(()),
+            Err(kube::Error::Api(status)) if status.is_not_found() => {
+                events.add(&Event { first_timestamp: now, count: Some(1), ..event }).await
+            }
+            result => result.map(drop),
+        }
+    }
+
+    fn controllers(&self) -> impl Iterator<Item = &'static str> {
+        self.config.controllers.iter().map(|controller| controller.name())
+    }
+
+    fn instance(&self) -> String {
+        let node = self.config.node_name.clone().or_else(|| self.presence.node());
+        let node = node.filter(|_| self.config.deployment == Deployment::Node);
+        node.unwrap_or_else(|| self.config.replica())
+    }
+}
+
+fn subjects(report: &Report) -> impl Iterator<Item = &str> {
+    let methods = report.outages.iter().map(|outage| outage.method.as_str());
+    methods.chain(report.pause.iter().map(|_| "pause"))
+}
+
+fn whole_seconds(time: Timestamp) -> Timestamp {
+    Timestamp::from_second(time.as_second()).unwrap_or(time)
+}

@@ -1,0 +1,218 @@
+//! Numbers for Prometheus, with the names that external-provisioner gives them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use csi_identity::Metrics;
+use k8s_openapi::jiff::Timestamp;
+use prometheus_client::encoding::prometheus_text;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+
+use crate::Controller;
+use crate::api::health_report::Outage;
+use crate::api::object_id::Key;
+use crate::api::watch::Problem;
+use crate::runtime::call_tracking::Calls;
+
+/// Upper bounds in seconds. These are the ones of external-provisioner.
+const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+type Labels<const N: usize> = [(&'static str, String); N];
+
+/// What the controllers have done, and what waits. Clones share the numbers.
+#[derive(Clone)]
+pub(crate) struct Stats {
+    /// Volumes for claims, by StorageClass and kind of source.
+    pub(crate) created: Outcomes<2>,
+    /// Volumes by StorageClass.
+    pub(crate) deleted: Outcomes<1>,
+    /// CSIStorageCapacities that there should be.
+    pub(crate) capacities: Gauge,
+    pub(crate) calls: Calls,
+    pub(crate) paused: Gauge,
+    outage_seconds: Family<Labels<1>, Gauge>,
+    outage_objects: Family<Labels<1>, Gauge>,
+    last_success: Family<Labels<1>, Gauge>,
+    waiting: Family<Labels<3>, Gauge>,
+    stuck: Family<Labels<1>, Gauge>,
+    leader: Family<Labels<1>, Gauge>,
+    queues: Family<Labels<1>, Gauge>,
+    watches: Family<Labels<2>, Gauge>,
+}
+
+/// Shows how long the watches of some controllers have been failing, until it is dropped.
+pub(crate) struct WatchGauges<'a> {
+    family: &'a Family<Labels<2>, Gauge>,
+    controllers: &'a [Controller],
+    /// Seconds by resource.
+    shown: HashMap<String, u64>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Outcomes<const N: usize> {
+    succeeded: Family<Labels<N>, Counter>,
+    failed: Family<Labels<N>, Counter>,
+    seconds: Family<Labels<N>, Histogram>,
+}
+
+impl Stats {
+    /// Shows the numbers of all controllers at `/metrics`.
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        let mut registry = Registry::default();
+        let waiting = Family::<Labels<3>, Gauge>::default();
+        let text = "Objects whose last attempt failed; their events say why";
+        registry.register("csi_controller_waiting", text, waiting.clone());
+        let capacities = Gauge::default();
+        let text = "Number of CSIStorageCapacity objects that are supposed to be managed";
+        registry.register("csistoragecapacities_desired_goal", text, capacities.clone());
+        let (stuck, queues, watches) = (Family::default(), Family::default(), Family::default());
+        let text = "1 if a controller cannot work; its log says why";
+        registry.register("csi_controller_stuck", text, stuck.clone());
+        let text = "Objects that are being worked on, or wait for their next attempt";
+        registry.register("csi_controller_queue_length", text, queues.clone());
+        let text = "Time since a watch stopped working; 0 while it works";
+        registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
+        let leader = Family::default();
+        let text = "1 if this replica holds the Lease, and 0 if it is a backup";
+        registry.register("leader_election_master_status", text, leader.clone());
+        let paused = Gauge::default();
+        let text = "1 while the controllers wait for a driver that is not ready";
+        registry.register("csi_controller_paused", text, paused.clone());
+        let mut by_method = |name, text| {
+            let family = Family::<Labels<1>, Gauge>::default();
+            registry.register(format!("csi_controller_{name}"), text, family.clone());
+            family
+        };
+        let stats = Self {
+            calls: Calls::default(),
+            paused,
+            outage_seconds: by_method(
+                "outage_seconds",
+                "How long calls have been failing or hanging; 0 without an outage",
+            ),
+            outage_objects: by_method("outage_objects", "Objects that the outage affects"),
+            last_success: by_method("last_success_timestamp_seconds", "When a call last succeeded"),
+            created: Outcomes::new(&mut registry, "persistentvolumeclaim_provision", "provisioned"),
+            deleted: Outcomes::new(&mut registry, "persistentvolume_delete", "deleted"),
+            capacities,
+            waiting,
+            stuck,
+            leader,
+            queues,
+            watches,
+        };
+        let registry = Arc::new(registry);
+        metrics.add_text(move |text| {
+            prometheus_text::encode(text, &registry).expect("a string takes any text");
+        });
+        stats
+    }
+
+    pub(crate) fn set_stuck(&self, controller: &str, is_stuck: bool) {
+        self.stuck.get_or_create(&[("controller", controller.to_owned())]).set(is_stuck.into());
+    }
+
+    pub(crate) fn set_leader(&self, lease: &str, is_leader: bool) {
+        self.leader.get_or_create(&[("name", lease.to_owned())]).set(is_leader.into());
+    }
+
+    pub(crate) fn set_calls(
+        &self,
+        method: &str,
+        outage: Option<&Outage>,
+        last_success: Option<Timestamp>,
+        now: Timestamp,
+    ) {
+        let labels = [("method", method.to_owned())];
+        let seconds = outage.map_or(0, |outage| now.duration_since(outage.since).as_secs());
+        self.outage_seconds.get_or_create(&labels).set(seconds);
+        let objects = outage.map_or(0, |outage| outage.objects.try_into().unwrap_or(i64::MAX));
+        self.outage_objects.get_or_create(&labels).set(objects);
+        if let Some(time) = last_success {
+            self.last_success.get_or_create(&labels).set(time.as_second());
+        }
+    }
+
+    /// Queues with the same name share it.
+    pub(crate) fn queue_length(&self, queue: &str) -> Gauge {
+        self.queues.get_or_create(&[("queue", queue.to_owned())]).clone()
+    }
+
+    pub(crate) fn watch_gauges<'a>(&'a self, controllers: &'a [Controller]) -> WatchGauges<'a> {
+        WatchGauges { family: &self.watches, controllers, shown: HashMap::new() }
+    }
+
+    /// Sets whether an object waits for its next attempt.
+    pub(crate) fn set_waiting(&self, controller: &'static str, object: &Key, is_waiting: bool) {
+        let labels = [
+            ("controller", controller.to_owned()),
+            ("namespace", object.namespace.clone()),
+            ("name", object.name.clone()),
+        ];
+        if is_waiting {
+            self.waiting.get_or_create(&labels).set(1);
+        } else {
+            self.waiting.remove(&labels);
+        }
+    }
+}
+
+impl WatchGauges<'_> {
+    /// Of several watches for one resource, the worst counts.
+    pub(crate) fn set<'a>(&mut self, watches: impl Iterator<Item = (&'a str, Option<Problem>)>) {
+        self.shown.values_mut().for_each(|seconds| *seconds = 0);
+        for (resource, problem) in watches {
+            let worst = self.shown.entry(resource.to_owned()).or_default();
+            *worst = problem.map_or(0, |problem| problem.since.elapsed().as_secs()).max(*worst);
+        }
+        for (labels, seconds) in self.series() {
+            self.family.get_or_create(&labels).set(seconds.try_into().unwrap_or(i64::MAX));
+        }
+    }
+
+    fn series(&self) -> impl Iterator<Item = (Labels<2>, u64)> {
+        self.controllers.iter().flat_map(|controller| {
+            self.shown.iter().map(|(resource, seconds)| {
+                let controller = ("controller", controller.name().to_owned());
+                ([controller, ("resource", resource.clone())], *seconds)
+            })
+        })
+    }
+}
+
+impl Drop for WatchGauges<'_> {
+    fn drop(&mut self) {
+        self.series().for_each(|(labels, _)| _ = self.family.remove(&labels));
+    }
+}
+
+impl<const N: usize> Outcomes<N>
+where
+    Labels<N>: prometheus_client::encoding::EncodeLabelSet,
+{
+    fn new(registry: &mut Registry, name: &str, done: &str) -> Self {
+        let seconds = Family::<_, Histogram>::new_with_constructor(|| Histogram::new(BUCKETS));
+        let (succeeded, failed) = (Family::default(), Family::default());
+        let registry = registry.sub_registry_with_prefix("controller");
+        registry.register(name, format!("Number of volumes {done}"), succeeded.clone());
+        let text = format!("Number of failed attempts; the volume was not {done}");
+        registry.register(format!("{name}_failed"), text, failed.clone());
+        let text = format!("Time until a volume was {done}");
+        registry.register(format!("{name}_duration_seconds"), text, seconds.clone());
+        Self { succeeded, failed, seconds }
+    }
+
+    pub(crate) fn succeed(&self, labels: &Labels<N>, took: Duration) {
+        self.succeeded.get_or_create(labels).inc();
+        self.seconds.get_or_create(labels).observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn fail(&self, labels: &Labels<N>) {
+        self.failed.get_or_create(labels).inc();
+    }
+}

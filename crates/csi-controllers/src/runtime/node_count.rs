@@ -1,0 +1,73 @@
+//! How many nodes run the driver. Work that any node could do is spread over a time that grows with
+//! their number, so that the load on the API server does not.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::Client;
+use kube::api::ListParams;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::api::pagination::PAGE_SIZE;
+use crate::volumes::driver_info::Driver;
+
+/// The number changes quickly while the driver is rolled out, and seldom after that.
+const INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
+const INTERVAL_PER_NODE: Duration = Duration::from_secs(2);
+/// Without the right to count them.
+const GUESS: u32 = 3;
+
+/// The number is 0 until the API server was asked.
+#[derive(Clone)]
+pub(crate) struct Peers(watch::Receiver<u32>);
+
+impl Peers {
+    /// Also returns the future that counts them.
+    pub(crate) fn follow(
+        client: Client,
+        driver: Arc<Driver>,
+    ) -> (Self, impl Future<Output = Infallible>) {
+        let (sender, receiver) = watch::channel(0);
+        (Self(receiver), async move {
+            let [mut interval, longest] = INTERVALS;
+            loop {
+                let known = *sender.borrow();
+                let nodes = match count(&client, &driver).await {
+                    Ok(nodes) => nodes,
+                    Err(_) if known > 0 => known,
+                    Err(error) => {
+                        tracing::warn!("cannot count the nodes, assuming {GUESS}: {error}");
+                        GUESS
+                    }
+                };
+                sender.send_replace(nodes);
+                sleep(interval.max(INTERVAL_PER_NODE * nodes)).await;
+                interval = (interval * 2).min(longest);
+            }
+        })
+    }
+
+    /// The time in which each node has one turn, if some node has one each `interval`.
+    pub(crate) async fn round(&self, interval: Duration) -> Duration {
+        interval * self.0.clone().wait_for(|nodes| *nodes > 0).await.map_or(GUESS, |nodes| *nodes)
+    }
+
+    /// A random time within a [round](Self::round).
+    pub(crate) async fn turn(&self, interval: Duration) -> Duration {
+        self.round(interval).await.mul_f64(fastrand::f64())
+    }
+}
+
+/// Takes one request. All nodes after the first page count, with or without the driver.
+async fn count(client: &Client, driver: &Driver) -> Result<u32, Error> {
+    let page =
+        Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;
+    let first = page.items.iter().filter(|node| driver.entry_in(node).is_some()).count();
+    let rest = page.metadata.remaining_item_count.unwrap_or_default();
+    Ok(u32::try_from(first as i64 + rest).unwrap_or(GUESS).max(1))
+}

@@ -1,0 +1,108 @@
+//! Finds the features that cannot work, because the cluster has their API only in an older version.
+
+use csi_identity::ControllerCapability;
+use kube::Client;
+
+use crate::Controller;
+use crate::config::resolved::Config;
+use crate::volumes::driver_info::Driver;
+
+/// A resource that one feature needs.
+struct Resource {
+    feature: &'static str,
+    group: &'static str,
+    plural: &'static str,
+    /// The versions that our controllers use.
+    supported: &'static [&'static str],
+    /// The versions that earlier upstream sidecars use.
+    older: &'static [&'static str],
+}
+
+const SNAPSHOTS: Resource = Resource {
+    feature: "snapshots",
+    group: "snapshot.storage.k8s.io",
+    plural: "volumesnapshotcontents",
+    supported: &["v1"],
+    older: &["v1beta1"],
+};
+const GROUP_SNAPSHOTS: Resource = Resource {
+    feature: "group snapshots",
+    group: "groupsnapshot.storage.k8s.io",
+    plural: "volumegroupsnapshotcontents",
+    supported: &["v1", "v1beta2"],
+    older: &["v1beta1", "v1alpha1"],
+};
+const ATTRIBUTES_CLASSES: Resource = Resource {
+    feature: "VolumeAttributesClasses",
+    group: "storage.k8s.io",
+    plural: "volumeattributesclasses",
+    supported: &["v1"],
+    older: &["v1beta1", "v1alpha1"],
+};
+const CAPACITIES: Resource = Resource {
+    feature: "CSIStorageCapacities",
+    group: "storage.k8s.io",
+    plural: "csistoragecapacities",
+    supported: &["v1"],
+    older: &["v1beta1", "v1alpha1"],
+};
+
+/// Returns a warning for each such feature that is turned on, and that the driver has.
+///
+/// # Errors
+///
+/// Fails if the API server's discovery fails. Discovery needs no RBAC permission.
+pub(super) async fn warnings(
+    client: &Client,
+    config: &Config,
+    driver: &Driver,
+) -> kube::Result<Vec<String>> {
+    let snapshots = config.runs(Controller::Snapshotter);
+    let provisions = config.runs(Controller::Provisioner);
+    let modifies =
+        (provisions || config.runs(Controller::Resizer)) && config.features.attributes_classes;
+    let publishes_capacity = provisions && config.enable_capacity == Some(true);
+    let features = [
+        (SNAPSHOTS, snapshots && driver.can(ControllerCapability::CreateDeleteSnapshot)),
+        (GROUP_SNAPSHOTS, driver.has_groups),
+        (ATTRIBUTES_CLASSES, modifies && driver.can(ControllerCapability::ModifyVolume)),
+        (CAPACITIES, publishes_capacity && driver.can(ControllerCapability::GetCapacity)),
+    ];
+    let mut warnings = Vec::new();
+    for (resource, is_used) in features {
+        if !is_used || resource.first_served(client, resource.supported).await?.is_some() {
+            continue;
+        }
+        if let Some(version) = resource.first_served(client, resource.older).await? {
+            let Resource { feature, group, supported, .. } = resource;
+            warnings.push(format!(
+                "{feature} do not work: the cluster has only {group}/{version}, and csi-identity needs {}; \
+                 upgrade that API, or use the upstream sidecar",
+                supported.join(" or ")
+            ));
+        }
+    }
+    Ok(warnings)
+}
+
+impl Resource {
+    /// Returns the first of some versions in which the API server has this resource.
+    async fn first_served(
+        &self,
+        client: &Client,
+        versions: &[&'static str],
+    ) -> kube::Result<Option<&'static str>> {
+        // Asking for a version that does not exist would look like the error of a gateway.
+        let groups = client.list_api_groups().await?.groups;
+        let served = groups.iter().filter(|group| group.name == self.group);
+        let served: Vec<_> = served.flat_map(|group| &group.versions).collect();
+        for version in versions {
+            let Some(api) = served.iter().find(|api| api.version == *version) else { continue };
+            let resources = client.list_api_group_resources(&api.group_version).await?.resources;
+            if resources.iter().any(|resource| resource.name == self.plural) {
+                return Ok(Some(version));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,190 @@
+//! The watches that controllers share.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, join};
+use futures_util::stream::FuturesUnordered;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
+use kube::runtime::watcher::Event;
+use kube::{Client, ResourceExt};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::api::objects::{Api, Object};
+use crate::api::watch::{Listener, Session, Start, Watch};
+use crate::api::watch_index::Index;
+use crate::runtime::node_count::Peers;
+use crate::volumes::attached_pvs::AttachedVolumes;
+use crate::volumes::csi_conversion::csi_source;
+use crate::volumes::driver_info::Driver;
+use crate::volumes::ownership::Owner;
+
+/// The longest time that claims wait for other lists, which may be long or forbidden.
+const HEAD_START: Duration = Duration::from_secs(1);
+
+/// All nodes together read their objects again at most once in this time.
+const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
+
+/// Who wants to know of which changes, and what else the controllers do all the time.
+pub(crate) struct Watches {
+    /// All claims in the cluster.
+    pub(crate) claims: Listeners<PersistentVolumeClaim>,
+    /// The volumes of this driver on this node, or all volumes in the cluster.
+    pub(crate) volumes: Listeners<PersistentVolume>,
+    pub(crate) classes: Listeners<StorageClass>,
+    pub(crate) attachments: Listeners<VolumeAttachment>,
+    /// Whether the attachments are the work itself, and not only a condition for deletions.
+    pub(crate) needs_attachments: bool,
+    pub(crate) session: Session,
+    client: Client,
+    driver: Arc<Driver>,
+    tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
+    attached: Option<AttachedVolumes>,
+    peers: Option<Peers>,
+}
+
+/// They get each event in this order.
+pub(crate) type Listeners<K> = Vec<Listener<K>>;
+
+impl Watches {
+    pub(crate) fn new(client: Client, session: Session, driver: Arc<Driver>) -> Self {
+        let (claims, volumes, classes, attachments, tasks) = Default::default();
+        Self {
+            claims,
+            volumes,
+            classes,
+            attachments,
+            needs_attachments: false,
+            session,
+            client,
+            driver,
+            tasks,
+            attached: None,
+            peers: None,
+        }
+    }
+
+    /// Runs something as long as the controllers.
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
+        self.tasks.push(Box::pin(task));
+    }
+
+    /// Runs a watch that only one controller needs.
+    pub(crate) fn add<K: Object>(&mut self, watch: Watch<K>, listener: Listener<K>) {
+        self.spawn(watch.run(self.session.clone(), listener));
+    }
+
+    /// Which volumes are attached. Each change is known here before the listeners that are added later.
+    pub(crate) fn attached(&mut self) -> AttachedVolumes {
+        let attached = self.attached.get_or_insert_with(|| {
+            let attached = AttachedVolumes::default();
+            let listener = attached.clone();
+            self.attachments.push(Box::new(move |event| listener.update(event)));
+            attached
+        });
+        attached.clone()
+    }
+
+    /// What the driver calls our volumes, by the name of their PersistentVolume.
+    pub(crate) fn handles(&mut self) -> Index<String> {
+        let handles = Index::default();
+        let (known, driver) = (handles.clone(), Arc::clone(&self.driver));
+        self.volumes.push(Box::new(move |event| {
+            known.update(event, |volume| {
+                let own = Some(volume).filter(|it| driver.owner_of_volume(it) == Owner::Us)?;
+                Some(csi_source(own).ok()?.volume_handle.clone())
+            });
+        }));
+        handles
+    }
+
+    pub(crate) fn peers(&mut self) -> Peers {
+        let peers = self.peers.get_or_insert_with(|| {
+            let (peers, task) = Peers::follow(self.client.clone(), Arc::clone(&self.driver));
+            self.tasks.push(Box::pin(task));
+            peers
+        });
+        peers.clone()
+    }
+
+    /// Runs what was asked for. Panics if one of the listeners does.
+    pub(crate) async fn run(mut self) -> Infallible {
+        let lists = join(listed(&mut self.classes), listed(&mut self.volumes));
+        let (claims, volumes) = (take(&mut self.claims), take(&mut self.volumes));
+        let (classes, attachments) = (take(&mut self.classes), take(&mut self.attachments));
+        let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
+        self.spawn(async move { session.keep_checking().await });
+        // A class that the watch has not shown is read.
+        self.share(Start::List, false, classes, |_| true);
+        self.share(Start::List, self.needs_attachments, attachments, |_| true);
+        if driver.node().is_none() {
+            self.share(Start::List, true, volumes, |_| true);
+            // A claim that comes before these lists costs three more requests.
+            tokio::select! {
+                _ = timeout(HEAD_START, lists) => {}
+                Some(never) = self.tasks.next() => return never,
+            }
+            self.share(Start::List, true, claims, |_| true);
+        } else {
+            self.spread_resyncs();
+            self.share(Start::Stream, true, claims, |_| true);
+            // Only the affinity says where a volume is. A selector would hide a PV that was written
+            // again for this node with the labels of another.
+            self.share(Start::Stream, true, volumes, move |volume: &PersistentVolume| {
+                driver.may_be_here(volume) || driver.has_labelled(volume.labels())
+            });
+        }
+        self.tasks.next().await;
+        pending().await
+    }
+
+    /// Lets the time between the resyncs of a node grow with the number of nodes.
+    fn spread_resyncs(&mut self) {
+        let Some(peers) = self.peers.clone() else { return };
+        // Nodes start together, and should not read together.
+        let (session, share) = (self.session.clone(), 1.0 + fastrand::f64());
+        self.spawn(async move {
+            loop {
+                session.delay_resyncs(peers.round(RESYNC_TIME_PER_NODE).await.mul_f64(share));
+                sleep(RESYNC_TIME_PER_NODE).await;
+            }
+        });
+    }
+
+    fn share<K: Object<DynamicType = ()>>(
+        &mut self,
+        start: Start,
+        is_essential: bool,
+        listeners: Listeners<K>,
+        is_wanted: impl Fn(&K) -> bool + Send + Sync + 'static,
+    ) {
+        if listeners.is_empty() {
+            return;
+        }
+        let tell = move |event: &Event<K>| match event {
+            Event::Apply(object) | Event::Delete(object) if !is_wanted(object) => {}
+            _ => listeners.iter().for_each(|listener| listener(event)),
+        };
+        let objects = Api::all(self.client.clone());
+        self.add(Watch { objects, labels: None, start, is_essential }, Box::new(tell));
+    }
+}
+
+/// Waits until these listeners, if there are any, have had their first list.
+fn listed<K>(listeners: &mut Listeners<K>) -> impl Future<Output = ()> + use<K> {
+    let (sender, mut done) = mpsc::channel(1);
+    if !listeners.is_empty() {
+        listeners.push(Box::new(move |event| {
+            if matches!(event, Event::InitDone) {
+                _ = sender.try_send(());
+            }
+        }));
+    }
+    async move { _ = done.recv().await }
+}

@@ -1,0 +1,69 @@
+//! What the driver has last said about the group of a snapshot.
+
+use std::time::Duration;
+
+use kube::ResourceExt;
+use kube::api::ListParams;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::kind_names::MEMBER;
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::api::pagination;
+use crate::api::snapshot_types::{Content, ContentStatus, Kind};
+use crate::runtime::context::Context;
+
+/// The versions of the API for groups, the newest first.
+pub(super) const VERSIONS: [Kind; 2] = [Kind::Group("v1"), Kind::Group("v1beta2")];
+
+/// The members of a group ask at about the same time, and share one list.
+const MAX_AGE: Duration = Duration::from_secs(8);
+
+/// The driver's groups that were not ready at the last list, and the time of that list.
+#[derive(Default)]
+pub(super) struct Groups(Mutex<Option<(Instant, Vec<ContentStatus>)>>);
+
+impl Groups {
+    /// Whether a member has to wait for its group. False if that cannot be found.
+    pub(super) async fn is_waiting(
+        &self,
+        context: &Context,
+        member: &Content,
+    ) -> Result<bool, Error> {
+        let status = member.status.as_ref();
+        let group = status.and_then(|it| it.volume_group_snapshot_handle.as_ref());
+        let Some(group) = group.or(member.annotations().get(MEMBER)) else { return Ok(false) };
+        let handle = status.and_then(|it| it.snapshot_handle.as_ref());
+        let waits_for = |status: &ContentStatus| {
+            let mut members = status.volume_snapshot_info_list.iter();
+            status.volume_group_snapshot_handle.as_ref() == Some(group)
+                && !members.any(|it| Some(&it.snapshot_handle) == handle && it.ready_to_use)
+        };
+        let (asked, mut last) = (Instant::now(), self.0.lock().await);
+        if let Some((time, groups)) = &*last {
+            // An older list may lack a new group, so it only proves that the member has to wait.
+            let is_waiting = groups.iter().any(waits_for);
+            if *time >= asked || (is_waiting && time.elapsed() < MAX_AGE) {
+                return Ok(is_waiting);
+            }
+        }
+        let (_, groups) = last.insert((Instant::now(), unready_groups(context).await?));
+        Ok(groups.iter().any(waits_for))
+    }
+}
+
+async fn unready_groups(context: &Context) -> Result<Vec<ContentStatus>, Error> {
+    for kind in VERSIONS {
+        let (contents, mut groups) = (Api::all_with(context.client.clone(), &kind), Vec::new());
+        let listed = pagination::for_each(&contents, ListParams::default(), |content: Content| {
+            let status = content.status.filter(|_| content.spec.driver == context.driver.name);
+            groups.extend(status.filter(|status| status.ready_to_use != Some(true)));
+        });
+        match listed.await.map_err(Error::from) {
+            Err(Error::MissingApi(_) | Error::Forbidden(_)) => {}
+            listed => return listed.map(|()| groups),
+        }
+    }
+    Ok(Vec::new())
+}

@@ -1,0 +1,309 @@
+//! Does the next step for the content of a snapshot or a group.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use csi_identity::ControllerCapability;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use kube::api::{DynamicObject, Patch};
+use serde_json::{Value, from_value, json};
+use tonic::Code;
+
+use super::driver_calls::{self, Handle, Response, Volumes};
+use super::group_readiness::Groups;
+use super::kind_names::{GROUP, IMPORTED_MEMBER, SINGLE};
+use super::snapshot_content::{Source, Step};
+use crate::api::error::Error;
+use crate::api::metadata::set_finalizer;
+use crate::api::object_id::Id;
+use crate::api::objects::Api;
+use crate::api::single_line::one_line;
+use crate::api::snapshot_types::{Content, Kind};
+use crate::runtime::call_tracking::{set_copy, set_namespace};
+use crate::runtime::context::Context;
+use crate::runtime::driver_client::UNCERTAIN;
+use crate::runtime::queue::{Attempts, Worker};
+use crate::volumes::capacity_changes::Change;
+use crate::volumes::secrets;
+
+pub(super) struct Snapshots {
+    pub(super) context: Context,
+    /// Known before there is any work.
+    kind: OnceLock<Kind>,
+    groups: Groups,
+}
+
+impl Worker for Snapshots {
+    const NAME: &str = "snapshots";
+
+    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+        let content = &self.contents().get(&id.key.name).await?;
+        let id = &Id::of(content);
+        let step = content.next_step(&self.context.driver);
+        set_namespace(content.spec.user.namespace.as_deref().unwrap_or_default());
+        set_copy(matches!(step, Step::Make(Source::New(_))));
+        match step {
+            Step::Nothing | Step::Adopt => Ok(()),
+            Step::Make(source) => {
+                let is_creation = matches!(source, Source::New(_));
+                attempts.begin(if is_creation { "create" } else { "check" }, &id.uid)?;
+                let response = match source {
+                    Source::New(volumes) => self.create(content, volumes).await?,
+                    Source::Existing(handle) => self.check(content, handle).await?,
+                };
+                if let Err(reason) = content.check_ids(&response) {
+                    self.unmark(content).await?;
+                    // Each retry might take one more snapshot.
+                    if is_creation {
+                        attempts.give_up();
+                    }
+                    return Err(reason.into());
+                }
+                let saved = self.patch_status(id, content.status_for(&response)).await;
+                if let Err(Error::Gone) = saved {
+                    let text = format!(
+                        "the content of snapshot {} was removed during the call; if nobody needs the \
+                         snapshot, delete it in the storage system",
+                        response.snapshot.snapshot_id
+                    );
+                    self.context.events.leak(id.reference::<Content>(&self.kind()), &text);
+                }
+                saved?;
+                let is_ready = response.snapshot.ready_to_use;
+                if is_ready {
+                    // A failure from here on must not call it unready.
+                    attempts.begin("unmark", &id.uid)?;
+                    tracing::info!(content = %id.key, snapshot = response.snapshot.snapshot_id, "snapshot ready");
+                    self.has_changed_space();
+                }
+                self.unmark(content).await?;
+                if is_ready { Ok(()) } else { Err(Error::Pending("the snapshot is not ready yet")) }
+            }
+            Step::Unmark => {
+                attempts.begin("unmark", &id.uid)?;
+                self.unmark(content).await
+            }
+            Step::Delete(handle) => {
+                attempts.begin("delete", &id.uid)?;
+                if let Some(handle) = handle {
+                    self.delete(content, handle).await?;
+                }
+                self.protect(content, false).await
+            }
+        }
+    }
+
+    /// The snapshot-controller copies the error in the status to where users look.
+    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
+        let names = if self.kind() == Kind::Single { SINGLE } else { GROUP };
+        let reason = match step {
+            "create" => names.creation_failed,
+            "delete" => names.deletion_failed,
+            _ => names.check_failed,
+        };
+        self.context.events.warning(id.reference::<Content>(&self.kind()), reason, error);
+        if ["create", "check"].contains(&step) {
+            let error =
+                json!({"message": one_line(&error.to_string()), "time": Time(Timestamp::now())});
+            // If this fails, the event still says it.
+            _ = self.patch_status(id, json!({"readyToUse": false, "error": error})).await;
+        }
+    }
+}
+
+impl Snapshots {
+    pub(super) fn new(context: Context) -> Self {
+        Self { context, kind: OnceLock::new(), groups: Groups::default() }
+    }
+
+    pub(super) fn set_kind(&self, kind: Kind) {
+        self.kind.get_or_init(|| kind);
+    }
+
+    pub(super) fn contents(&self) -> Api<Content> {
+        Api::all_with(self.context.client.clone(), &self.kind())
+    }
+
+    /// Asks the driver for something that exists already.
+    pub(super) async fn find(
+        &self,
+        content: &Content,
+        handle: Handle<'_>,
+    ) -> Result<Option<Response>, Error> {
+        self.check_driver()?;
+        let (names, name) = (content.names(), content.name_any());
+        let secret = if content.is_made_with_group() {
+            content.secret()
+        } else {
+            let parameters = self.class_parameters(content).await?.unwrap_or_default();
+            let placeholder = format!("{}content.name", names.object);
+            secrets::for_lookup(&parameters, names.lookup_secret, (&placeholder, &name))?
+        };
+        driver_calls::find(
+            &self.context,
+            handle,
+            secrets::read(&self.context.client, secret.as_ref()).await?,
+        )
+        .await
+    }
+
+    pub(super) async fn patch(&self, id: &Id, patch: Value) -> Result<(), Error> {
+        let (name, patch) = (&id.key.name, Patch::Merge(patch));
+        self.contents().patch(name, &patch).await.map_err(Error::of_change)?;
+        Ok(())
+    }
+
+    /// Creates it, or asks with the same call whether it is ready now.
+    async fn create(&self, content: &Content, volumes: Volumes<'_>) -> Result<Response, Error> {
+        let (Context { client, config, .. }, id) = (&self.context, &Id::of(content));
+        self.check_driver()?;
+        let Some(class) = self.class_parameters(content).await? else {
+            let (kind, name) =
+                (self.kind().class().kind, content.spec.class.as_deref().unwrap_or_default());
+            return Err(format!("{kind} {name:?} does not exist").into());
+        };
+        let (name, parameters) = content.request(&class, config)?;
+        let secrets = secrets::read(client, content.secret().as_ref()).await?;
+        // The snapshot-controller adds it too, but maybe only after somebody has deleted the object.
+        self.protect(content, true).await?;
+        // If the response gets lost, the ID is unknown with which the snapshot can be deleted.
+        if content.handle().is_none() {
+            self.patch(id, content.mark(true)).await?;
+        }
+        let response =
+            driver_calls::create(&self.context, volumes, name, parameters, secrets).await;
+        if let Err(Error::Driver(code, _)) = response
+            && !may_exist(code, content.is_unfinished(), self.context.driver.node().is_some())
+        {
+            self.unmark(content).await?;
+        }
+        response
+    }
+
+    /// Removes the mark that the content had before this attempt, or that `create` has added.
+    async fn unmark(&self, content: &Content) -> Result<(), Error> {
+        if content.is_unfinished() || content.handle().is_none() {
+            self.patch(&Id::of(content), content.mark(false)).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks whether something is ready that was not created for this object.
+    async fn check(&self, content: &Content, handle: Handle<'_>) -> Result<Response, Error> {
+        let id = handle.id().to_owned();
+        let mut response =
+            self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
+        response.snapshot.snapshot_id = id;
+        // Such a driver cannot be asked, and says it only with the group. Writing that it is not ready
+        // could undo what the snapshot-controller has just written.
+        if content.is_made_with_group()
+            && !self.context.driver.can(ControllerCapability::ListSnapshots)
+            && self.groups.is_waiting(&self.context, content).await?
+        {
+            return Err(Error::Pending("its group is not ready yet"));
+        }
+        if !response.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
+            let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
+            self.patch(&Id::of(content), json!({"metadata": metadata})).await?;
+        }
+        Ok(response)
+    }
+
+    async fn delete(&self, content: &Content, handle: Handle<'_>) -> Result<(), Error> {
+        self.check_driver()?;
+        // Without it, a driver could look in another account and find nothing to delete.
+        let secrets = secrets::read(&self.context.client, content.secret().as_ref()).await?;
+        let result = driver_calls::delete(&self.context, handle.clone(), secrets).await;
+        // So drivers refuse the member of a group whose label is missing. It goes with its group.
+        if let Err(Error::Driver(Code::InvalidArgument, _)) = result
+            && let Ok(Some(Response { snapshot, .. })) = self.find(content, handle.clone()).await
+            && snapshot.snapshot_id == handle.id()
+            && !snapshot.group_snapshot_id.is_empty()
+        {
+            return Ok(());
+        }
+        result?;
+        tracing::info!(content = content.name_any(), snapshot = handle.id(), "snapshot deleted");
+        self.has_changed_space();
+        self.patch_status(&Id::of(content), content.status_after_deletion()).await
+    }
+
+    fn check_driver(&self) -> Result<(), Error> {
+        let Context { driver, presence, .. } = &self.context;
+        match self.kind() {
+            Kind::Single if !driver.can(ControllerCapability::CreateDeleteSnapshot) => {
+                Err("the driver does not support snapshots".into())
+            }
+            Kind::Group(_) if !driver.has_groups => {
+                Err("the driver does not support group snapshots".into())
+            }
+            _ => presence.check_ready(),
+        }
+    }
+
+    /// None if there is no class.
+    async fn class_parameters(
+        &self,
+        content: &Content,
+    ) -> Result<Option<BTreeMap<String, String>>, Error> {
+        let Some(name) = content.spec.class.as_ref().filter(|it| !it.is_empty()) else {
+            return Ok(None);
+        };
+        let classes =
+            Api::<DynamicObject>::all_with(self.context.client.clone(), &self.kind().class());
+        Ok(classes
+            .get_opt(name)
+            .await?
+            .map(|it| from_value(it.data["parameters"].clone()).unwrap_or_default()))
+    }
+
+    async fn protect(&self, content: &Content, is_wanted: bool) -> Result<(), Error> {
+        let (name, uid) = (content.name_any(), content.metadata.uid.as_deref());
+        set_finalizer(&self.contents(), &name, uid, content.names().finalizer, is_wanted).await
+    }
+
+    async fn patch_status(&self, id: &Id, status: Value) -> Result<(), Error> {
+        let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
+        let saved = self.contents().patch_status(&id.key.name, &patch).await;
+        saved.map(drop).map_err(Error::of_change)
+    }
+
+    /// For the whole cluster it is unknown where, so that is left to the next poll.
+    fn has_changed_space(&self) {
+        if self.context.driver.node().is_some() {
+            self.context.space.add(Change::Everything);
+        }
+    }
+
+    fn kind(&self) -> Kind {
+        self.kind.get().copied().unwrap_or_default()
+    }
+}
+
+/// Whether there may be a snapshot after an error, or if it `was_uncertain` already.
+fn may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
+    match code {
+        // A snapshot for which a node's disk has no space must stay deletable. A cloud also returns this code
+        // when its rate limit is reached after the snapshot was made.
+        Code::ResourceExhausted => was_uncertain || !is_on_node,
+        code => UNCERTAIN.contains(&code),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_of_create_snapshot() {
+        for code in 1..=16 {
+            let (code, is_uncertain) = (Code::from(code), [1, 4, 10, 14].contains(&code));
+            assert_eq!(may_exist(code, false, true), is_uncertain, "{code:?}");
+            let is_uncertain = is_uncertain || code == Code::ResourceExhausted;
+            assert_eq!(may_exist(code, true, true), is_uncertain, "{code:?}");
+            assert_eq!(may_exist(code, false, false), is_uncertain, "{code:?}");
+        }
+    }
+}

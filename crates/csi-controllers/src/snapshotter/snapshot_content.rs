@@ -1,0 +1,458 @@
+//! What a content says about its snapshot or group, and what has to be written there.
+
+use std::collections::{BTreeMap, HashMap};
+
+use csi_proto::csi::v1::Snapshot;
+use k8s_openapi::api::core::v1::{ObjectReference, SecretReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+use super::driver_calls::{Handle, Response, Volumes};
+use super::kind_names::{GROUP, IMPORTED_MEMBER, MEMBER, Names, SECRETS, SINGLE};
+use crate::api::snapshot_types::Content;
+use crate::api::well_known_names::{RESERVED, generated_name};
+use crate::config::resolved::Config;
+use crate::volumes::driver_info::Driver;
+use crate::volumes::ownership::Owner;
+use crate::volumes::parameters::{find_unknown, for_driver};
+use crate::volumes::secrets;
+
+/// Where a snapshot or group comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source<'a> {
+    New(Volumes<'a>),
+    Existing(Handle<'a>),
+}
+
+/// What a content needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step<'a> {
+    Nothing,
+    /// Find out whether this node has it.
+    Adopt,
+    /// Create it, or find out whether it is ready.
+    Make(Source<'a>),
+    /// It is ready, but still marked as unfinished.
+    Unmark,
+    /// Remove the finalizer, and before that maybe something in the driver.
+    Delete(Option<Handle<'a>>),
+}
+
+impl Content {
+    pub(super) fn next_step(&self, driver: &Driver) -> Step<'_> {
+        let (owner, names) = (driver.owner_of_content(&self.spec.driver, self), self.names());
+        let (Owner::Us | Owner::SomeNode, Some(source)) = (owner, self.source()) else {
+            return Step::Nothing;
+        };
+        let is_unfinished = self.is_unfinished();
+        let is_unbound = matches!(source, Source::Existing(_)) && self.user_uid().is_none();
+        if self.metadata.deletion_timestamp.is_some()
+            && !is_unfinished
+            && (is_unbound || self.annotations().contains_key(names.being_deleted))
+        {
+            if !self.finalizers().iter().any(|it| it == names.finalizer) {
+                return Step::Nothing;
+            }
+            // Any node may do this, also if the snapshot is nowhere. A member goes with its group.
+            if self.spec.deletion_policy != "Delete" || self.is_member() || self.handle().is_none()
+            {
+                return Step::Delete(None);
+            }
+            if owner == Owner::Us {
+                return Step::Delete(self.handle());
+            }
+        }
+        if owner != Owner::Us {
+            return Step::Adopt;
+        }
+        if self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true)) {
+            return if is_unfinished { Step::Unmark } else { Step::Nothing };
+        }
+        if self.is_made_with_group() {
+            return self.handle().map_or(Step::Nothing, |it| Step::Make(Source::Existing(it)));
+        }
+        Step::Make(source)
+    }
+
+    pub(super) fn source(&self) -> Option<Source<'_>> {
+        let source = &self.spec.source;
+        Some(
+            match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
+                (Some(volume), None, None) => Source::New(Volumes::Single(volume)),
+                (None, Some(id), None) => Source::Existing(Handle::Single(id)),
+                (None, None, Some(it)) => Source::Existing(Handle::Group(
+                    &it.volume_group_snapshot_handle,
+                    it.volume_snapshot_handles.clone(),
+                )),
+                (None, None, None) if self.is_group() => {
+                    Source::New(Volumes::Group(&source.volume_handles))
+                }
+                _ => return None,
+            },
+        )
+    }
+
+    /// What the driver calls it, once that is saved.
+    pub(super) fn handle(&self) -> Option<Handle<'_>> {
+        let status = self.status.as_ref()?;
+        if !self.is_group() {
+            return status.snapshot_handle.as_deref().map(Handle::Single);
+        }
+        let members = match &self.spec.source.group_snapshot_handles {
+            Some(imported) => imported.volume_snapshot_handles.clone(),
+            None => status
+                .volume_snapshot_info_list
+                .iter()
+                .map(|it| it.snapshot_handle.clone())
+                .collect(),
+        };
+        Some(Handle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
+    }
+
+    pub(super) fn names(&self) -> Names {
+        if self.is_group() { GROUP } else { SINGLE }
+    }
+
+    /// Whether it is a single snapshot that belongs to a group.
+    pub(super) fn is_member(&self) -> bool {
+        let has_group =
+            self.status.as_ref().is_some_and(|it| it.volume_group_snapshot_handle.is_some());
+        !self.is_group()
+            && (has_group
+                || self.annotations().contains_key(MEMBER)
+                || self.labels().contains_key(IMPORTED_MEMBER))
+    }
+
+    /// Whether it is a member whose object the snapshot-controller has created.
+    pub(super) fn is_made_with_group(&self) -> bool {
+        self.is_member() && self.spec.source.volume_handle.is_some()
+    }
+
+    /// Whether the driver may have created it without our knowing.
+    pub(super) fn is_unfinished(&self) -> bool {
+        [self.labels(), self.annotations()]
+            .iter()
+            .any(|it| it.contains_key(self.names().being_created))
+    }
+
+    /// Marks it as unfinished, or as finished.
+    pub(super) fn mark(&self, is_unfinished: bool) -> Value {
+        let mark = json!({self.names().being_created: is_unfinished.then_some("yes")});
+        json!({"metadata": {"uid": self.metadata.uid, "labels": mark, "annotations": mark}})
+    }
+
+    /// Name and parameters for the driver. Fails if it cannot be what its class asks for.
+    pub(super) fn request(
+        &self,
+        class: &BTreeMap<String, String>,
+        config: &Config,
+    ) -> Result<(String, HashMap<String, String>), String> {
+        if let Some(key) = find_unknown(class, &[], &SECRETS) {
+            return Err(format!("the snapshot class has an unknown parameter {key}"));
+        }
+        let object = self.names().object;
+        let uid =
+            self.user_uid().ok_or_else(|| format!("the content is not bound to a {object}"))?;
+        let mut parameters = for_driver(class);
+        if config.extra_create_metadata {
+            let ObjectReference { name, namespace, .. } = self.spec.user.clone();
+            let names = [
+                ("/name", name),
+                ("/namespace", namespace),
+                ("content/name", self.metadata.name.clone()),
+            ];
+            parameters.extend(
+                names.map(|(key, it)| (format!("{RESERVED}{object}{key}"), it.unwrap_or_default())),
+            );
+        }
+        let names =
+            if self.is_group() { &config.group_snapshot_names } else { &config.snapshot_names };
+        Ok((generated_name(&names.prefix, uid, names.digits), parameters))
+    }
+
+    /// The secret that the driver needs to create and delete it.
+    pub(super) fn secret(&self) -> Option<SecretReference> {
+        secrets::annotated(self, self.names().secret)
+    }
+
+    /// Fails if the driver has returned another snapshot than before. A new snapshot has the data of a
+    /// later moment, so it cannot replace a lost snapshot.
+    pub(super) fn check_ids(&self, response: &Response) -> Result<(), String> {
+        let Some(saved) = self.handle() else { return Ok(()) };
+        let (mut old, mut new) = (vec![saved.id()], vec![&*response.snapshot.snapshot_id]);
+        if let Handle::Group(_, members) = &saved
+            && response.snapshot.ready_to_use
+            && !response.members.is_empty()
+        {
+            old.extend(members.iter().map(String::as_str));
+            new.extend(response.members.iter().map(|member| &*member.snapshot_id));
+        }
+        let Some(lost) = old.iter().find(|id| !id.is_empty() && !new.contains(id)) else {
+            return Ok(());
+        };
+        Err(format!(
+            "expected snapshot {lost}, got {}; the first snapshot may be lost, so delete this {}, \
+             delete the new snapshot in the storage system, and take another",
+            new.join(", "),
+            self.names().object
+        ))
+    }
+
+    /// What has to change in the status after a response. What is known already stays.
+    pub(super) fn status_for(&self, response: &Response) -> Value {
+        let (old, snapshot) = (self.status.clone().unwrap_or_default(), &response.snapshot);
+        let mut status = json!({"readyToUse": snapshot.ready_to_use});
+        if snapshot.ready_to_use {
+            status["error"] = Value::Null;
+        }
+        if self.handle().is_none() {
+            status[self.names().handle] = json!(snapshot.snapshot_id);
+        }
+        if let Some(time) = creation_time(snapshot)
+            .filter(|_| old.creation_time.is_null() || old.creation_time == 0)
+        {
+            status["creationTime"] =
+                if self.is_group() { json!(Time(time)) } else { json!(nanoseconds(time)) };
+        }
+        if old.restore_size.is_none() && snapshot.size_bytes > 0 {
+            status["restoreSize"] = json!(snapshot.size_bytes);
+        }
+        if !response.members.is_empty() {
+            status["volumeSnapshotInfoList"] = response.members.iter().map(member).collect();
+        }
+        status
+    }
+
+    /// Says that it is gone, so that it is not copied while its object still exists.
+    pub(super) fn status_after_deletion(&self) -> Value {
+        let fields = [self.names().handle, "readyToUse", "creationTime", "restoreSize"];
+        fields.into_iter().map(|field| (field, Value::Null)).collect()
+    }
+
+    fn is_group(&self) -> bool {
+        !self.spec.source.volume_handles.is_empty()
+            || self.spec.source.group_snapshot_handles.is_some()
+    }
+
+    /// The VolumeSnapshot or VolumeGroupSnapshot that this is bound to.
+    fn user_uid(&self) -> Option<&str> {
+        self.spec.user.uid.as_deref().filter(|uid| !uid.is_empty())
+    }
+}
+
+fn member(snapshot: &Snapshot) -> Value {
+    let mut member = json!({
+        "volumeHandle": snapshot.source_volume_id,
+        "snapshotHandle": snapshot.snapshot_id,
+        "readyToUse": snapshot.ready_to_use,
+    });
+    if let Some(time) = creation_time(snapshot) {
+        member["creationTime"] = json!(nanoseconds(time));
+    }
+    if snapshot.size_bytes > 0 {
+        member["restoreSize"] = json!(snapshot.size_bytes);
+    }
+    member
+}
+
+/// None if a later response may have it: some drivers say 0 until the snapshot is ready.
+fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
+    match snapshot.creation_time {
+        Some(time) if time.seconds > 0 => Timestamp::new(time.seconds, time.nanos).ok(),
+        Some(_) if !snapshot.ready_to_use => None,
+        _ => Some(Timestamp::now()),
+    }
+}
+
+fn nanoseconds(time: Timestamp) -> Option<i64> {
+    time.as_nanosecond().try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::from_value;
+
+    use super::*;
+    use crate::api::well_known_names::MANAGED_BY;
+
+    /// A content as the snapshot-controller writes it, with changes.
+    fn content(change: impl FnOnce(&mut Value)) -> Content {
+        let mut content = json!({
+            "metadata": {
+                "name": "snapcontent-f0e1",
+                "uid": "c0de",
+                "labels": {MANAGED_BY: "node-1"},
+                "annotations": {},
+                "finalizers": [SINGLE.finalizer],
+            },
+            "spec": {
+                "deletionPolicy": "Delete",
+                "driver": "loop.csi.internal",
+                "source": {"volumeHandle": "node-1/pvc-1"},
+                "sourceVolumeMode": "Filesystem",
+                "volumeSnapshotClassName": "loop",
+                "volumeSnapshotRef": {"namespace": "default", "name": "monday", "uid": "f0e1"},
+            },
+        });
+        change(&mut content);
+        from_value(content).unwrap()
+    }
+
+    fn ready(content: &mut Value) {
+        let status = json!({"snapshotHandle": "s1", "readyToUse": true, "creationTime": 5, "restoreSize": 7});
+        content["status"] = status;
+    }
+
+    fn in_group(content: &mut Value) {
+        content["metadata"]["annotations"][MEMBER] = json!("group");
+    }
+
+    fn failed(content: &mut Value) {
+        content["status"] = json!({"readyToUse": false, "error": {"message": "no"}});
+    }
+
+    fn being_created(content: &mut Value) {
+        let patch = from_value::<Content>(content.clone()).unwrap().mark(true);
+        for field in ["labels", "annotations"] {
+            content["metadata"][field][SINGLE.being_created] =
+                patch["metadata"][field][SINGLE.being_created].clone();
+        }
+    }
+
+    fn being_deleted(content: &mut Value) {
+        content["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
+        content["metadata"]["annotations"][SINGLE.being_deleted] = json!("yes");
+    }
+
+    fn only_marked_as_deleted(content: &mut Value) {
+        being_deleted(content);
+        content["metadata"]["annotations"] = json!({SINGLE.being_deleted: "yes"});
+    }
+
+    fn written_by_hand(content: &mut Value) {
+        content["metadata"]["labels"] = json!(null);
+        content["metadata"]["finalizers"] = json!(null);
+        content["spec"]["source"] = json!({"snapshotHandle": "s1"});
+        content["spec"]["volumeSnapshotRef"]["uid"] = json!(null);
+    }
+
+    #[test]
+    fn steps() {
+        type Changes = &'static [fn(&mut Value)];
+        let volume = "node-1/pvc-1".to_owned();
+        let create = || Step::Make(Source::New(Volumes::Single(&volume)));
+        let cases: [(Changes, Step<'_>); 22] = [
+            (&[], create()),
+            (&[being_created], create()),
+            (&[failed], create()),
+            (&[ready, |it| it["status"]["readyToUse"] = json!(false)], create()),
+            (&[ready, being_created], Step::Unmark),
+            (&[ready], Step::Nothing),
+            // Deletion
+            (&[ready, being_deleted], Step::Delete(Some(Handle::Single("s1")))),
+            (
+                &[ready, being_deleted, |it| it["spec"]["deletionPolicy"] = json!("Retain")],
+                Step::Delete(None),
+            ),
+            (&[failed, being_deleted], Step::Delete(None)),
+            (&[being_deleted], Step::Delete(None)),
+            // It is uncertain whether there is a snapshot.
+            (&[being_deleted, being_created], create()),
+            (&[failed, being_deleted, being_created], create()),
+            // The snapshot-controller has overwritten our annotation.
+            (&[failed, being_created, only_marked_as_deleted], create()),
+            (&[ready, being_deleted, being_created], Step::Unmark),
+            (
+                &[ready, being_deleted, |it| it["metadata"]["finalizers"] = json!(null)],
+                Step::Nothing,
+            ),
+            // The VolumeSnapshot still exists.
+            (
+                &[ready, being_deleted, |it| it["metadata"]["annotations"] = json!(null)],
+                Step::Nothing,
+            ),
+            // Others
+            (&[|it| it["metadata"]["labels"][MANAGED_BY] = json!("node-2")], Step::Nothing),
+            (&[|it| it["spec"]["driver"] = json!("other")], Step::Nothing),
+            (&[in_group], Step::Nothing),
+            (&[in_group, ready, being_deleted], Step::Delete(None)),
+            (
+                &[in_group, |it| it["status"] = json!({"snapshotHandle": "s1"})],
+                Step::Make(Source::Existing(Handle::Single("s1"))),
+            ),
+            (&[|it| it["spec"] = json!({"driver": "loop.csi.internal"})], Step::Nothing),
+        ];
+        for (index, (changes, expected)) in cases.into_iter().enumerate() {
+            let content = content(|it| changes.iter().for_each(|change| change(it)));
+            assert_eq!(content.next_step(&Driver::example()), expected, "{index}");
+        }
+    }
+
+    #[test]
+    fn snapshots_that_somebody_has_made() {
+        let step = |changes: &[fn(&mut Value)]| {
+            let content = content(|it| changes.iter().for_each(|change| change(it)));
+            format!("{:?}", content.next_step(&Driver::example()))
+        };
+        let labelled: fn(&mut Value) =
+            |it| it["metadata"]["labels"] = json!({MANAGED_BY: "node-1"});
+        assert_eq!(step(&[written_by_hand]), "Adopt");
+        assert_eq!(step(&[written_by_hand, labelled]), r#"Make(Existing(Single("s1")))"#);
+        assert_eq!(step(&[written_by_hand, labelled, ready]), "Nothing");
+        // The snapshot stays if nothing has protected it.
+        assert_eq!(step(&[written_by_hand, labelled, ready, being_deleted]), "Nothing");
+        let protected: fn(&mut Value) = |it| {
+            it["metadata"]["finalizers"] = json!([SINGLE.finalizer]);
+            it["metadata"]["annotations"] = json!(null);
+        };
+        let deleted = step(&[written_by_hand, labelled, ready, being_deleted, protected]);
+        assert_eq!(deleted, r#"Delete(Some(Single("s1")))"#);
+        // No node may have it, for example because its ID was mistyped.
+        let deleted = step(&[written_by_hand, being_deleted, protected]);
+        assert_eq!(deleted, "Delete(None)");
+        assert_eq!(step(&[written_by_hand, ready, being_deleted, protected]), "Adopt");
+        let retained = |it: &mut Value| it["spec"]["deletionPolicy"] = json!("Retain");
+        let deleted = step(&[written_by_hand, being_deleted, protected, retained]);
+        assert_eq!(deleted, "Delete(None)");
+    }
+
+    #[test]
+    fn requests() {
+        let config = Config::default();
+        let request = |key: &str| {
+            content(|_| {}).request(&from_value(json!({"a": "b", key: "c"})).unwrap(), &config)
+        };
+        for secret in
+            ["snapshotter", "snapshotter-list", "group-snapshotter", "group-snapshotter-get"]
+        {
+            let expected = ("snapshot-f0e1".into(), [("a".into(), "b".into())].into());
+            assert_eq!(request(&format!("csi.storage.k8s.io/{secret}-secret-name")), Ok(expected));
+        }
+        let key = "csi.storage.k8s.io/snapshoter-secret-name";
+        assert_eq!(request(key), Err(format!("the snapshot class has an unknown parameter {key}")));
+    }
+
+    #[test]
+    fn what_is_known_does_not_change() {
+        let response = |seconds, ready_to_use| {
+            let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+            Response::from(Snapshot {
+                snapshot_id: "s2".into(),
+                size_bytes: 50,
+                creation_time: Some(time.into()),
+                ready_to_use,
+                ..Snapshot::default()
+            })
+        };
+        let mut expected = json!({"snapshotHandle": "s2", "readyToUse": false, "restoreSize": 50});
+        assert_eq!(content(|_| {}).status_for(&response(0, false)), expected);
+        expected["creationTime"] = json!(3_000_000_000_u64);
+        assert_eq!(content(|_| {}).status_for(&response(3, false)), expected);
+        assert_eq!(
+            content(ready).status_for(&response(3, true)),
+            json!({"readyToUse": true, "error": null})
+        );
+    }
+}

@@ -1,0 +1,314 @@
+//! Finds out whether the process that wrote an annotation still runs, or its pod is being replaced.
+//!
+//! It sends no heartbeat, so that an idle node writes nothing. The kubelet's report on its pod takes
+//! that place.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use serde::Deserialize;
+
+use super::common_fields::{Object, PATIENCE_SECONDS, Time, is_recent};
+use super::events::recent_subjects;
+use super::reader::{CORE, List, ReadError, Reader};
+
+/// For more pods than this, one list of their namespace is faster than a request for each.
+const MAX_SINGLE_PODS: usize = 200;
+const CONCURRENT_REQUESTS: usize = 4;
+/// A container runtime notes the start time when the process already runs.
+const START_SLACK_SECONDS: i64 = 2;
+
+/// What became of the process that wrote an annotation.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Writer {
+    Running,
+    /// It runs, but its container fails the readiness probe.
+    Unready,
+    Ended(String),
+    PodGone,
+    Unknown(&'static str),
+}
+
+/// What has happened to a pod in the last minute, as in a rolling update.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Change {
+    /// It was created, or its containers started for the first time.
+    Started,
+    /// Its deletion began, or a new pod has taken its place.
+    Replaced,
+}
+
+/// The pods that annotations or Leases name. Forbidden namespaces are missing.
+pub(super) struct Pods(BTreeMap<String, Namespace>);
+
+/// A pod to read, as `namespace/name`, and whether its details are needed even if it looks healthy.
+pub(super) type Wanted<'a> = (&'a str, bool);
+
+struct Namespace {
+    pods: BTreeMap<String, PodState>,
+    /// The pods that the kubelet has begun to stop in the last minute. Only read if a pod is gone.
+    stopped: BTreeSet<String>,
+    /// The name without its random suffix, and the node, of each pod that is less than a minute old.
+    new: BTreeSet<(String, String)>,
+}
+
+enum PodState {
+    /// All its containers are ready, and none was ever restarted.
+    Undisturbed,
+    Unreadable,
+    Details {
+        /// The containers that may have written the annotation.
+        containers: Vec<ContainerStatus>,
+        created: Option<Timestamp>,
+        change: Option<Change>,
+    },
+}
+
+type Pod = Object<Spec, Status>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    containers: Vec<Container>,
+    init_containers: Vec<Container>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Container {
+    name: String,
+    command: Vec<String>,
+    args: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    container_statuses: Vec<ContainerStatus>,
+    init_container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ContainerStatus {
+    name: String,
+    ready: bool,
+    state: ContainerState,
+    last_state: ContainerState,
+}
+
+#[derive(Default, Deserialize)]
+struct ContainerState {
+    running: Option<Details>,
+    waiting: Option<Details>,
+    terminated: Option<Details>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Details {
+    reason: Option<String>,
+    #[serde(default)]
+    started_at: Time,
+    #[serde(default)]
+    finished_at: Time,
+}
+
+impl Pods {
+    pub(super) async fn read(reader: &Reader, pods: Vec<Wanted<'_>>) -> Result<Self, ReadError> {
+        let mut wanted = BTreeMap::<_, BTreeMap<_, bool>>::new();
+        for (pod, needs_details) in pods {
+            if let Some((namespace, name)) = split(pod) {
+                *wanted.entry(namespace).or_default().entry(name).or_default() |= needs_details;
+            }
+        }
+        let mut found = BTreeMap::new();
+        for (namespace, names) in wanted {
+            if let Some(pods) = read_namespace(reader, namespace, &names).await? {
+                found.insert(namespace.to_owned(), pods);
+            }
+        }
+        Ok(Self(found))
+    }
+
+    /// Judges a process that ran in `pod` at the time `ran_at`.
+    pub(super) fn writer(&self, pod: Option<&str>, ran_at: Timestamp) -> Writer {
+        let Some((namespace, name)) = pod.and_then(split) else {
+            return Writer::Unknown(
+                "the annotation has no pod; set POD_NAME in the driver's container",
+            );
+        };
+        match self.0.get(namespace).map(|it| it.pods.get(name)) {
+            None | Some(Some(PodState::Unreadable)) => Writer::Unknown("its pod cannot be read"),
+            Some(None) => Writer::PodGone,
+            Some(Some(PodState::Undisturbed)) => Writer::Running,
+            Some(Some(PodState::Details { containers: all, .. })) => {
+                match all.iter().find_map(|it| it.end(ran_at)) {
+                    Some(end) => Writer::Ended(end),
+                    None if all.is_empty() => Writer::Ended("its pod is not running".to_owned()),
+                    None if all.iter().all(|it| it.ready) => Writer::Running,
+                    None => Writer::Unready,
+                }
+            }
+        }
+    }
+
+    /// The latest change of a pod on a `node`, in which a process ran at the time `ran_at`.
+    pub(super) fn change(
+        &self,
+        pod: &str,
+        node: Option<&str>,
+        ran_at: Option<Timestamp>,
+    ) -> Option<Change> {
+        let (namespace, name) = split(pod)?;
+        let Namespace { pods, stopped, new } = self.0.get(namespace)?;
+        match pods.get(name) {
+            Some(PodState::Undisturbed | PodState::Unreadable) => None,
+            // The process ran in an earlier pod with the same name.
+            Some(PodState::Details { change: Some(_), created, .. })
+                if created.zip(ran_at).is_some_and(|(created, ran_at)| created > ran_at) =>
+            {
+                Some(Change::Replaced)
+            }
+            Some(PodState::Details { change, .. }) => *change,
+            None => {
+                let has_successor = node
+                    .is_some_and(|node| new.contains(&(stem(name).to_owned(), node.to_owned())));
+                (has_successor || stopped.contains(name)).then_some(Change::Replaced)
+            }
+        }
+    }
+}
+
+impl Pod {
+    /// Keeps the containers that have the flag. A configuration file turns the option on in the
+    /// container that registers the driver. Keeps all if the driver sets the option in its code.
+    fn into_entry(self, now: Timestamp) -> (String, PodState) {
+        let change = self.change(now);
+        let with_flag = |flag: &str| -> Vec<_> {
+            let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
+            let has_flag = |container: &&Container| {
+                container.command.iter().chain(&container.args).any(|arg| arg.contains(flag))
+            };
+            containers.filter(has_flag).map(|container| &container.name).collect()
+        };
+        let mut names = with_flag("--publish-identity");
+        if names.is_empty() {
+            names = with_flag("-kubelet-registration-path");
+        }
+        let mut statuses = self.status.container_statuses;
+        if !names.is_empty() {
+            statuses.extend(self.status.init_container_statuses);
+            statuses.retain(|it| names.contains(&&it.name));
+        }
+        statuses.shrink_to_fit();
+        let created = self.metadata.creation_timestamp.0;
+        (self.metadata.name, PodState::Details { containers: statuses, created, change })
+    }
+
+    fn change(&self, now: Timestamp) -> Option<Change> {
+        if let Some(deadline) = self.metadata.deletion_timestamp.0 {
+            let grace = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
+            let began = deadline.checked_sub(SignedDuration::from_secs(grace)).ok();
+            return is_recent(began, now).then_some(Change::Replaced);
+        }
+        // The minute starts again after the images are pulled, but not after a crash.
+        let containers =
+            self.status.container_statuses.iter().chain(&self.status.init_container_statuses);
+        let first_runs = containers.filter(|container| container.last_state.terminated.is_none());
+        let started = first_runs.filter_map(|it| it.state.running.as_ref()?.started_at.0).max();
+        is_recent(started.or(self.metadata.creation_timestamp.0), now).then_some(Change::Started)
+    }
+}
+
+impl ContainerStatus {
+    /// How the process ended that ran at some time. All times are from the clock of the same node.
+    fn end(&self, ran_at: Timestamp) -> Option<String> {
+        let Self { name, state, last_state, .. } = self;
+        let Some(running) = &state.running else {
+            let details = state.waiting.as_ref().or(state.terminated.as_ref());
+            let reason = details.and_then(|it| it.reason.as_deref()).unwrap_or("no reason");
+            return Some(format!("container {name} is not running ({reason})"));
+        };
+        let started = running.started_at.0.map(|it| it.as_second() - START_SLACK_SECONDS);
+        let finished = last_state.terminated.as_ref().and_then(|it| it.finished_at.0);
+        (started > Some(ran_at.as_second()) || finished > Some(ran_at))
+            .then(|| format!("container {name} was restarted and has published nothing since"))
+    }
+}
+
+/// Reads the table of all pods, and then whole pods where the table leaves a doubt.
+async fn read_namespace(
+    reader: &Reader,
+    namespace: &str,
+    names: &BTreeMap<&str, bool>,
+) -> Result<Option<Namespace>, ReadError> {
+    let list = List::new(CORE, "pods").namespace(namespace);
+    let (mut pods, mut doubtful, mut new) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let sort = |[name, ready, status, restarts, age, node]: [&str; 6], _: &_| {
+        // Up to two minutes, the table has the age in seconds.
+        let seconds = age.strip_suffix('s').and_then(|number| number.parse::<i64>().ok());
+        if seconds.is_some_and(|seconds| seconds <= PATIENCE_SECONDS) {
+            new.insert((stem(name).to_owned(), node.to_owned()));
+        }
+        let Some(needs_details) = names.get(name) else { return };
+        let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
+        if !needs_details
+            && is_ready
+            && status == "Running"
+            && restarts == "0"
+            && is_generated(name)
+        {
+            pods.insert(name.to_owned(), PodState::Undisturbed);
+        } else {
+            doubtful.insert(name.to_owned());
+        }
+    };
+    if !reader.rows(list, ["Name", "Ready", "Status", "Restarts", "Age", "Node"], sort).await? {
+        return Ok(None);
+    }
+    let selectors = match doubtful.len() {
+        ..=MAX_SINGLE_PODS => doubtful.iter().map(|name| format!("metadata.name={name}")).collect(),
+        _ => vec![String::new()],
+    };
+    let doubtful = &doubtful;
+    let lists = stream::iter(selectors).map(|selector| async move {
+        let mut found = Vec::new();
+        let add = |pod: Pod| {
+            found.extend(
+                doubtful.contains(&pod.metadata.name).then(|| pod.into_entry(reader.now())),
+            );
+        };
+        reader.objects(list.fields(&selector), add).await?;
+        Ok(found)
+    });
+    pods.extend(lists.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?);
+    for name in doubtful {
+        if reader.is_unreadable("pods", &format!("{namespace}/{name}")) {
+            pods.insert(name.clone(), PodState::Unreadable);
+        }
+    }
+    let stopped = match pods.len() < names.len() {
+        true => recent_subjects(reader, namespace, "Pod", &["Killing"]).await?,
+        false => BTreeSet::new(),
+    };
+    Ok(Some(Namespace { pods, stopped, new }))
+}
+
+/// The part of a name that all pods of a DaemonSet share.
+fn stem(name: &str) -> &str {
+    name.rsplit_once('-').map_or(name, |(stem, _)| stem)
+}
+
+/// Whether a name has Kubernetes' random suffix. Any other name may belong to a newer pod by now.
+fn is_generated(name: &str) -> bool {
+    let suffix = name.rsplit_once('-').map_or("", |(_, suffix)| suffix);
+    suffix.len() == 5 && !suffix.contains(|it| "aeiouy013.".contains(it))
+}
+
+/// The namespace becomes part of a URL, so it has to be a valid one.
+fn split(pod: &str) -> Option<(&str, &str)> {
+    let is_valid = |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
+    pod.split_once('/').filter(|(namespace, _)| !namespace.is_empty() && is_valid(namespace))
+}

@@ -1,0 +1,317 @@
+//! Finds the DaemonSets, Deployments and StatefulSets that run a driver.
+//!
+//! No object links a driver to its pods. But a node plugin has the driver's name in its template, and needs
+//! the kubelet's plugin directories as `hostPath` volumes. Any user can write such a template, while only
+//! administrators can run its pods. So a workload counts only in a namespace that the CSIDriver names, or
+//! where a node plugin's pods run. If neither exists, all namespaces count.
+//!
+//! A node plugin that names no driver belongs to the CSIDriver of its Helm release. Without Helm, it belongs
+//! to the only driver that no node plugin names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::common_fields::{Condition, Metadata, Object};
+use super::events::recent_subjects;
+use super::reader::{CORE, List, ReadError, Reader};
+
+const APPS: &str = "/apis/apps/v1";
+/// The events of a DaemonSet that has deleted or created a pod.
+const POD_CHANGES: [&str; 2] = ["SuccessfulDelete", "SuccessfulCreate"];
+
+/// A DaemonSet, Deployment or StatefulSet.
+pub(super) struct App {
+    pub(super) kind: &'static str,
+    pub(super) metadata: Metadata,
+    /// The label selector of its pods.
+    pub(super) selector: String,
+    /// The specification of its pods.
+    pod: Value,
+    pub(super) counts: PodCounts,
+    /// Why a Deployment cannot create pods.
+    pub(super) replica_failure: Option<String>,
+}
+
+pub(super) struct PodCounts {
+    pub(super) desired: u64,
+    pub(super) existing: u64,
+    pub(super) ready: u64,
+    /// The pods that have the current template.
+    pub(super) updated: u64,
+}
+
+/// The workloads that may belong to some driver. Other workloads are not kept.
+pub(super) struct Apps {
+    node_plugins: Vec<App>,
+    /// The workloads with controllers, in each namespace that was read.
+    controllers: BTreeMap<String, Vec<App>>,
+}
+
+/// The workloads of one driver.
+pub(super) struct Installation<'a> {
+    pub(super) apps: Vec<&'a App>,
+    /// Whether only an administrator can have created these workloads.
+    is_trusted: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodSpec {
+    volumes: Vec<Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AppSpec {
+    replicas: Option<u64>,
+    selector: Value,
+    template: Value,
+}
+
+/// A DaemonSet has other names for its counts.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AppStatus {
+    desired_number_scheduled: u64,
+    #[serde(alias = "currentNumberScheduled")]
+    replicas: u64,
+    #[serde(alias = "numberReady")]
+    ready_replicas: u64,
+    #[serde(alias = "updatedNumberScheduled")]
+    updated_replicas: u64,
+    conditions: Vec<Condition>,
+}
+
+impl Apps {
+    pub(super) async fn read(reader: &Reader) -> Result<Self, ReadError> {
+        let is_node_plugin = |pod: &Value| {
+            pod["volumes"].as_array().is_some_and(|volumes| has_plugin_directory(volumes))
+        };
+        let node_plugins =
+            read_apps(reader, "DaemonSet", List::new(APPS, "daemonsets"), is_node_plugin).await?;
+        Ok(Self { node_plugins, controllers: BTreeMap::new() })
+    }
+
+    /// Returns the workloads of one of the cluster's `drivers`. `declared` has its known namespaces.
+    pub(super) async fn of_driver(
+        &mut self,
+        reader: &Reader,
+        driver: &str,
+        csi_driver: &Metadata,
+        drivers: &BTreeSet<String>,
+        declared: &BTreeSet<String>,
+    ) -> Result<Installation<'_>, ReadError> {
+        let mut own = node_plugins_of(&self.node_plugins, driver, csi_driver, drivers);
+        let running = own.iter().filter(|app| app.counts.existing > 0);
+        let mut namespaces = declared.clone();
+        namespaces.extend(running.map(|app| app.metadata.namespace.clone()));
+        let is_trusted = !namespaces.is_empty();
+        if is_trusted {
+            own.retain(|app| namespaces.contains(&app.metadata.namespace));
+        }
+        namespaces.extend(own.iter().map(|app| app.metadata.namespace.clone()));
+        for namespace in &namespaces {
+            if !self.controllers.contains_key(namespace) {
+                self.controllers
+                    .insert(namespace.clone(), read_controllers(reader, namespace).await?);
+            }
+        }
+
+        // A controller often has the driver's name only in its code, but shares its image with the node plugin.
+        let images: BTreeSet<_> = own.iter().flat_map(|app| app.driver_images()).collect();
+        let is_own = |app: &&App| {
+            let has_image = app.driver_images().any(|image| images.contains(image));
+            app.mentions(driver) || (has_image && !drivers.iter().any(|other| app.mentions(other)))
+        };
+        let controllers = namespaces.iter().flat_map(|namespace| &self.controllers[namespace]);
+        own.extend(controllers.filter(is_own));
+        Ok(Installation { apps: own, is_trusted })
+    }
+}
+
+impl Installation<'_> {
+    /// Returns the driver's DaemonSet as `namespace/name`, if it has deleted or created a pod in the last minute.
+    pub(super) async fn updating_daemon_set(
+        &self,
+        reader: &Reader,
+    ) -> Result<Option<String>, ReadError> {
+        for App { metadata, .. } in self.apps.iter().filter(|app| app.kind == "DaemonSet") {
+            let changed =
+                recent_subjects(reader, &metadata.namespace, "DaemonSet", &POD_CHANGES).await?;
+            if changed.contains(&metadata.name) {
+                return Ok(Some(metadata.key()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the image `csi-identity` of a workload whose pods all run. The user may start that image in
+    /// a privileged pod, so it has to come from an administrator.
+    pub(super) fn our_image(&self) -> Option<String> {
+        if !self.is_trusted {
+            return None;
+        }
+        let running =
+            self.apps.iter().filter(|app| app.counts.ready > 0 && app.counts.are_complete());
+        let ours =
+            running.flat_map(|app| app.containers()).find(|container| runs_our_image(container))?;
+        Some(ours["image"].as_str()?.to_owned())
+    }
+}
+
+impl App {
+    /// Whether a container is a sidecar, and not the driver.
+    pub(super) fn is_sidecar(&self, name: &str) -> bool {
+        self.containers().any(|container| container["name"] == name && is_sidecar(container))
+    }
+
+    fn containers(&self) -> impl Iterator<Item = &Value> {
+        containers(&self.pod)
+    }
+
+    /// Returns the images of the containers that are not sidecars, without their tags.
+    fn driver_images(&self) -> impl Iterator<Item = &str> {
+        let drivers = self.containers().filter(|container| !is_sidecar(container));
+        drivers.filter_map(|container| container["image"].as_str()).map(|image| {
+            let tagged = image
+                .rsplit_once(':')
+                .filter(|(_, tag)| !tag.contains('/') && !image.contains('@'));
+            tagged.map_or(image, |(repository, _)| repository)
+        })
+    }
+
+    /// Whether the pod has the driver's name, and not only a longer name that contains it.
+    fn mentions(&self, driver: &str) -> bool {
+        let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter);
+        self.pod.to_string().split(is_separator).any(|word| word == driver)
+    }
+}
+
+impl PodCounts {
+    /// Whether all pods exist, are ready, and have the current template.
+    pub(super) fn are_complete(&self) -> bool {
+        self.ready >= self.desired.max(self.existing) && self.updated >= self.desired
+    }
+}
+
+/// The namespaces of the node plugins on a node. Empty if the pods cannot be read.
+pub(super) async fn plugin_namespaces(
+    reader: &Reader,
+    node: &str,
+) -> Result<BTreeSet<String>, ReadError> {
+    let mut namespaces = BTreeSet::new();
+    let add = |pod: Object<PodSpec, IgnoredAny>| {
+        if has_plugin_directory(&pod.spec.volumes) {
+            namespaces.insert(pod.metadata.namespace);
+        }
+    };
+    reader.objects(List::new(CORE, "pods").fields(&format!("spec.nodeName={node}")), add).await?;
+    Ok(namespaces)
+}
+
+fn node_plugins_of<'a>(
+    all: &'a [App],
+    driver: &str,
+    csi_driver: &Metadata,
+    drivers: &BTreeSet<String>,
+) -> Vec<&'a App> {
+    let is_named = |driver: &str| all.iter().any(|app| app.mentions(driver));
+    if is_named(driver) {
+        return all.iter().filter(|app| app.mentions(driver)).collect();
+    }
+    let is_only_unnamed = drivers.iter().all(|other| other == driver || is_named(other));
+    let is_own = |app: &&App| match helm_release(csi_driver) {
+        Some(release) => helm_release(&app.metadata) == Some(release),
+        None => is_only_unnamed,
+    };
+    let has_registrar = |app: &&App| {
+        app.containers().any(|container| has_flag(container, "-kubelet-registration-path"))
+    };
+    let unnamed = all.iter().filter(|app| !drivers.iter().any(|driver| app.mentions(driver)));
+    unnamed.filter(has_registrar).filter(is_own).collect()
+}
+
+/// Returns the namespace and the name of the Helm release that has created an object.
+fn helm_release(object: &Metadata) -> Option<(&String, &String)> {
+    let annotation = |key| object.annotations.get(key);
+    annotation("meta.helm.sh/release-namespace").zip(annotation("meta.helm.sh/release-name"))
+}
+
+async fn read_controllers(reader: &Reader, namespace: &str) -> Result<Vec<App>, ReadError> {
+    let has_sidecar = |pod: &Value| {
+        containers(pod)
+            .any(|container| is_sidecar(container) || has_flag(container, "-controllers"))
+    };
+    let mut apps = Vec::new();
+    for (kind, plural) in [("Deployment", "deployments"), ("StatefulSet", "statefulsets")] {
+        apps.extend(
+            read_apps(reader, kind, List::new(APPS, plural).namespace(namespace), has_sidecar)
+                .await?,
+        );
+    }
+    Ok(apps)
+}
+
+async fn read_apps(
+    reader: &Reader,
+    kind: &'static str,
+    list: List<'_>,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> Result<Vec<App>, ReadError> {
+    let mut apps = Vec::new();
+    let add = |Object { metadata, mut spec, status }: Object<AppSpec, AppStatus>| {
+        let Some(pod) = spec.template.get_mut("spec").map(Value::take).filter(&is_wanted) else {
+            return;
+        };
+        let labels = spec.selector["matchLabels"].as_object().into_iter().flatten();
+        let labels =
+            labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
+        let counts = PodCounts {
+            desired: spec.replicas.unwrap_or(status.desired_number_scheduled),
+            existing: status.replicas,
+            ready: status.ready_replicas,
+            updated: status.updated_replicas,
+        };
+        let mut conditions = status.conditions.into_iter();
+        let failure = conditions
+            .find(|condition| condition.r#type == "ReplicaFailure" && condition.is_true());
+        let replica_failure = failure.map(|condition| condition.message);
+        let selector = Vec::from_iter(labels).join(",");
+        apps.push(App { kind, metadata, selector, pod, counts, replica_failure });
+    };
+    reader.objects(list, add).await?;
+    Ok(apps)
+}
+
+fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    ["containers", "initContainers"].into_iter().filter_map(|list| pod[list].as_array()).flatten()
+}
+
+fn is_sidecar(container: &Value) -> bool {
+    has_flag(container, "-csi-address") || runs_our_image(container)
+}
+
+fn has_flag(container: &Value, flag: &str) -> bool {
+    let words =
+        ["command", "args"].into_iter().filter_map(|field| container[field].as_array()).flatten();
+    words.filter_map(Value::as_str).any(|word| word.contains(flag))
+}
+
+/// Whether `switch` has changed a container, or the container runs the agent from an image with our name.
+fn runs_our_image(container: &Value) -> bool {
+    let image = container["image"].as_str().unwrap_or_default();
+    let mut variables = container["env"].as_array().into_iter().flatten();
+    let is_switched = variables
+        .any(|variable| variable["name"] == "CSI_IDENTITY_REPLACES" && variable["value"] != image);
+    let name = image.rsplit('/').next().and_then(|name| name.split([':', '@']).next());
+    is_switched || (name == Some("csi-identity") && container["args"][0] == "agent")
+}
+
+/// Matches both `plugins/DRIVER` and `plugins_registry`.
+fn has_plugin_directory(volumes: &[Value]) -> bool {
+    let mut paths = volumes.iter().filter_map(|volume| volume["hostPath"]["path"].as_str());
+    paths.any(|path| path.contains("/plugins"))
+}

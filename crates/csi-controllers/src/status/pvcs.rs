@@ -1,0 +1,272 @@
+//! What a claim waits for.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::jiff::Timestamp;
+use serde::Deserialize;
+
+use super::common_fields::{Condition, Metadata, Object, Owned};
+use super::consumer_pods::{Stage, Volume, Workload};
+use super::waiting::{Limit, Operation, Wait};
+use crate::api::well_known_names::{
+    CLONE_FINALIZER, MIGRATED_TO, PROVISIONERS, SELECTED_NODE, STORAGE_CLASS,
+};
+use crate::api::{quantity, snapshot_types};
+
+/// Kubernetes writes the driver here when a claim grows.
+const RESIZER: &str = "volume.kubernetes.io/storage-resizer";
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+/// The scheduler looks at the free capacity only on nodes that fit the pod otherwise.
+const NO_CAPACITY: &str = "did not have enough free storage";
+
+/// StorageClasses by name.
+pub(super) type Classes = BTreeMap<String, Class>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Class {
+    pub(super) metadata: Metadata,
+    pub(super) provisioner: String,
+    volume_binding_mode: String,
+}
+
+pub(super) type Claim = Object<Spec, Status>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Spec {
+    pub(super) volume_name: String,
+    pub(super) access_modes: Vec<String>,
+    storage_class_name: Option<String>,
+    volume_attributes_class_name: String,
+    data_source: Option<DataSource>,
+    data_source_ref: Option<DataSource>,
+    resources: Resources,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct DataSource {
+    api_group: Option<String>,
+    kind: String,
+    name: String,
+    namespace: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Resources {
+    requests: Size,
+}
+
+#[derive(Default, Deserialize)]
+struct Size {
+    storage: Option<Quantity>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Status {
+    pub(super) phase: String,
+    capacity: Size,
+    allocated_resource_statuses: BTreeMap<String, String>,
+    modify_volume_status: Modification,
+    current_volume_attributes_class_name: String,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Modification {
+    target_volume_attributes_class_name: String,
+    status: String,
+}
+
+/// Kubernetes takes the newest default StorageClass if there are several.
+pub(super) fn default_class(classes: &Classes) -> Option<&Class> {
+    let is_default = |class: &&Class| {
+        class.metadata.annotations.get(DEFAULT_CLASS).is_some_and(|value| value == "true")
+    };
+    classes.values().filter(is_default).max_by_key(|class| class.metadata.creation_timestamp.0)
+}
+
+impl Claim {
+    /// As `namespace/name`.
+    pub(super) fn name(&self) -> String {
+        self.metadata.key()
+    }
+
+    /// The VolumeSnapshot that it has yet to be restored from, as `namespace/name`.
+    pub(super) fn snapshot_to_restore(&self) -> Option<String> {
+        let source = self.spec.data_source_ref.as_ref().or(self.spec.data_source.as_ref())?;
+        let is_snapshot = source.api_group.as_deref() == Some(snapshot_types::GROUP)
+            && source.kind == "VolumeSnapshot";
+        let namespace = source.namespace.as_ref().unwrap_or(&self.metadata.namespace);
+        (is_snapshot && self.spec.volume_name.is_empty())
+            .then(|| format!("{namespace}/{}", source.name))
+    }
+
+    /// Its volume as far as the claim tells, for users who may not list PersistentVolumes.
+    pub(super) fn volume(&self, classes: &Classes) -> Option<Volume> {
+        let name = Some(&self.spec.volume_name).filter(|it| !it.is_empty())?.clone();
+        Some(Volume { driver: self.driver(classes)?.to_owned(), name })
+    }
+
+    /// `pod` is one that uses the claim and does not run.
+    pub(super) fn wait(&self, classes: &Classes, pod: Option<&Workload>) -> Option<Wait> {
+        let driver = self.driver(classes)?;
+        let new = |operation| Wait::new(driver, operation, self.name(), &self.metadata.uid);
+        if let since @ Some(_) = self.metadata.deletion_timestamp.0 {
+            let finalizer = self.metadata.finalizers.iter().find(|it| *it == CLONE_FINALIZER)?;
+            let reason =
+                format!("its PVC keeps the finalizer {finalizer} until all clones are done");
+            return Some(
+                new(Operation::Delete).since(since).because(Limit::AfterPatience, &reason),
+            );
+        }
+        let mut wait = match self.spec.volume_name.is_empty() {
+            true => self.creation(new, classes, pod),
+            false => {
+                // Both can be pending. The one that becomes stuck first is shown.
+                let changes = self.modification(new).into_iter().chain(self.expansion(new));
+                changes.max_by_key(|wait| wait.limit)?
+            }
+        };
+        wait.waiting.pod = pod.map(|it| it.name.clone());
+        wait.waiting.node = self.annotation(SELECTED_NODE).map(str::to_owned);
+        Some(wait)
+    }
+
+    fn creation(
+        &self,
+        new: impl Fn(Operation) -> Wait,
+        classes: &Classes,
+        pod: Option<&Workload>,
+    ) -> Wait {
+        let created = self.metadata.creation_timestamp.0;
+        // A claim that went back to the scheduler keeps the name of its provisioner.
+        let needs_node = self.annotation(SELECTED_NODE).is_none()
+            && self
+                .class(classes)
+                .is_some_and(|it| it.volume_binding_mode == "WaitForFirstConsumer");
+        if needs_node || PROVISIONERS.iter().all(|it| self.annotation(it).is_none()) {
+            let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
+            let refusal = pod.and_then(|it| it.refusal("", &wait.driver));
+            let is_immediate =
+                self.class(classes).is_some_and(|it| it.volume_binding_mode == "Immediate");
+            return match pod.map(|it| &it.stage) {
+                Some(Stage::Unscheduled(_) | Stage::Mounting) if is_immediate => {
+                    let since = wait.waiting.since.max(self.metadata.last_write()).max(created);
+                    let reason = "the kube-controller-manager has not asked for a volume";
+                    wait.since(since).because(Limit::AfterPatience, reason)
+                }
+                Some(Stage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
+                    wait.because(Limit::AfterPatience, reason)
+                }
+                Some(Stage::Unscheduled(reason)) => {
+                    wait.because(refusal.map_or(Limit::Never, |it| it.limit), reason)
+                }
+                Some(Stage::Mounting) if needs_node => wait.because(
+                    Limit::AfterPatience,
+                    "its pod has a nodeName, so the scheduler selects no node for the PVC",
+                ),
+                _ => wait.because(Limit::Never, ""),
+            };
+        }
+        // The claim may be much older than its first pod.
+        let keys = [SELECTED_NODE, PROVISIONERS[0]];
+        let asked = self.written(|it| keys.iter().any(|key| it.has_annotation(key))).or(created);
+        let is_foreign = |it: &&DataSource| {
+            it.api_group
+                .as_deref()
+                .is_some_and(|group| !["", snapshot_types::GROUP].contains(&group))
+        };
+        match self.spec.data_source_ref.as_ref().filter(is_foreign) {
+            Some(DataSource { kind, name, .. }) => {
+                let reason = format!("a volume populator fills it from {kind} {name}");
+                new(Operation::Populate).since(asked).because(Limit::Never, &reason)
+            }
+            None => new(Operation::Provision).since(asked),
+        }
+    }
+
+    fn expansion(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
+        let bytes = |size: &Size| quantity::to_bytes(size.storage.as_ref()?);
+        if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
+            return None;
+        }
+        let began = |name| self.condition(name)?.last_transition_time.0;
+        let wait = match self.condition("FileSystemResizePending") {
+            Some(it) => new(Operation::Expand).since(it.last_transition_time.0).because(
+                Limit::WhileInUse,
+                "the kubelet finishes the expansion when a pod uses the PVC",
+            ),
+            None => new(Operation::Expand)
+                .since(self.written(Owned::has_size).or_else(|| began("Resizing"))),
+        };
+        let error = self.error("ControllerResizeError").or(self.error("NodeResizeError"));
+        // Kubernetes before 1.31 says ControllerResizeFailed or NodeResizeFailed, and has no condition.
+        let state = self.status.allocated_resource_statuses.get("storage").map(String::as_str);
+        let refusal = state.filter(|it| it.ends_with("Infeasible") || it.ends_with("Failed"));
+        Some(wait.with_error(error.or(refusal)))
+    }
+
+    fn modification(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
+        let wanted = &self.spec.volume_attributes_class_name;
+        let is_bound = self.status.capacity.storage.is_some();
+        let differs =
+            !wanted.is_empty() && *wanted != self.status.current_volume_attributes_class_name;
+        (is_bound && differs).then(|| {
+            let wait = new(Operation::Modify).since(self.written(Owned::has_attributes));
+            let Modification { target_volume_attributes_class_name: target, status } =
+                &self.status.modify_volume_status;
+            let wait = match status.as_str() {
+                "Pending" if target == wanted => {
+                    let reason = format!(
+                        "VolumeAttributesClass {wanted} does not exist, or is for another driver"
+                    );
+                    wait.because(Limit::AfterPatience, &reason)
+                }
+                "Infeasible" if target == wanted => wait.because(
+                    Limit::Now,
+                    &format!("the driver refuses VolumeAttributesClass {wanted}"),
+                ),
+                _ => wait,
+            };
+            wait.with_error(self.error("ModifyVolumeError"))
+        })
+    }
+
+    pub(super) fn driver<'a>(&'a self, classes: &'a Classes) -> Option<&'a str> {
+        let mut keys = [MIGRATED_TO, RESIZER].into_iter().chain(PROVISIONERS);
+        keys.find_map(|key| self.annotation(key))
+            .or_else(|| Some(&self.class(classes)?.provisioner))
+    }
+
+    fn class<'a>(&self, classes: &'a Classes) -> Option<&'a Class> {
+        classes.get(self.class_name()?)
+    }
+
+    pub(super) fn class_name(&self) -> Option<&str> {
+        self.annotation(STORAGE_CLASS).or(self.spec.storage_class_name.as_deref())
+    }
+
+    /// When some fields were written, at the latest. Only `managedFields` records that.
+    fn written(&self, is_meant: impl Fn(&Owned) -> bool) -> Option<Timestamp> {
+        let managers = self.metadata.managed_fields.iter().filter(|it| is_meant(&it.fields_v1));
+        managers.filter_map(|it| it.time.0).max()
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.metadata.annotations.get(key).map(String::as_str)
+    }
+
+    fn condition(&self, name: &str) -> Option<&Condition> {
+        self.status.conditions.iter().find(|it| it.r#type == name)
+    }
+
+    fn error(&self, condition: &str) -> Option<&str> {
+        Some(&self.condition(condition)?.message)
+    }
+}

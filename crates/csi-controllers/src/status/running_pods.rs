@@ -1,0 +1,123 @@
+//! Reads pods in the phase Running. They are many, so each question names the few that it needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::jiff::Timestamp;
+
+use super::consumer_pods::{Pod, Stage, Workload};
+use super::events::failing_pods;
+use super::reader::{CORE, List, ReadError, Reader};
+use super::waiting::{Limit, Operation, Wait};
+
+/// For more than this, one list of all running pods is faster.
+const MAX_REQUESTS: usize = 100;
+const RUNNING: &str = "status.phase=Running";
+/// The kubelet sees a larger volume at the pod's next sync, within 90 s, and then has two minutes.
+const NODE_EXPANSION_SECONDS: i64 = 300;
+
+/// A namespace, and a further field selector with its comma.
+type Scope = (String, String);
+
+/// A claim as `namespace/name`, and a node to which its volume is attached.
+pub(super) type Place<'a> = (&'a str, &'a str);
+
+/// The pods that have to mount their volumes again and fail to, as after a reboot of their node.
+///
+/// Their phase stays Running, so only events lead to them. `known` are the pods that do not run.
+pub(super) async fn restarting(
+    reader: &Reader,
+    known: &[Workload],
+) -> Result<Vec<Workload>, ReadError> {
+    let mut names = failing_pods(reader).await?;
+    known.iter().for_each(|it| _ = names.remove(&it.name));
+    let scopes = names.iter().map(|it| scope(it, format!(",metadata.name={}", split(it).1)));
+    let mut pods = Vec::new();
+    read(reader, scopes.collect(), |pod| {
+        pods.extend((pod.stage == Stage::Mounting && names.remove(&pod.name)).then_some(pod));
+    })
+    .await?;
+    Ok(pods)
+}
+
+/// For each place, a pod that uses the claim there.
+pub(super) async fn holders<'a>(
+    reader: &Reader,
+    places: Vec<Place<'a>>,
+    known: &[Workload],
+) -> Result<BTreeMap<Place<'a>, Option<String>>, ReadError> {
+    let mut by_claim = BTreeMap::<&str, BTreeMap<&str, Option<String>>>::new();
+    let mut scopes = BTreeSet::new();
+    for (claim, node) in places {
+        by_claim.entry(claim).or_default().insert(node, None);
+        scopes.insert(scope(claim, format!(",spec.nodeName={node}")));
+    }
+    let mut note = |pod: &Workload| {
+        for claim in pod.claims() {
+            let nodes = by_claim.get_mut(claim);
+            if let Some(holder) = nodes.and_then(|it| it.get_mut(pod.node.as_deref()?)) {
+                *holder = Some(pod.name.clone());
+            }
+        }
+    };
+    known.iter().for_each(&mut note);
+    read(reader, scopes, |pod| note(&pod)).await?;
+    let all = by_claim.into_iter().flat_map(|(claim, nodes)| {
+        nodes.into_iter().map(move |(node, holder)| ((claim, node), holder))
+    });
+    Ok(all.collect())
+}
+
+/// A claim can change while its pod runs. Names that pod, whose kubelet may be the one that is late.
+pub(super) async fn add_to_changes(reader: &Reader, claims: &mut [Wait]) -> Result<(), ReadError> {
+    let now = reader.now();
+    let is_old = |since: Option<Timestamp>| {
+        since.is_some_and(|it| now.as_second() - it.as_second() > NODE_EXPANSION_SECONDS)
+    };
+    let needs_pod = |it: &&mut Wait| match it.limit {
+        _ if !matches!(it.waiting.operation, Operation::Expand | Operation::Modify) => false,
+        Limit::WhileInUse => is_old(it.waiting.since),
+        _ => it.is_stuck(now) && it.waiting.pod.is_none(),
+    };
+    let claims = claims.iter_mut().filter(needs_pod).map(|it| (it.waiting.name.clone(), it));
+    let mut claims: BTreeMap<_, _> = claims.collect();
+    let scopes = claims.keys().map(|it| scope(it, String::new())).collect();
+    read(reader, scopes, |pod| {
+        let names = pod.claims().filter(|_| pod.stage == Stage::Mounted);
+        for Wait { waiting, limit, .. } in names.filter_map(|it| claims.remove(it)) {
+            (waiting.pod, waiting.node) = (Some(pod.name.clone()), pod.node.clone());
+            if *limit == Limit::WhileInUse && is_old(pod.since) {
+                *limit = Limit::Now;
+                "the kubelet has not finished the expansion; see the pod's events"
+                    .clone_into(&mut waiting.reason);
+            }
+        }
+    })
+    .await
+}
+
+/// Hands over at least the pods of the scopes, some of them maybe twice.
+async fn read(
+    reader: &Reader,
+    scopes: BTreeSet<Scope>,
+    mut handle: impl FnMut(Workload),
+) -> Result<(), ReadError> {
+    let mut handle = |pod: Pod| pod.into_workload().into_iter().for_each(&mut handle);
+    let list = List::new(CORE, "pods");
+    if scopes.len() > MAX_REQUESTS {
+        return reader.objects(list.or_own().fields(RUNNING), handle).await.map(drop);
+    }
+    for (namespace, more) in scopes {
+        let fields = format!("{RUNNING}{more}");
+        reader.objects(list.namespace(&namespace).fields(&fields), &mut handle).await?;
+    }
+    Ok(())
+}
+
+/// The namespace of an object that is given as `namespace/name`.
+fn scope(object: &str, selector: String) -> Scope {
+    (split(object).0.to_owned(), selector)
+}
+
+fn split(object: &str) -> (&str, &str) {
+    object.split_once('/').unwrap_or_default()
+}

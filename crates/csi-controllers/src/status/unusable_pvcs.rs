@@ -1,0 +1,85 @@
+//! Finds the PVCs that keep their pod from starting, although no operation of the driver is pending.
+//!
+//! The rules follow the checks of the scheduler's volume plugins and of the kubelet's volume manager.
+
+use super::consumer_pods::{Stage, Workload};
+use super::pvcs::{Claim, Classes, default_class};
+use super::waiting::{Limit, Operation, Wait};
+
+/// The kubelet still starts a pod whose PVC is terminating, as long as the PVC has this finalizer.
+const PROTECTION: &str = "kubernetes.io/pvc-protection";
+/// The scheduler names this access mode if another pod already uses the PVC.
+const SINGLE_POD: &str = "ReadWriteOncePod";
+
+/// `pod` uses the PVC and does not run. The wait has an empty driver if the PVC does not name one.
+pub(super) fn of_claim(claim: &Claim, classes: &Classes, pod: Option<&Workload>) -> Option<Wait> {
+    let Claim { metadata, spec, status } = claim;
+    let driver = claim.driver(classes).unwrap_or_default();
+    let wait = Wait::new(driver, Operation::Use, claim.name(), "");
+    let lost = || {
+        format!("the PVC is Lost: its PV {} is deleted or bound to another PVC", spec.volume_name)
+    };
+    let Some(pod) = pod.filter(|pod| pod.is_starting()) else {
+        return (status.phase == "Lost").then(|| wait.because(Limit::Never, &lost()));
+    };
+    let refusal = if let Stage::Unscheduled(reason) = &pod.stage { Some(reason) } else { None };
+    let deleted = metadata.deletion_timestamp.0;
+    let is_protected = metadata.finalizers.iter().any(|finalizer| finalizer == PROTECTION);
+    let is_foreign = pod.template(&claim.name()).is_some()
+        && !metadata.owner_references.iter().any(|owner| owner.controller && owner.uid == pod.uid);
+    let is_unbound = spec.volume_name.is_empty();
+    let since = pod.since.max(metadata.creation_timestamp.0).max(deleted);
+    let wait = wait.for_pod(&pod.name, pod.node.as_deref()).since(since);
+    let reason = if status.phase == "Lost" {
+        return Some(wait.because(Limit::Now, &lost()));
+    } else if deleted.is_some() && (refusal.is_some() || !is_protected || is_unbound) {
+        format!("the PVC is being deleted; its finalizers are: {}", metadata.finalizers.join(", "))
+    } else if is_foreign {
+        "the PVC has the name of an ephemeral volume of the pod, but the pod does not own it"
+            .to_owned()
+    } else if status.phase == "Pending" && !is_unbound {
+        // Kubernetes writes the PV's name a moment before the phase.
+        let reason = format!(
+            "the PVC is not bound: its PV {} is missing, taken or does not fit",
+            spec.volume_name
+        );
+        return Some(
+            wait.since(since.max(metadata.last_write())).because(Limit::AfterPatience, &reason),
+        );
+    } else if is_unbound && driver.is_empty() {
+        match claim.class_name().filter(|name| !name.is_empty()) {
+            Some(name) => format!("StorageClass {name} does not exist or cannot be read"),
+            None => "the PVC has no StorageClass, and no PV fits".to_owned(),
+        }
+    } else if spec.access_modes.iter().any(|mode| mode == SINGLE_POD)
+        && refusal.is_some_and(|reason| reason.contains(SINGLE_POD))
+    {
+        // The volume works as intended, and the other pod may run for any time.
+        return Some(wait.because(Limit::Never, "another pod uses this ReadWriteOncePod PVC"));
+    } else {
+        return None;
+    };
+    Some(wait.because(Limit::AfterPatience, &reason))
+}
+
+/// `pod` needs a PVC that does not exist. Only the template of an ephemeral volume leads to a driver.
+pub(super) fn of_missing_claim(name: &str, classes: &Classes, pod: &Workload) -> Wait {
+    let (class, reason) = match pod.template(name) {
+        Some(template) => {
+            let class = match &template.spec.storage_class_name {
+                Some(name) => classes.get(name),
+                None => default_class(classes),
+            };
+            (
+                class,
+                "Kubernetes has not created the PVC of this ephemeral volume; see the pod's events",
+            )
+        }
+        None => (None, "the PVC does not exist"),
+    };
+    let driver = class.map_or("", |class| &class.provisioner);
+    Wait::new(driver, Operation::Use, name.to_owned(), "")
+        .for_pod(&pod.name, pod.node.as_deref())
+        .since(pod.since)
+        .because(Limit::AfterPatience, reason)
+}

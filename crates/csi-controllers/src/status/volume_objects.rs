@@ -1,0 +1,221 @@
+//! What PersistentVolumes, VolumeAttachments and the contents of snapshots wait for.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::common_fields::{Metadata, Object, Time};
+use super::consumer_pods::{Stage, Volume, Workload};
+use super::node_topology::{Affinity, Health, Obstacle, Topology};
+use super::waiting::{Limit, Operation, Wait};
+use crate::api::well_known_names::{FINALIZER, MIGRATED_TO, PROVISIONED_BY};
+
+/// The snapshot controller allows the deletion of a content with one of these annotations.
+const BEING_DELETED: [&str; 2] = [
+    "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted",
+    "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-deleted",
+];
+
+pub(super) type PersistentVolume = Object<VolumeSpec, VolumeStatus>;
+pub(super) type Attachment = Object<AttachmentSpec, AttachmentStatus>;
+/// Of a snapshot or of a group.
+pub(super) type Content = Object<ContentSpec, ContentStatus>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct VolumeSpec {
+    csi: Option<Csi>,
+    claim_ref: Option<Metadata>,
+    persistent_volume_reclaim_policy: String,
+    node_affinity: Affinity,
+}
+
+#[derive(Deserialize)]
+struct Csi {
+    driver: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct VolumeStatus {
+    phase: String,
+    message: Option<String>,
+    last_phase_transition_time: Time,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct AttachmentSpec {
+    attacher: String,
+    node_name: String,
+    source: AttachmentSource,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AttachmentSource {
+    persistent_volume_name: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct AttachmentStatus {
+    attached: bool,
+    attach_error: Option<Failure>,
+    detach_error: Option<Failure>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ContentSpec {
+    driver: String,
+    #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
+    user: Metadata,
+    source: ContentSource,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ContentSource {
+    snapshot_handle: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ContentStatus {
+    ready_to_use: Option<bool>,
+    creation_time: Option<IgnoredAny>,
+    error: Option<Failure>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Failure {
+    pub(super) message: String,
+    time: Time,
+}
+
+impl PersistentVolume {
+    /// None if it is not a CSI volume.
+    pub(super) fn volume(&self) -> Option<Volume> {
+        let migrated = || self.metadata.annotations.get(MIGRATED_TO);
+        let driver = self.spec.csi.as_ref().map(|it| &it.driver).or_else(migrated)?;
+        Some(Volume { driver: driver.clone(), name: self.metadata.name.clone() })
+    }
+
+    pub(super) fn provisioner(&self) -> Option<&str> {
+        self.metadata.annotations.get(PROVISIONED_BY).map(String::as_str)
+    }
+
+    /// The PVC that it is, was or will be bound to, as `namespace/name`.
+    pub(super) fn claim(&self) -> Option<String> {
+        self.spec.claim_ref.as_ref().map(Metadata::key)
+    }
+
+    pub(super) fn is_bound(&self) -> bool {
+        self.status.phase == "Bound"
+    }
+
+    /// `pod` is one that uses its claim and does not run.
+    pub(super) fn wait(&self, topology: &Topology, pod: Option<&Workload>) -> Option<Wait> {
+        let Self { metadata, spec, status } = self;
+        let Volume { driver, name } = self.volume()?;
+        let obstacle = topology.obstacle(&spec.node_affinity);
+        if self.is_bound() {
+            let Obstacle { health, is_one_node, reason } = obstacle?;
+            let mut wait = Wait::new(&driver, Operation::Node, name, &metadata.uid);
+            let Some(pod) = pod.filter(|it| it.stage != Stage::Unmounting) else {
+                let is_gone = is_one_node && health == Health::Gone;
+                return is_gone.then(|| wait.because(Limit::Never, &reason));
+            };
+            wait.waiting.pod = Some(pod.name.clone());
+            let limit = if is_one_node { Limit::Now } else { Limit::Never };
+            return Some(wait.since(pod.since).because(limit, &reason));
+        }
+        let is_released = matches!(status.phase.as_str(), "Released" | "Failed");
+        let is_ours = |it: &String| it == FINALIZER || it.starts_with("external-attacher/");
+        let (released, deleted) =
+            (status.last_phase_transition_time.0, metadata.deletion_timestamp.0);
+        let since = match deleted {
+            // The driver is done, and another program keeps the object.
+            Some(_) if !metadata.finalizers.iter().any(is_ours) => return None,
+            _ if is_released && spec.persistent_volume_reclaim_policy == "Delete" => {
+                released.or(deleted)
+            }
+            Some(_) => released.max(deleted),
+            None => return None,
+        };
+        // A central controller needs no node to delete a volume.
+        let reason = obstacle.filter(|it| it.is_one_node).map(|it| it.reason).unwrap_or_default();
+        let wait = Wait::new(&driver, Operation::Delete, name, &metadata.uid).since(since);
+        let error = status.message.as_deref().filter(|_| status.phase == "Failed");
+        Some(wait.because(Limit::AfterPatience, &reason).with_error(error))
+    }
+}
+
+impl Attachment {
+    /// Its PersistentVolume and node, if it is attached and meant to stay.
+    pub(super) fn settled(&self) -> Option<(String, String)> {
+        let is_settled = self.status.attached
+            && self.status.attach_error.is_none()
+            && self.metadata.deletion_timestamp.0.is_none();
+        let volume = self.spec.source.persistent_volume_name.as_ref().filter(|_| is_settled)?;
+        Some((volume.clone(), self.spec.node_name.clone()))
+    }
+
+    pub(super) fn wait(self) -> Option<Wait> {
+        let Self { metadata, spec, status } = self;
+        let is_attached = status.attached && metadata.deletion_timestamp.0.is_none();
+        let (operation, since, error) = match metadata.deletion_timestamp.0 {
+            since @ Some(_) => (Operation::Detach, since, status.detach_error),
+            None if is_attached => {
+                (Operation::Attach, status.attach_error.as_ref()?.time.0, status.attach_error)
+            }
+            None => (Operation::Attach, metadata.creation_timestamp.0, status.attach_error),
+        };
+        let name = spec.source.persistent_volume_name.unwrap_or(metadata.name);
+        let mut wait = Wait::new(&spec.attacher, operation, name, &metadata.uid).since(since);
+        wait.waiting.node = Some(spec.node_name);
+        if is_attached {
+            // Even a transient error counts at once, because a pod may be using the volume.
+            let reason = format!("the storage has lost the attachment: {}", error?.message);
+            return Some(wait.because(Limit::Now, &reason));
+        }
+        Some(wait.with_error(error.as_ref().map(|it| it.message.as_str())))
+    }
+}
+
+impl Content {
+    pub(super) fn driver(&self) -> &str {
+        &self.spec.driver
+    }
+
+    /// Its VolumeSnapshot or VolumeGroupSnapshot.
+    pub(super) fn user(&self) -> &Metadata {
+        &self.spec.user
+    }
+
+    pub(super) fn wait(self) -> Option<Wait> {
+        let Self { metadata, spec, status } = self;
+        let name = format!("{}/{}", spec.user.namespace, spec.user.name);
+        let new = |operation| Wait::new(&spec.driver, operation, name, &metadata.uid);
+        if let since @ Some(_) = metadata.deletion_timestamp.0 {
+            let is_unbound = spec.source.snapshot_handle.is_some() && spec.user.uid.is_empty();
+            let is_allowed =
+                is_unbound || BEING_DELETED.iter().any(|it| metadata.annotations.contains_key(*it));
+            let is_ours = |it: &String| it.ends_with("snapshotcontent-bound-protection");
+            let waits = is_allowed && metadata.finalizers.iter().any(is_ours);
+            return waits.then(|| new(Operation::DeleteSnapshot).since(since));
+        }
+        if status.ready_to_use == Some(true) {
+            return None;
+        }
+        let mut wait = new(Operation::Snapshot).since(metadata.creation_timestamp.0);
+        if status.creation_time.is_some() {
+            // An upload can take hours, and the errors before the cut are over.
+            wait =
+                wait.because(Limit::Never, "the snapshot was taken, but is not ready to use yet");
+            wait.uid.clear();
+        }
+        Some(wait.with_error(status.error.as_ref().map(|it| it.message.as_str())))
+    }
+}

@@ -1,0 +1,385 @@
+//! Reads all that can wait for a driver, from the claim to the deletion of its volume.
+//!
+//! Each list is judged page by page, and only what waits is kept. So the pods that do not run come
+//! first: they tell which claims and volumes are needed later.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::jiff::Timestamp;
+use serde::de::DeserializeOwned;
+
+use super::consumer_pods::{Pod, Source, Stage, Volume, Workload};
+use super::events::{Event, Events, REPEAT_SECONDS};
+use super::node_topology::{Health, Topology};
+use super::pvcs::{Claim, Classes};
+use super::reader::{CORE, Custom, List, ReadError, Reader, STORAGE};
+use super::snapshots::{GROUP, SINGLE, Snapshots};
+use super::volume_objects::{Attachment, PersistentVolume};
+use super::waiting::{Limit, Operation, Wait, Waiting, reasons};
+use super::{running_pods, unusable_pvcs};
+
+const CLAIMS: &str = "persistentvolumeclaims";
+
+/// What waits, by driver and oldest first. None if the objects are forbidden.
+pub(super) type ByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
+
+pub(super) struct Lifecycle {
+    pub(super) claims: ByDriver,
+    pub(super) attachments: ByDriver,
+    pub(super) mounts: ByDriver,
+    pub(super) volumes: ByDriver,
+    pub(super) snapshots: ByDriver,
+    /// Provisioners that have made volumes of another kind than CSI.
+    pub(super) other_provisioners: BTreeSet<String>,
+}
+
+/// None if the objects are forbidden.
+type Waits = Option<Vec<Wait>>;
+
+/// Something for each claim, by `namespace/name`.
+type ByClaim<'a, T> = BTreeMap<&'a str, T>;
+
+/// The PersistentVolumes that are attached and meant to stay, each with a node.
+type Attached = BTreeSet<(String, String)>;
+
+impl Lifecycle {
+    pub(super) async fn read(
+        reader: &Reader,
+        classes: &Classes,
+        topology: &Topology,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Self, ReadError> {
+        let wanted = |wait: Option<Wait>| wait.filter(|it| is_wanted(&it.driver));
+        let mut pods = Vec::new();
+        let add = |pod: Pod| pods.extend(pod.into_workload());
+        let list = List::new(CORE, "pods").or_own().fields("status.phase!=Running");
+        let has_pods = reader.objects(list, add).await?;
+        if has_pods {
+            pods.extend(running_pods::restarting(reader, &pods).await?);
+        }
+        let users = users(&pods);
+
+        let (mut single, groups) =
+            tokio::try_join!(Snapshots::read(reader, &SINGLE), Snapshots::read(reader, &GROUP))?;
+
+        // The volumes that those pods use, according to the claim and to the PersistentVolume
+        let (mut presumed, mut known) = (ByClaim::new(), ByClaim::new());
+        let mut other_provisioners = BTreeSet::new();
+        // The drivers of PVCs, according to the PVs that name them
+        let mut reserved = ByClaim::new();
+        // The drivers of the PVCs that are a snapshot's source, and of the snapshots that a PVC restores
+        let mut sources: BTreeMap<_, _> =
+            single.sources.values().map(|it| (it.clone(), None)).collect();
+        let mut restored = BTreeMap::new();
+        // The snapshot of each restore, by the name of the PVC
+        let mut restores = BTreeMap::new();
+        let claims = waits(reader, List::new(CORE, CLAIMS).or_own(), |it: Claim| {
+            let user = users.get_key_value(&*it.name());
+            presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
+            let driver = || it.driver(classes).map(str::to_owned);
+            if let Some(source) = sources.get_mut(&it.name()) {
+                *source = driver();
+            }
+            if let Some(snapshot) = it.snapshot_to_restore() {
+                restored.extend(driver().map(|driver| (snapshot.clone(), driver)));
+                restores.insert(it.name(), snapshot);
+            }
+            let pod = user.map(|(_, pod)| *pod);
+            let waits =
+                unusable_pvcs::of_claim(&it, classes, pod).into_iter().chain(it.wait(classes, pod));
+            // The wait that becomes stuck first is shown, and the unusable PVC wins a tie.
+            let wait = waits.rev().max_by_key(|wait| wait.limit);
+            wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
+        });
+        let volumes =
+            waits(reader, List::new(CORE, "persistentvolumes"), |it: PersistentVolume| {
+                let user = it.claim().and_then(|claim| users.get_key_value(&*claim));
+                reserved.extend(user.zip(it.volume()).map(|((claim, _), it)| (*claim, it.driver)));
+                let user = user.filter(|_| it.is_bound());
+                known.extend(user.map(|(claim, _)| (*claim, it.volume())));
+                if it.volume().is_none() {
+                    other_provisioners.extend(it.provisioner().map(str::to_owned));
+                }
+                wanted(it.wait(topology, user.map(|(_, pod)| *pod)))
+            });
+        let list = List::new(STORAGE, "volumeattachments");
+        let mut attached = Attached::new();
+        let attachments = waits(reader, list, |it: Attachment| {
+            attached.extend(it.settled().filter(|_| !users.is_empty()));
+            wanted(it.wait())
+        });
+        let (mut claims, volumes, mut attachments) =
+            tokio::try_join!(claims, volumes, attachments)?;
+
+        if let Some(claims) = &mut claims {
+            let missing = users.iter().filter(|(name, pod)| {
+                pod.is_starting()
+                    && !presumed.contains_key(*name)
+                    && !reader.may_have_missed(CLAIMS, name)
+            });
+            claims.extend(
+                missing.map(|(name, pod)| unusable_pvcs::of_missing_claim(name, classes, pod)),
+            );
+            assign_drivers(reader, claims, "PVC", |name| reserved.get(name).cloned());
+            claims.retain(|wait| is_wanted(&wait.driver));
+        }
+        let mut snapshots = std::mem::take(&mut single.waits);
+        assign_drivers(reader, &mut snapshots, "VolumeSnapshot", |name| {
+            let source = single.sources.get(name).and_then(|claim| sources.get(claim)?.clone());
+            // A PVC does not say whether its provisioner is a CSI driver.
+            let is_csi = |name: &String| name.contains('.') && !other_provisioners.contains(name);
+            source.or_else(|| restored.get(name).cloned()).filter(is_csi)
+        });
+        let mut groups = groups.waits;
+        assign_drivers(reader, &mut groups, "VolumeGroupSnapshot", |_| None);
+        snapshots.append(&mut groups);
+        snapshots.retain(|wait| is_wanted(&wait.driver));
+        let snapshots =
+            (single.contents != Custom::Forbidden || !snapshots.is_empty()).then_some(snapshots);
+        presumed.append(&mut known);
+        let used = used_volumes(&pods, &presumed, is_wanted);
+
+        let mut needed = BTreeMap::new();
+        for wait in [&claims, &volumes, &snapshots].into_iter().flatten().flatten() {
+            needed.insert(&*wait.uid, reasons(wait.waiting.operation).to_vec());
+        }
+        for (pod, ..) in used.iter().filter(|(pod, ..)| pod.stage == Stage::Mounting) {
+            needed.insert(&pod.uid, Workload::reasons());
+        }
+        needed.retain(|uid, reasons| !uid.is_empty() && !reasons.is_empty());
+        let events = Events::read(reader, &needed).await?;
+
+        let now = reader.now();
+        let unsettled = attachments.as_deref_mut().unwrap_or_default();
+        let mut mounts = mounts(reader, &pods, &used, &attached, unsettled, &events).await?;
+        // Each pod is seen like this for a moment, and nothing says which of its volumes is left.
+        mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
+        let explain = |wait: Wait| {
+            let own = events.of(&wait.uid);
+            let wait = with_lost_node(wait, topology).explained(own);
+            match restores.get(&wait.waiting.name) {
+                Some(snapshot) if wait.waiting.operation == Operation::Provision => {
+                    judge_restore(wait, snapshot, &single, own, now)
+                }
+                _ => wait,
+            }
+        };
+        if let Some(claims) = &mut claims {
+            claims.retain_mut(|it| is_in_demand(it, &events));
+            add_refusals(claims, &used);
+        }
+        let [mut claims, attachments, mounts, volumes, snapshots] =
+            [claims, attachments, has_pods.then_some(mounts), volumes, snapshots]
+                .map(|all| Some(all?.into_iter().map(&explain).collect::<Vec<_>>()));
+        running_pods::add_to_changes(reader, claims.as_deref_mut().unwrap_or_default()).await?;
+        let judge = |waits: Waits| {
+            let mut drivers = BTreeMap::<_, Vec<_>>::new();
+            for mut wait in waits? {
+                wait.waiting.stuck = wait.is_stuck(now);
+                drivers.entry(wait.driver).or_default().push(wait.waiting);
+            }
+            drivers.values_mut().for_each(|all| all.sort_by_key(|it| it.since));
+            Some(drivers)
+        };
+        Ok(Self {
+            claims: judge(claims),
+            attachments: judge(attachments),
+            mounts: judge(mounts),
+            volumes: judge(volumes),
+            snapshots: judge(snapshots),
+            other_provisioners,
+        })
+    }
+
+    /// The drivers for which something other than a claim waits.
+    pub(super) fn drivers(&self) -> impl Iterator<Item = &String> {
+        let all = [&self.attachments, &self.mounts, &self.volumes, &self.snapshots];
+        all.into_iter().flatten().flat_map(BTreeMap::keys)
+    }
+}
+
+async fn waits<T: DeserializeOwned>(
+    reader: &Reader,
+    list: List<'_>,
+    mut judge: impl FnMut(T) -> Option<Wait>,
+) -> Result<Waits, ReadError> {
+    let mut all = Vec::new();
+    let is_allowed = reader.objects(list, |it| all.extend(judge(it))).await?;
+    Ok(is_allowed.then_some(all))
+}
+
+/// Gives a driver to each wait that has none. The others are removed, and reported as unchecked.
+fn assign_drivers(
+    reader: &Reader,
+    waits: &mut Vec<Wait>,
+    kind: &str,
+    driver_of: impl Fn(&str) -> Option<String>,
+) {
+    for wait in waits.iter_mut().filter(|wait| wait.driver.is_empty()) {
+        wait.driver = driver_of(&wait.waiting.name).unwrap_or_default();
+    }
+    let mut stuck =
+        waits.iter().filter(|wait| wait.driver.is_empty() && wait.is_stuck(reader.now()));
+    if let Some(Wait { waiting: Waiting { name, reason, .. }, .. }) = stuck.next() {
+        let more = match stuck.count() {
+            0 => String::new(),
+            more => format!(" (and {more} more without a known driver)"),
+        };
+        reader
+            .add_unchecked(format!("the driver of {kind} {name}, which is stuck: {reason}{more}"));
+    }
+    waits.retain(|wait| !wait.driver.is_empty());
+}
+
+/// A restore may wait for any time, but only as long as its VolumeSnapshot is really not ready.
+fn judge_restore(
+    wait: Wait,
+    snapshot: &str,
+    all: &Snapshots,
+    events: &[Event],
+    now: Timestamp,
+) -> Wait {
+    let warned =
+        events.iter().filter(|event| event.is_warning).filter_map(|event| event.last).max();
+    let is_old = warned.is_some_and(|time| now.as_second() - time.as_second() > REPEAT_SECONDS);
+    match all.listed {
+        Custom::Missing => {
+            let reason =
+                "it restores a VolumeSnapshot, but the CRD volumesnapshots is not installed";
+            wait.because(Limit::Now, reason)
+        }
+        Custom::Listed
+            if wait.limit == Limit::Never && is_old && !all.unready.contains(snapshot) =>
+        {
+            let reason = format!(
+                "VolumeSnapshot {snapshot} is no longer pending, but the provisioner has not retried"
+            );
+            wait.because(Limit::AfterPatience, &reason)
+        }
+        _ => wait,
+    }
+}
+
+/// One pod of each claim: the one that is furthest from running, or else one that is deleted.
+fn users(pods: &[Workload]) -> ByClaim<'_, &Workload> {
+    let progress = |pod: &Workload| match pod.stage {
+        Stage::Unscheduled(_) => 0,
+        Stage::Mounting => 1,
+        Stage::Mounted => 2,
+        Stage::Stopping | Stage::Unmounting => 3,
+    };
+    let mut users = ByClaim::new();
+    let pods = pods.iter().filter(|it| it.stage != Stage::Stopping);
+    for (claim, pod) in pods.flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
+        let user = users.entry(claim).or_insert(pod);
+        if progress(pod) < progress(user) {
+            *user = pod;
+        }
+    }
+    users
+}
+
+/// A pod, one of its volumes, and the name by which its user knows that volume.
+type Use<'a> = (&'a Workload, &'a Volume, &'a str);
+
+fn used_volumes<'a>(
+    pods: &'a [Workload],
+    volumes: &'a ByClaim<Option<Volume>>,
+    is_wanted: &impl Fn(&str) -> bool,
+) -> Vec<Use<'a>> {
+    let sources = pods.iter().flat_map(|pod| pod.volumes.iter().map(move |it| (pod, it)));
+    let all = sources.filter_map(|(pod, source)| match source {
+        Source::Claim(name) | Source::Ephemeral(name, _) => {
+            Some((pod, volumes.get(&**name)?.as_ref()?, &**name))
+        }
+        Source::Inline(volume) => Some((pod, volume, &*volume.name)),
+    });
+    all.filter(|(_, volume, _)| is_wanted(&volume.driver)).collect()
+}
+
+/// What pods wait for on their nodes. An attachment that waits gets the name of the pod instead.
+async fn mounts(
+    reader: &Reader,
+    pods: &[Workload],
+    used: &[Use<'_>],
+    attached: &Attached,
+    attachments: &mut [Wait],
+    events: &Events,
+) -> Result<Vec<Wait>, ReadError> {
+    let mut by_volume = BTreeMap::<_, Vec<_>>::new();
+    for Wait { waiting, .. } in attachments {
+        by_volume.entry(waiting.name.clone()).or_default().push(waiting);
+    }
+    let (mut waits, mut blocked) = (Vec::new(), Vec::new());
+    for &(pod, volume, name) in used {
+        let events = events.of(&pod.uid);
+        let nodes = || {
+            let from = attached.range((volume.name.clone(), String::new())..);
+            from.take_while(|(it, _)| *it == volume.name).map(|(_, node)| node.as_str())
+        };
+        if pod.stage == Stage::Mounting && !nodes().any(|it| Some(it) == pod.node.as_deref()) {
+            let mut is_explained = false;
+            for attachment in by_volume.get_mut(&volume.name).into_iter().flatten() {
+                // A detachment from another node holds the pod back too.
+                if attachment.node == pod.node || attachment.operation == Operation::Detach {
+                    attachment.pod.get_or_insert_with(|| pod.name.clone());
+                    is_explained = true;
+                }
+            }
+            if is_explained {
+                continue;
+            }
+            // Kubernetes reports this in one event, which is soon out of date and expires.
+            if let Some(node) = nodes().next().filter(|_| pod.is_before_mount(volume, events)) {
+                blocked.push((pod, &volume.driver, (name, node)));
+                continue;
+            }
+        }
+        waits.extend(pod.wait(name, volume, events));
+    }
+    let holders =
+        running_pods::holders(reader, blocked.iter().map(|it| it.2).collect(), pods).await?;
+    for (pod, driver, place @ (claim, node)) in blocked {
+        waits.push(pod.blocked(
+            claim,
+            driver,
+            node,
+            holders.get(&place).and_then(Option::as_deref),
+        ));
+    }
+    Ok(waits)
+}
+
+/// Adds the bound claims whose pod the scheduler refuses because of their driver.
+fn add_refusals(claims: &mut Vec<Wait>, used: &[Use]) {
+    let unusable = claims.iter().filter(|it| it.waiting.operation == Operation::Use);
+    let mut seen: BTreeSet<_> = unusable.map(|it| it.waiting.name.clone()).collect();
+    // The name of an inline volume has no namespace.
+    let all = used.iter().filter(|(.., name)| name.contains('/'));
+    let all = all.filter_map(|(pod, volume, claim)| pod.refusal(claim, &volume.driver));
+    claims.extend(all.filter(|it| seen.insert(it.waiting.name.clone())));
+}
+
+/// A claim that no pod wants waits for nothing. If pods cannot be read, an event tells of one.
+fn is_in_demand(wait: &mut Wait, events: &Events) -> bool {
+    if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
+        return true;
+    }
+    // Its errors may be those of a pod that is gone.
+    let own = events.of(&std::mem::take(&mut wait.uid));
+    let event = own.iter().find(|it| it.reason == "WaitForPodScheduled");
+    event.inspect(|it| wait.waiting.reason.clone_from(&it.message)).is_some()
+}
+
+/// Gives the state of its node as the reason, if a wait has no better one.
+fn with_lost_node(wait: Wait, topology: &Topology) -> Wait {
+    let is_silent = wait.limit == Limit::AfterPatience && wait.waiting.reason.is_empty();
+    // A bound claim keeps the node that was chosen for its first pod.
+    let is_current = !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
+    let node = wait.waiting.node.as_deref().filter(|_| is_silent && is_current);
+    match node.map(|it| topology.health(it)) {
+        Some(Health::Gone) => wait.because(Limit::AfterPatience, "the Node was deleted"),
+        Some(Health::NotReady) => wait.because(Limit::AfterPatience, "the Node is not ready"),
+        _ => wait,
+    }
+}

@@ -1,0 +1,228 @@
+//! Explains why the pods of a driver do not run.
+//!
+//! Only a workload with missing or unready pods costs requests. Its pods are read as a table, and one pod for
+//! each status in that table is then read in full.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::jiff::Timestamp;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::common_fields::{Condition, Object, is_recent};
+use super::driver_workloads::App;
+use super::events::latest_warning;
+use super::reader::{CORE, List, ReadError, Reader};
+
+/// The number of different statuses that are explained for one workload.
+const MAX_STATUSES: usize = 8;
+/// The kubelet's reasons for a container whose image it cannot get.
+const IMAGE_REASONS: [&str; 5] = [
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "InvalidImageName",
+    "ImageInspectError",
+];
+/// The kubelet's reasons for a container that it is still starting.
+const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+/// The kubelet's events for a pod that it cannot prepare, for example because a ConfigMap is missing.
+const SETUP_EVENTS: [&str; 2] = ["FailedMount", "FailedCreatePodSandBox"];
+
+/// Why pods of a driver's own DaemonSet, Deployment or StatefulSet do not run.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct WorkloadFailure {
+    /// Such as `Deployment storage/csi-controller`.
+    pub workload: String,
+    /// One affected pod, as `namespace/name`. `None` if the workload cannot create its pods.
+    pub pod: Option<String>,
+    /// The number of pods that have the same status.
+    pub pods: usize,
+    /// The container that crashes, and whose log has the cause.
+    pub crashing_container: Option<String>,
+    /// What is wrong, with the message of Kubernetes.
+    pub reason: String,
+}
+
+type Pod = Object<IgnoredAny, PodStatus>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodStatus {
+    conditions: Vec<Condition>,
+    init_container_statuses: Vec<ContainerStatus>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ContainerStatus {
+    name: String,
+    image: String,
+    restart_count: u32,
+    state: ContainerState,
+    last_state: ContainerState,
+}
+
+#[derive(Default, Deserialize)]
+struct ContainerState {
+    waiting: Option<StateDetails>,
+    terminated: Option<StateDetails>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StateDetails {
+    reason: String,
+    message: String,
+    exit_code: i32,
+}
+
+/// What keeps a container from running. A pod is explained by its first kind of obstacle, because the later
+/// kinds are often consequences: the upstream sidecars exit while the driver is away.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    Image,
+    Configuration,
+    DriverCrash,
+    SidecarCrash,
+}
+
+/// Returns nothing for a healthy workload, and during a rolling update that makes progress.
+pub(super) async fn failures(
+    reader: &Reader,
+    app: &App,
+) -> Result<Vec<WorkloadFailure>, ReadError> {
+    let mut failures = Vec::new();
+    if app.counts.are_complete() {
+        return Ok(failures);
+    }
+    let workload = format!("{} {}", app.kind, app.metadata.key());
+    let mut refusal = app.replica_failure.clone();
+    if app.kind != "Deployment" && app.counts.existing < app.counts.desired {
+        refusal = latest_warning(reader, &app.metadata, &["FailedCreate"]).await?;
+    }
+    failures.extend(refusal.map(|message| WorkloadFailure {
+        workload: workload.clone(),
+        pod: None,
+        pods: 0,
+        crashing_container: None,
+        reason: format!("cannot create its pods: {message}"),
+    }));
+    for (name, count) in unready_pods(reader, app).await? {
+        let fields = format!("metadata.name={name}");
+        let list = List::new(CORE, "pods").namespace(&app.metadata.namespace).fields(&fields);
+        let mut pods = Vec::new();
+        reader.objects(list, |pod: Pod| pods.push(pod)).await?;
+        let Some(pod) = pods.iter().find(|pod| pod.metadata.name == name) else { continue };
+        let cause = match pod.explain(app, reader.now()) {
+            None => pod.setup_failure(reader).await?.map(|reason| (None, reason)),
+            cause => cause,
+        };
+        failures.extend(cause.map(|(crashing_container, reason)| WorkloadFailure {
+            workload: workload.clone(),
+            pod: Some(pod.metadata.key()),
+            pods: count,
+            crashing_container,
+            reason,
+        }));
+    }
+    Ok(failures)
+}
+
+/// Returns one pod that is not ready for each status in the table, and the number of such pods.
+async fn unready_pods(reader: &Reader, app: &App) -> Result<Vec<(String, usize)>, ReadError> {
+    let mut by_status = BTreeMap::new();
+    let add = |[name, ready, status]: [&str; 3], _: &_| {
+        let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
+        // The kubelet alternates between the reasons for a failed pull.
+        let status = if IMAGE_REASONS.contains(&status) { IMAGE_REASONS[0] } else { status };
+        if !is_ready && !["Terminating", "Completed", "Evicted"].contains(&status) {
+            let (_, count) = by_status.entry(status.to_owned()).or_insert((name.to_owned(), 0));
+            *count += 1;
+        }
+    };
+    // An empty selector would list the pods of other workloads.
+    if !app.selector.is_empty() {
+        let list = List::new(CORE, "pods").namespace(&app.metadata.namespace).labels(&app.selector);
+        reader.rows(list, ["Name", "Ready", "Status"], add).await?;
+    }
+    Ok(by_status.into_values().take(MAX_STATUSES).collect())
+}
+
+impl Pod {
+    /// Returns why the kubelet has not started any container of a pod that is not new.
+    async fn setup_failure(&self, reader: &Reader) -> Result<Option<String>, ReadError> {
+        let mut containers = self.status.container_statuses.iter();
+        if self.metadata.deletion_timestamp.0.is_some()
+            || is_recent(self.metadata.creation_timestamp.0, reader.now())
+            || !containers.all(|container| container.state.waiting.is_some())
+        {
+            return Ok(None);
+        }
+        let warning = latest_warning(reader, &self.metadata, &SETUP_EVENTS).await?;
+        Ok(warning.map(|message| format!("it cannot start: {message}")))
+    }
+
+    /// Returns the crashing container, if that is the cause, and the reason why the pod does not run.
+    fn explain(&self, app: &App, now: Timestamp) -> Option<(Option<String>, String)> {
+        if self.metadata.deletion_timestamp.0.is_some() {
+            return None;
+        }
+        let containers =
+            || self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
+        let obstacles =
+            containers().filter_map(|container| Some((container, container.obstacle(app)?)));
+        if let Some((container, (obstacle, reason))) =
+            obstacles.min_by_key(|(_, (obstacle, _))| *obstacle)
+        {
+            let crashing = (obstacle >= Obstacle::DriverCrash).then(|| container.name.clone());
+            return Some((crashing, format!("container {} {reason}", container.name)));
+        }
+        let mut conditions = self.status.conditions.iter();
+        let refusal = conditions.find(|condition| condition.reason == "Unschedulable")?;
+        let is_new = is_recent(self.metadata.creation_timestamp.0, now);
+        // A spare replica without a node does no harm.
+        let has_other = app.counts.ready > 0
+            && app.kind != "DaemonSet"
+            && app.counts.updated >= app.counts.desired;
+        (!is_new && !has_other)
+            .then(|| (None, format!("it cannot be scheduled: {}", refusal.message)))
+    }
+}
+
+impl ContainerStatus {
+    fn obstacle(&self, app: &App) -> Option<(Obstacle, String)> {
+        let exit = match (&self.state.waiting, &self.state.terminated) {
+            (Some(waiting), _) if waiting.reason == "CrashLoopBackOff" => {
+                self.last_state.terminated.as_ref()?
+            }
+            (Some(waiting), _) => return self.obstacle_before_start(waiting),
+            (None, Some(exit)) if exit.exit_code != 0 && self.restart_count > 0 => exit,
+            (None, _) => return None,
+        };
+        let obstacle =
+            if app.is_sidecar(&self.name) { Obstacle::SidecarCrash } else { Obstacle::DriverCrash };
+        let mut reason = format!("crashes with exit code {} ({})", exit.exit_code, exit.reason);
+        if let Some(line) = exit.message.lines().next_back() {
+            reason += &format!(": {line}");
+        }
+        Some((obstacle, reason))
+    }
+
+    fn obstacle_before_start(
+        &self,
+        StateDetails { reason, message, .. }: &StateDetails,
+    ) -> Option<(Obstacle, String)> {
+        if IMAGE_REASONS.contains(&reason.as_str()) {
+            return Some((
+                Obstacle::Image,
+                format!("cannot get its image {}: {reason}: {message}", self.image),
+            ));
+        }
+        let is_starting = reason.is_empty() || STARTING_REASONS.contains(&reason.as_str());
+        (!is_starting)
+            .then(|| (Obstacle::Configuration, format!("cannot start: {reason}: {message}")))
+    }
+}

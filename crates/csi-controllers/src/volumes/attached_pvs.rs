@@ -1,0 +1,96 @@
+//! Which volumes are attached somewhere.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::api::ListParams;
+use kube::runtime::watcher::Event;
+use kube::{Client, ResourceExt};
+use tokio::sync::Mutex;
+
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::api::pagination::PAGE_SIZE;
+use crate::api::watch_index::Index;
+
+/// The PersistentVolumes that VolumeAttachments of all drivers need. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct AttachedVolumes {
+    /// Empty for an inline volume.
+    volumes: Index<Box<str>>,
+    /// The resource version up to which `volumes` is known to be complete.
+    version: Arc<AtomicU64>,
+    /// Workers that doubt the watch at the same time share one request.
+    checking: Arc<Mutex<()>>,
+}
+
+impl AttachedVolumes {
+    pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
+        self.volumes.update(event, |attachment| Some(volume_of(attachment).into()));
+        match event {
+            Event::Init => self.version.store(0, Relaxed),
+            Event::Apply(attachment) | Event::Delete(attachment) => {
+                self.version.fetch_max(number(attachment.resource_version()), Relaxed);
+            }
+            Event::InitApply(_) | Event::InitDone => {}
+        }
+    }
+
+    /// Whether the watch shows that a volume is needed. Fails until all attachments are known.
+    pub(crate) async fn has(&self, client: &Client, volume: &str) -> Result<bool, Error> {
+        if self.volumes.is_complete() {
+            return Ok(self.volumes.any(|it| **it == *volume));
+        }
+        // The user has to know if a missing permission is the cause.
+        Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default().limit(1)).await?;
+        Err(Error::Pending("the VolumeAttachments are not known yet"))
+    }
+
+    /// Like `has`, but it does not trust a watch that may be older than this version of the PV.
+    ///
+    /// It compares the watch with the API server's list. If there are more than 100 VolumeAttachments,
+    /// it compares only the first 100 and the total number.
+    pub(crate) async fn has_now(
+        &self,
+        client: &Client,
+        volume: &PersistentVolume,
+    ) -> Result<bool, Error> {
+        let (name, wanted) = (volume.name_any(), number(volume.resource_version()));
+        let _checking = self.checking.lock().await;
+        if self.has(client, &name).await? {
+            return Ok(true);
+        }
+        if wanted > 0 && self.version.load(Relaxed) >= wanted {
+            return Ok(false);
+        }
+        let query = ListParams::default().limit(PAGE_SIZE);
+        let page = Api::<VolumeAttachment>::all(client.clone()).list(&query).await?;
+        let is_known = |attachment: &VolumeAttachment| {
+            self.volumes.get(&attachment.name_any()).is_some_and(|it| *it == *volume_of(attachment))
+        };
+        // Beyond the first page, only the number can show what the watch has missed.
+        let rest = page.metadata.remaining_item_count.and_then(|count| count.try_into().ok());
+        let count = page.items.len() + rest.unwrap_or(0_usize);
+        if page.items.iter().all(is_known) && count <= self.volumes.len() {
+            self.version.fetch_max(number(page.metadata.resource_version), Relaxed);
+        } else if page.metadata.continue_.is_some_and(|token| !token.is_empty())
+            || page.items.iter().any(|attachment| volume_of(attachment) == name)
+        {
+            return Err(Error::Unreachable("the watch of VolumeAttachments is behind".to_owned()));
+        } else {
+            return Ok(false);
+        }
+        self.has(client, &name).await
+    }
+}
+
+fn volume_of(attachment: &VolumeAttachment) -> &str {
+    attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default()
+}
+
+/// The versions of all resources in one etcd are comparable. 0 if the server has no numbers.
+fn number(version: Option<String>) -> u64 {
+    version.and_then(|version| version.parse().ok()).unwrap_or_default()
+}

@@ -1,0 +1,33 @@
+//! VolumeAttributesClasses, which Kubernetes has since 1.34.
+
+use std::collections::BTreeMap;
+
+use csi_identity::ControllerCapability;
+use kube::Client;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use serde_json::from_value;
+
+use crate::api::error::Error;
+use crate::api::objects::Api;
+use crate::volumes::driver_info::Driver;
+
+/// What a class means for the driver, or why it cannot be used.
+pub(crate) async fn parameters(
+    client: &Client,
+    driver: &Driver,
+    name: &str,
+) -> Result<BTreeMap<String, String>, Error> {
+    if !driver.can(ControllerCapability::ModifyVolume) {
+        return Err("the driver does not support VolumeAttributesClasses".into());
+    }
+    let kind = GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass");
+    let kind = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");
+    let classes = Api::<DynamicObject>::all_with(client.clone(), &kind);
+    let Some(class) = classes.get_opt(name).await? else {
+        return Err(format!("VolumeAttributesClass {name} does not exist").into());
+    };
+    if class.data["driverName"] != *driver.name {
+        return Err(format!("VolumeAttributesClass {name} is for another driver").into());
+    }
+    Ok(from_value(class.data["parameters"].clone()).unwrap_or_default())
+}

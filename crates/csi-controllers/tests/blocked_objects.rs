@@ -1,0 +1,91 @@
+//! Each object that waits says why, and goes on when the cause is gone.
+
+use csi_controllers::Controller;
+use csi_identity::ControllerCapability;
+use serde_json::json;
+use tonic::Status;
+
+use crate::shared_volumes::{self, attachment, start_with_attachment};
+use crate::{Cluster, eventually, expansion, snapshots};
+
+#[tokio::test]
+async fn a_missing_right() {
+    let claim = async || {
+        let cluster = Cluster::start().await;
+        cluster.create_claim("data", &[]);
+        cluster
+    };
+    let released = async || {
+        let cluster = shared_volumes::start(Controller::Provisioner).await;
+        let spec = json!({
+            "csi": {"driver": crate::fake_driver::NAME, "volumeHandle": "old"},
+            "claimRef": {"name": "gone"},
+            "persistentVolumeReclaimPolicy": "Delete",
+        });
+        cluster.api.put("persistentvolumes", json!({"metadata": {"name": "old"}, "spec": spec}));
+        cluster
+    };
+    let larger = async || expansion::start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
+    let snapshot = async || snapshots::start(|_| {}).await;
+    for (mut cluster, request, event, call) in [
+        (claim().await, "GET persistentvolumeclaims", "ProvisioningFailed", "CreateVolume"),
+        (claim().await, "GET storageclasses", "ProvisioningFailed", "CreateVolume"),
+        (released().await, "GET volumeattachments", "VolumeFailedDelete", "DeleteVolume"),
+        (released().await, "DELETE persistentvolumes", "VolumeFailedDelete", "DeleteVolume"),
+        (
+            larger().await,
+            "PATCH persistentvolumeclaims",
+            "VolumeResizeFailed",
+            "ControllerExpandVolume",
+        ),
+        (snapshot().await, "GET volumesnapshotclasses", "SnapshotCreationFailed", "CreateSnapshot"),
+        (
+            start_with_attachment().await,
+            "PATCH volumeattachments",
+            "AttachmentFailed",
+            "ControllerPublishVolume",
+        ),
+    ] {
+        cluster.set("--retry-interval-max=50ms");
+        cluster.api.forbid(request);
+        // The rest works without this right.
+        cluster.api.forbid("GET volumegroupsnapshotcontents");
+        cluster.run_controllers();
+        cluster.wait_for_event(event, "API server: a fault").await;
+        cluster.api.heal();
+        eventually(call, || cluster.driver.count(call) > 0).await;
+    }
+}
+
+#[tokio::test]
+async fn what_keeps_a_volume_from_being_attached_or_detached() {
+    let mut cluster = start_with_attachment().await;
+    cluster.set("--retry-interval-max=200ms");
+    let message = |field: &str| attachment(&cluster)["status"][field]["message"].to_string();
+    let modes = |modes| json!({"spec": {"accessModes": modes}});
+    cluster.api.patch(
+        "persistentvolumes",
+        "data",
+        &modes(json!(["ReadWriteOnce", "ReadOnlyMany"])),
+    );
+    cluster.run_controllers();
+    eventually("the modes", || message("attachError").contains("no access mode")).await;
+    assert!(attachment(&cluster)["metadata"]["finalizers"].is_null());
+
+    let secret = cluster.api.get("secrets", "attach").unwrap();
+    cluster.api.patch("secrets", "attach", &json!({"data": {"key": "a2V5//6A"}}));
+    cluster.api.patch("persistentvolumes", "data", &modes(json!(["ReadWriteOnce"])));
+    eventually("the secret", || message("attachError").contains("not UTF-8")).await;
+
+    cluster.driver.fail([Status::permission_denied("x".repeat(1200))]);
+    cluster.api.put("secrets", secret.clone());
+    eventually("as much as fits", || message("attachError").contains("xx [...] xx")).await;
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+
+    cluster.api.delete("secrets", "attach");
+    cluster.api.delete("volumeattachments", "a");
+    eventually("its name", || message("detachError").contains("secret default/attach")).await;
+    assert!(cluster.driver.is_attached("data"));
+    cluster.api.put("secrets", secret);
+    eventually("it is detached", || !cluster.driver.is_attached("data")).await;
+}

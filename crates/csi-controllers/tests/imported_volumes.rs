@@ -1,0 +1,173 @@
+//! Volumes for which an operator writes a PV, or which may have been used without our knowing.
+
+use csi_controllers::Controller;
+use serde_json::json;
+use tonic::Status;
+
+use crate::fake_driver::{NAME, TOPOLOGY_KEY};
+use crate::{Cluster, eventually, shared_volumes};
+
+/// A cluster with local volumes and a cluster with shared storage. Each has the PVC `data`.
+async fn clusters() -> [Cluster; 2] {
+    [Cluster::start().await, shared_volumes::start(Controller::Provisioner).await].map(
+        |mut cluster| {
+            cluster.set("--retry-interval-start=5m");
+            cluster.create_claim("data", &[]);
+            cluster
+        },
+    )
+}
+
+fn volume_name(cluster: &Cluster) -> String {
+    format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap())
+}
+
+/// Writes a PV for the volume of the PVC `data`.
+pub(crate) fn import(cluster: &Cluster, claim: &str, policy: &str) {
+    let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let spec = json!({
+        "claimRef": {"name": claim, "uid": cluster.claim(claim)["metadata"]["uid"]},
+        "csi": {"driver": NAME, "volumeHandle": format!("vol-{}", volume_name(cluster))},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
+        "persistentVolumeReclaimPolicy": policy,
+    });
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": "by-hand"}, "spec": spec}));
+}
+
+#[tokio::test]
+async fn binding_a_pvc_by_hand_ends_the_retries_also_if_the_pvc_is_then_deleted() {
+    for is_deleted in [false, true] {
+        for cluster in clusters().await {
+            let name = volume_name(&cluster);
+            cluster.driver.fail([Status::deadline_exceeded("slow")]);
+            cluster.run_controllers();
+            cluster.wait_for_event("ProvisioningFailed", "slow").await;
+            let bound = json!({"spec": {"volumeName": "by-hand"}});
+            cluster.api.patch("persistentvolumeclaims", "data", &bound);
+            if is_deleted {
+                cluster.delete_claim("data");
+            }
+            cluster.wait_for_event("PossibleLeak", &name).await;
+            assert_eq!(cluster.driver.count("CreateVolume"), 1);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_volume_that_is_bound_by_hand_during_the_call_stays() {
+    for stalled in [None, Some("persistentvolumeclaims")] {
+        for cluster in clusters().await {
+            cluster.driver.close();
+            cluster.run_controllers();
+            eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
+            cluster.api.stall(stalled);
+            import(&cluster, "data", "Retain");
+            eventually("the PVC is bound", || cluster.is_bound("data")).await;
+            cluster.driver.open();
+            cluster.wait_for_event("PossibleLeak", "vol-pvc-").await;
+            eventually("one PV", || cluster.api.all("persistentvolumes").len() == 1).await;
+            assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_the_last_pv_of_a_volume_deletes_it() {
+    for cluster in clusters().await {
+        cluster.run_controllers();
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
+        cluster.create_claim("second", &[("volumeName", json!("by-hand"))]);
+        import(&cluster, "second", "Delete");
+        cluster.delete_claim("data");
+        cluster.wait_for_event("PossibleLeak", "PV by-hand also refers to").await;
+        eventually("one PV", || cluster.api.all("persistentvolumes").len() == 1).await;
+        assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+        cluster.delete_with_volume("second").await;
+    }
+}
+
+#[tokio::test]
+async fn after_a_restart_a_volume_that_may_have_had_a_pv_stays() {
+    let [local, mut shared] = clusters().await;
+    local.api.forbid("POST persistentvolumes");
+    // Another pod can write the PV for shared storage.
+    shared.options.state_dir = Some(shared.folder.path().to_owned());
+    shared.driver.fail([Status::deadline_exceeded("slow")]);
+    for cluster in [local, shared] {
+        let controllers = cluster.run_controllers();
+        eventually("a failure", || !cluster.events("ProvisioningFailed").is_empty()).await;
+        controllers.abort();
+        cluster.api.heal();
+        cluster.delete_claim("data");
+        cluster.run_controllers();
+        cluster.wait_for_event("PossibleLeak", "was not active").await;
+        eventually("the record is removed", || cluster.unfinished() == 0).await;
+        assert_eq!(cluster.driver.count("CreateVolume"), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
+    let on = |key, node| {
+        let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
+        json!({"required": {"nodeSelectorTerms": [term]}})
+    };
+    for (affinity, is_kept) in [
+        (json!(null), true),
+        (on("kubernetes.io/hostname", "node-1"), true),
+        (on(TOPOLOGY_KEY, "node-2"), false),
+    ] {
+        for times_out in [false, true] {
+            let cluster = Cluster::start().await;
+            cluster.create_claim("data", &[]);
+            import(&cluster, "other", "Retain");
+            cluster.api.patch(
+                "persistentvolumes",
+                "by-hand",
+                &json!({"spec": {"nodeAffinity": affinity}}),
+            );
+            cluster.driver.fail(times_out.then(|| Status::deadline_exceeded("slow")));
+            let controllers = cluster.run_controllers();
+            if times_out {
+                cluster.wait_for_event("ProvisioningFailed", "slow").await;
+                controllers.abort();
+                cluster.run_controllers();
+            } else {
+                eventually("the PVC is bound", || cluster.is_bound("data")).await;
+            }
+            cluster.delete_claim("data");
+            let deletions = || cluster.driver.count("DeleteVolume");
+            eventually("a decision", || deletions() + cluster.events("PossibleLeak").len() > 0)
+                .await;
+            assert_eq!(deletions() == 0, is_kept, "{affinity}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
+    let [_, cluster] = clusters().await;
+    let spec = json!({"attacher": NAME, "source": {"persistentVolumeName": "by-hand"}});
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    import(&cluster, "gone", "Delete");
+    cluster.run_controllers();
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    cluster.delete_claim("data");
+    cluster.wait_for_event("PossibleLeak", "PV by-hand also refers to").await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    cluster.api.delete("volumeattachments", "a");
+    eventually("the volume is deleted", || cluster.driver.volumes().is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_final_error_after_a_timeout_is_reported_if_the_pvc_is_gone() {
+    let cluster = Cluster::start().await;
+    cluster.driver.fail([Status::deadline_exceeded("slow"), Status::internal("broken")]);
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
+    cluster.delete_claim("data");
+    cluster.driver.open();
+    cluster.wait_for_event("PossibleLeak", "INTERNAL: broken").await;
+}

@@ -1,0 +1,138 @@
+//! Volumes and StorageClasses from before CSI.
+
+use csi_controllers::Controller::{Attacher, Provisioner, Resizer};
+use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
+use csi_identity::Endpoint;
+use serde_json::json;
+
+use crate::fake_driver::Driver;
+use crate::replaced_objects::{detach, force_delete};
+use crate::{Cluster, eventually, shared_volumes};
+
+/// A driver that replaces a plugin, and a claim for that plugin.
+async fn start(driver: &str, plugin: &str) -> Cluster {
+    let mut cluster = shared_volumes::start(Provisioner).await;
+    cluster.options.controllers.extend([Attacher, Resizer]);
+    let socket = cluster.folder.path().join("cloud.sock");
+    cluster.plugin.endpoint = Endpoint::from_path(&socket).unwrap();
+    (cluster.driver, cluster.running) =
+        Driver::start_as(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
+    let zone = "topology.ebs.csi.aws.com/zone";
+    cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
+    let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);
+    cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
+    let class = json!({"provisioner": plugin, "parameters": {"fsType": "xfs"}});
+    cluster.api.patch("storageclasses", "disk", &class);
+    cluster.create_claim("data", &[]);
+    let annotations = json!({"volume.kubernetes.io/storage-provisioner": driver});
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "data",
+        &json!({"metadata": {"annotations": annotations}}),
+    );
+    cluster.run_controllers();
+    cluster
+}
+
+async fn attach_and_expand(cluster: &Cluster, driver: &str) {
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    let source = json!({"persistentVolumeName": cluster.claim("data")["spec"]["volumeName"]});
+    let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    let spec = json!({"resources": {"requests": {"storage": "2Gi"}}});
+    let change = json!({"spec": spec, "status": {"capacity": {"storage": "1Gi"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &change);
+}
+
+#[tokio::test]
+async fn a_disk_with_the_same_name_in_another_zone_is_reported_as_a_leak() {
+    let driver = "pd.csi.storage.gke.io";
+    let cluster = start(driver, driver).await;
+    cluster.driver.close();
+    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+    let uid = cluster.claim("data")["metadata"]["uid"].take();
+    let name = format!("pvc-{}", uid.as_str().unwrap());
+    let spec = json!({
+        "claimRef": {"namespace": "default", "name": "data", "uid": uid},
+        "csi": {"driver": driver, "volumeHandle": format!("zones/b/disks/vol-{name}")},
+    });
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    cluster.driver.open();
+    cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
+}
+
+#[tokio::test]
+async fn the_life_of_an_ebs_volume() {
+    let cluster = start("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
+    attach_and_expand(&cluster, "ebs.csi.aws.com").await;
+    let id = cluster.driver.volumes().concat();
+    let source = cluster.api.all("persistentvolumes")[0]["spec"]["awsElasticBlockStore"].take();
+    assert_eq!([&source["volumeID"], &source["fsType"]], [&*id, "xfs"]);
+    eventually("it is attached", || cluster.driver.is_attached(&id)).await;
+    cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
+    cluster.api.delete("volumeattachments", "a");
+    cluster.delete_with_volume("data").await;
+    assert!(!cluster.driver.is_attached(&id));
+}
+
+#[tokio::test]
+async fn the_attachment_of_a_replaced_ebs_pv_leaves_the_new_disk_alone() {
+    let driver = "ebs.csi.aws.com";
+    // The name that Kubernetes gives to the attachment of `vol-old` to `node-1`
+    let name = "csi-51dc15a07a207f1b16c98976fea36fbc1eda5c0d31829e3fd5567e0bb78f171e";
+    for is_recorded in [true, false] {
+        let cluster = start(driver, "kubernetes.io/aws-ebs").await;
+        let volume = |id: &str| {
+            let source = json!({"volumeID": format!("aws://eu-west-1a/{id}")});
+            let spec = json!({"awsElasticBlockStore": source, "claimRef": {"name": "old"}});
+            json!({"metadata": {"name": "old"}, "spec": spec})
+        };
+        let source = json!({"persistentVolumeName": "old"});
+        let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
+        let mut attachment = json!({"metadata": {"name": name}, "spec": spec});
+        if !is_recorded {
+            attachment["metadata"]["finalizers"] = json!(["external-attacher/ebs-csi-aws-com"]);
+            attachment["status"] = json!({"attached": true});
+        }
+        cluster.api.put("persistentvolumes", volume("vol-old"));
+        cluster.api.put("volumeattachments", attachment);
+        let status = || cluster.api.get("volumeattachments", name).unwrap()["status"].take();
+        eventually("it is attached", || status()["attached"] == true).await;
+
+        force_delete(&cluster, "persistentvolumes", "old");
+        cluster.api.put("persistentvolumes", volume("vol-new"));
+        cluster.api.patch("volumeattachments", name, &json!({"status": {"attached": false}}));
+        cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
+        let expected = is_recorded.then_some(["vol-old", "i-1"]);
+        assert_eq!(detach(&cluster, name).await, expected.as_slice());
+        assert!(!cluster.driver.is_attached("vol-new"));
+    }
+}
+
+#[tokio::test]
+async fn other_kinds_get_an_event_and_no_call() {
+    let (driver, plugin) = ("cinder.csi.openstack.org", "kubernetes.io/cinder");
+    let cluster = start(driver, plugin).await;
+    cluster.wait_for_event("ProvisioningFailed", "keep the upstream").await;
+    let volume = json!({
+        "metadata": {"name": "old", "annotations": {"pv.kubernetes.io/provisioned-by": plugin}},
+        "spec": {
+            "capacity": {"storage": "1Gi"},
+            "cinder": {"volumeID": "1"},
+            "claimRef": cluster.claim("data")["metadata"],
+            "persistentVolumeReclaimPolicy": "Delete",
+        },
+    });
+    cluster.api.put("persistentvolumes", volume);
+    attach_and_expand(&cluster, driver).await;
+    cluster.wait_for_event("AttachmentFailed", "keep the upstream").await;
+    cluster.wait_for_event("VolumeResizeFailed", "keep the upstream").await;
+    cluster.api.delete("volumeattachments", "a");
+    cluster.delete_claim("data");
+    cluster.wait_for_event("VolumeFailedDelete", "keep the upstream").await;
+    for call in
+        ["CreateVolume", "ControllerPublishVolume", "ControllerExpandVolume", "DeleteVolume"]
+    {
+        assert_eq!(cluster.driver.count(call), 0);
+    }
+}

@@ -1,0 +1,179 @@
+//! Replicas, of which one works at a time.
+
+use std::time::{Duration, Instant};
+
+use csi_controllers::{Controller, Controllers};
+use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::fake_api_server::Fault;
+use crate::fake_driver::Driver;
+use crate::{Cluster, LIMIT, eventually, shared_volumes};
+
+const FAST: &str = "--leader-election-retry-period=50ms";
+const GATE: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
+
+/// A cluster, and a second driver for the same API server.
+async fn start(flags: &str) -> [Cluster; 2] {
+    let mut first = shared_volumes::start(Controller::Provisioner).await;
+    let mut second = shared_volumes::start(Controller::Provisioner).await;
+    first.options.cluster.as_mut().unwrap().leader_election = true;
+    first.set(flags);
+    // Both have the same host name.
+    (second.options, second.settings) = (first.options.clone(), first.settings.clone());
+    [first, second]
+}
+
+/// Starts a replica, and waits until it or another one leads.
+async fn run(replica: &Cluster, cluster: &Cluster) -> Controllers {
+    let Cluster { plugin, options, settings, .. } = replica;
+    let monitor = Monitor::new(plugin.endpoint.clone(), LIMIT, Metrics::default());
+    let started = csi_controllers::start_with(monitor, plugin, options.clone(), settings.clone());
+    let controllers = started.await.unwrap();
+    eventually("a leader", || !lease(cluster).is_null()).await;
+    controllers
+}
+
+fn lease(cluster: &Cluster) -> Value {
+    cluster.api.get("leases", "disk-acme-io").unwrap_or_default()
+}
+
+async fn wait_for_renewals(cluster: &Cluster) {
+    let before = cluster.api.count("PUT leases");
+    eventually("renewals", || cluster.api.count("PUT leases") > before + 5).await;
+}
+
+async fn provision(cluster: &Cluster, claim: &str) {
+    cluster.create_claim(claim, &[]);
+    eventually("the claim is bound", || cluster.is_bound(claim)).await;
+}
+
+#[tokio::test]
+async fn one_replica_works_at_a_time() {
+    let [first, second] =
+        start("--leader-election-lease-duration=137s --leader-election-labels=app:disk").await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    eventually("the second wants the Lease", || first.api.count("GET leases") > 2).await;
+    provision(&first, "a").await;
+    assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
+    assert_eq!(lease(&first)["metadata"]["labels"], json!({"app": "disk"}));
+
+    leader.stop().await;
+    provision(&first, "b").await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [1, 1]);
+    other.stop().await;
+    assert_eq!(lease(&first)["spec"]["holderIdentity"], "");
+}
+
+#[tokio::test]
+async fn neither_a_conflict_nor_a_stop_ends_a_call() {
+    let [first, second] = start(FAST).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.close();
+    first.create_claim("data", &[]);
+    eventually("the call has begun", || first.driver.count("CreateVolume") == 1).await;
+    first.api.fail(Fault { request: "PUT leases", status: 409, times: 2, is_late: false });
+    let stopped = tokio::spawn(leader.stop());
+    wait_for_renewals(&first).await;
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+    first.driver.open();
+    stopped.await.unwrap();
+    assert_eq!(first.api.all("persistentvolumes").len(), 1);
+    other.stop().await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [1, 0]);
+}
+
+#[tokio::test]
+async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
+    let [mut first, second] = start(FAST).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    provision(&first, "data").await;
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "data"});
+    first.create_claim("clone", &[("dataSource", source)]);
+    first.wait_for_event("ProvisioningFailed", "the driver cannot clone").await;
+
+    let socket = first.plugin.endpoint.path().to_owned();
+    first.running = oneshot::channel().0;
+    eventually("the driver has stopped", || !socket.exists()).await;
+    (first.driver, first.running) = Driver::start(&socket, &[ControllerCapability::CloneVolume]);
+    eventually("the new capability counts", || first.is_bound("clone")).await;
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+
+    let stopped = Instant::now();
+    first.running = oneshot::channel().0;
+    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    assert!(stopped.elapsed() > Duration::from_secs(9));
+    provision(&first, "later").await;
+    tokio::join!(leader.stop(), other.stop());
+}
+
+#[tokio::test]
+async fn a_replica_with_a_ready_driver_takes_over() {
+    let [first, second] = start(&format!("{FAST} {GATE}")).await;
+    for replica in [&first, &second] {
+        replica.driver.readiness.set("array", Readiness::broken("down"));
+    }
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "down").await;
+    second.driver.readiness.set("array", Readiness::Ready);
+    eventually("the claim is bound", || first.is_bound("data")).await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [0, 1]);
+    tokio::join!(leader.stop(), other.stop());
+}
+
+#[tokio::test]
+async fn the_volume_of_a_pvc_that_is_deleted_after_a_handover_is_only_reported() {
+    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
+    second.driver.fail([Status::unauthenticated("wrong password")]);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "the array is slow").await;
+    first.driver.readiness.set("array", Readiness::broken("down"));
+    first.wait_for_event("ProvisioningFailed", "wrong password").await;
+    first.delete_claim("data");
+    first.driver.readiness.set("array", Readiness::Ready);
+    other.stop().await;
+    first.wait_for_event("PossibleLeak", "was not active").await;
+    assert_eq!(first.driver.count("CreateVolume"), 1);
+    leader.stop().await;
+}
+
+#[tokio::test]
+async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
+    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "the array is slow").await;
+    first.delete_claim("data");
+    first.driver.readiness.set("array", Readiness::broken("down"));
+    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    provision(&first, "later").await;
+    first.driver.readiness.set("array", Readiness::Ready);
+    eventually("the volume is deleted", || second.driver.count("DeleteVolume") == 1).await;
+    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [2, 1]);
+    tokio::join!(leader.stop(), other.stop());
+}
+
+#[tokio::test]
+async fn a_former_leader_that_saw_the_deletion_of_a_pvc_need_not_read_it() {
+    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
+    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
+    first.create_claim("data", &[]);
+    first.wait_for_event("ProvisioningFailed", "the array is slow").await;
+    first.delete_claim("data");
+    // The watch shows the changes in their order.
+    provision(&first, "later").await;
+    let request = "GET persistentvolumeclaims";
+    first.api.fail(Fault { request, status: 502, times: usize::MAX, is_late: false });
+    first.driver.readiness.set("array", Readiness::broken("down"));
+    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    first.driver.readiness.set("array", Readiness::Ready);
+    eventually("the call is repeated", || first.driver.count("CreateVolume") == 3).await;
+    tokio::join!(leader.stop(), other.stop());
+}

@@ -1,0 +1,206 @@
+//! Local volumes in a cluster with more than one node.
+
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use crate::fake_driver::{NAME, TOPOLOGY_KEY};
+use crate::{Cluster, eventually};
+
+/// The controllers are those of `node-1`.
+async fn start() -> Cluster {
+    let cluster = Cluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+    ["node-1", "node-2"].into_iter().for_each(|node| cluster.add_node(node, node));
+    cluster
+}
+
+async fn bind_on(cluster: &Cluster, claim: &str, node: &str, handle: &str) {
+    let uid = cluster.claim(claim)["metadata"]["uid"].take();
+    let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
+    let volume = json!({
+        "metadata": {"name": format!("pvc-{}", uid.as_str().unwrap())},
+        "spec": {
+            "claimRef": {"namespace": "default", "name": claim, "uid": uid},
+            "csi": {"driver": NAME, "volumeHandle": handle},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+        },
+    });
+    cluster.api.put("persistentvolumes", volume);
+    eventually("the claim is bound", || cluster.is_bound(claim)).await;
+}
+
+/// A clone on `node-1`, which the driver refuses once.
+async fn refuse_clone(home: &str, is_central: bool, code: Code) -> Cluster {
+    let mut cluster = start().await;
+    cluster.options.cluster = is_central.then(Default::default);
+    cluster.set("--retry-interval-start=5m");
+    cluster.create_claim("source", &[]);
+    bind_on(&cluster, "source", home, "source").await;
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
+    cluster.create_claim("clone", &[("dataSource", source)]);
+    cluster.driver.fail([Status::new(code, "refused")]);
+    cluster
+}
+
+#[tokio::test]
+async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
+    let (moved, failed) = ("SourceNodeSelected", "ProvisioningFailed");
+    for (home, is_central, code, selected, event, text) in [
+        ("node-2", false, Code::ResourceExhausted, json!("node-2"), moved, "on node node-2"),
+        ("node-2", true, Code::InvalidArgument, json!("node-2"), moved, "on node node-2"),
+        ("node-1", false, Code::ResourceExhausted, json!("node-1"), failed, "which has the source"),
+        ("removed", false, Code::NotFound, json!("node-1"), failed, "no node has the labels"),
+        ("node-2", true, Code::Internal, json!("node-1"), failed, "INTERNAL: refused"),
+        ("node-2", true, Code::ResourceExhausted, Value::Null, failed, "asking the scheduler"),
+    ] {
+        let cluster = refuse_clone(home, is_central, code).await;
+        cluster.run_controllers();
+        cluster.wait_for_event(event, text).await;
+        assert_eq!(cluster.selected_node("clone"), selected);
+    }
+}
+
+#[tokio::test]
+async fn in_place_of_the_original_a_clone_leaves_a_full_node() {
+    for home in ["node-1", "removed"] {
+        let mut cluster = refuse_clone(home, false, Code::ResourceExhausted).await;
+        cluster.set("--node-deployment --retry-interval-start=5m");
+        cluster.run_controllers();
+        cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
+        assert_eq!(cluster.selected_node("clone"), Value::Null);
+    }
+}
+
+#[tokio::test]
+async fn a_clone_follows_soon_when_the_node_of_its_source_is_uncordoned() {
+    let mut cluster = refuse_clone("node-2", false, Code::InvalidArgument).await;
+    cluster.set("--retry-interval-start=50ms");
+    cluster.driver.fail((0..20).map(|_| Status::invalid_argument("refused")));
+    cluster.api.patch("nodes", "node-2", &json!({"spec": {"unschedulable": true}}));
+    cluster.run_controllers();
+    cluster.wait_for_event("ProvisioningFailed", "node node-2 is cordoned").await;
+    cluster.api.patch("nodes", "node-2", &json!({"spec": {"unschedulable": false}}));
+    cluster.wait_for_event("SourceNodeSelected", "on node node-2").await;
+}
+
+#[tokio::test]
+async fn a_clone_does_not_go_where_it_must_not_be() {
+    let only_first =
+        json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
+    let unreachable = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
+    for (plural, name, change, text) in [
+        ("nodes", "node-2", json!({"status": unreachable}), "node node-2 is not ready"),
+        ("nodes", "node-2", json!({"spec": {"unschedulable": true}}), "node node-2 is cordoned"),
+        (
+            "storageclasses",
+            "disk",
+            json!({"allowedTopologies": only_first}),
+            "not allow node node-2",
+        ),
+    ] {
+        let cluster = refuse_clone("node-2", false, Code::NotFound).await;
+        cluster.api.patch(plural, name, &change);
+        cluster.run_controllers();
+        cluster.wait_for_event("ProvisioningFailed", text).await;
+        assert_eq!(cluster.selected_node("clone"), "node-1");
+    }
+}
+
+#[tokio::test]
+async fn a_claim_leaves_another_node_only_if_that_is_gone() {
+    let cluster = start().await;
+    // With fewer nodes, the turn of this one comes sooner.
+    cluster.api.delete("csinodes", "node-1");
+    for node in ["node-2", "removed"] {
+        cluster.create_claim(node, &[]);
+        cluster.select_node(node, Some(node));
+    }
+    cluster.run_controllers();
+    cluster.wait_for_event("ProvisioningFailed", "node removed does not exist").await;
+    eventually("both are checked", || cluster.api.count("GET nodes") >= 3).await;
+    assert_eq!(
+        ["node-2", "removed"].map(|it| cluster.selected_node(it)),
+        [json!("node-2"), Value::Null]
+    );
+}
+
+#[tokio::test]
+async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
+    for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
+        let cluster = start().await;
+        cluster.driver.close();
+        let controllers = cluster.run_controllers();
+        cluster.create_claim("data", &[]);
+        eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+        controllers.abort();
+        cluster.driver.open();
+        eventually("there is a volume", || cluster.driver.volumes().len() == 1).await;
+        if is_imported {
+            crate::imported_volumes::import(&cluster, "other", "Retain");
+        }
+        let own = cluster.driver.volumes().concat();
+        bind_on(&cluster, "data", "node-2", if has_same_id { &own } else { "other" }).await;
+        cluster.run_controllers();
+        eventually("the request is finished", || cluster.unfinished() == 0).await;
+        assert_eq!(cluster.driver.volumes().len(), usize::from(has_same_id || is_imported));
+    }
+}
+
+#[tokio::test]
+async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
+    let cluster = start().await;
+    cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
+    cluster.create_claim("large", &[("resources", json!({"requests": {"storage": "1Ei"}}))]);
+    cluster.select_node("large", None);
+    let annotations = json!({"csi-identity/unplaced-reporter": "node-2"});
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "large",
+        &json!({"metadata": {"annotations": annotations}}),
+    );
+    cluster.run_controllers();
+    eventually("both turns are over", || cluster.driver.count("GetCapacity") >= 2).await;
+    cluster.create_claim("data", &[]);
+    cluster.wait_for_event("ProvisioningSucceeded", "volume").await;
+    assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
+    assert_eq!(cluster.api.count("PUT persistentvolumeclaims"), 0);
+}
+
+#[tokio::test]
+async fn an_idle_node_reads_its_capacity_only_after_a_foreign_change() {
+    let mut cluster = start().await;
+    cluster.set("--capacity-poll-interval=10ms");
+    cluster.run_controllers();
+    let reads_after = async |polls| {
+        eventually("polls", || cluster.driver.count("GetCapacity") >= polls).await;
+        cluster.api.count("GET csistoragecapacities")
+    };
+    assert_eq!(reads_after(5).await, reads_after(8).await);
+    let mut object = cluster.api.all("csistoragecapacities").remove(0);
+    object["capacity"] = json!("1Gi");
+    cluster.api.put("csistoragecapacities", object);
+    eventually("it is right again", || {
+        cluster.api.all("csistoragecapacities")[0]["capacity"] == "100Gi"
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_claim_learns_why_no_node_has_room_for_its_class() {
+    let cluster = start().await;
+    for (class, parameters) in [("fast", json!({"refusal": "no such pool"})), ("slow", json!({}))] {
+        let mode = "WaitForFirstConsumer";
+        let metadata = json!({"name": class});
+        cluster.api.put(
+            "storageclasses",
+            json!({"metadata": metadata, "provisioner": NAME, "volumeBindingMode": mode, "parameters": parameters}),
+        );
+        // Kubernetes names no provisioner before the scheduler has chosen a node.
+        let metadata = json!({"namespace": "default", "name": class});
+        let claim = json!({"metadata": metadata, "spec": {"storageClassName": class}});
+        cluster.api.put("persistentvolumeclaims", claim);
+    }
+    cluster.run_controllers();
+    let expected = "no node has capacity for StorageClass fast; on node node-1: no such pool";
+    cluster.wait_for_event("ProvisioningFailed", expected).await;
+    assert_eq!(cluster.events("ProvisioningFailed").len(), 1);
+}

@@ -1,0 +1,244 @@
+//! The annotation on the CSINode and the startup taint, with an agent next to a driver.
+
+use std::future::pending;
+use std::time::Duration;
+
+use csi_controllers::{Controllers, Options, Settings};
+use csi_identity::proto::pluginregistration::v1::RegistrationStatus;
+use csi_identity::proto::pluginregistration::v1::registration_client::RegistrationClient;
+use csi_identity::{
+    Agent, AgentOptions, Endpoint, Plugin, Readiness, ReadinessHandle, RegisterWhen,
+    VolumeExpansion,
+};
+use grpc_socket::{Channel, ConnectOptions};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::eventually;
+use crate::fake_api_server::{ApiServer, Fault};
+use crate::fake_driver::NAME;
+
+const NODE: &str = "node-1";
+const KEY: &str = "csi-identity.github.io/disk.acme.io";
+const TAINT: &str = "disk.acme.io/not-ready";
+
+struct Node {
+    api: ApiServer,
+    server: kube::Config,
+    folder: TempDir,
+}
+
+struct Driver {
+    readiness: ReadinessHandle,
+    running: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), csi_identity::Error>>,
+}
+
+impl Node {
+    async fn new() -> Self {
+        let (api, address) = ApiServer::start().await;
+        let server = kube::Config::new(address.parse().unwrap());
+        let node = Self { api, server, folder: tempfile::tempdir().unwrap() };
+        node.put_node("first");
+        node.put_csi_node("first");
+        node
+    }
+
+    fn put_node(&self, uid: &str) {
+        let spec = json!({"taints": [{"key": TAINT}, {"key": "other"}]});
+        self.api.put("nodes", json!({"metadata": {"name": NODE, "uid": uid}, "spec": spec}));
+    }
+
+    fn put_csi_node(&self, owner: &str) {
+        let owners = json!([{"apiVersion": "v1", "kind": "Node", "name": NODE, "uid": owner}]);
+        let metadata = json!({"name": NODE, "ownerReferences": owners, "annotations": {"a": "b"}});
+        self.api
+            .put("csinodes", json!({"metadata": metadata, "spec": {"drivers": [{"name": NAME}]}}));
+    }
+
+    fn plugin_options(&self) -> csi_identity::Options {
+        let endpoint = Endpoint::from_path(self.folder.path().join("csi.sock")).unwrap();
+        csi_identity::Options { endpoint, ..Default::default() }
+    }
+
+    fn start_driver(&self, name: &str, version: &str) -> Driver {
+        let plugin = Plugin::new(name, version).unwrap().node_id(NODE).unwrap();
+        let plugin = plugin.volume_expansion(VolumeExpansion::Online);
+        let (readiness, (running, stopped)) = (plugin.readiness(), oneshot::channel());
+        let task =
+            tokio::spawn(plugin.run_until(self.plugin_options(), async { _ = stopped.await }));
+        Driver { readiness, running, task }
+    }
+
+    async fn start_agent(&self) -> Controllers {
+        let agent = AgentOptions {
+            register: true,
+            register_when: RegisterWhen::Serving,
+            plugin_registration_path: self.folder.path().to_owned(),
+            ..AgentOptions::default()
+        };
+        let plugin = csi_identity::Options { agent, ..self.plugin_options() };
+        let agent = Agent::bind(plugin.endpoint.clone(), plugin.agent.clone()).await.unwrap();
+        let monitor = agent.monitor();
+        tokio::spawn(agent.run_until(pending()));
+        let options = Options {
+            api_server: Some(self.server.clone()),
+            pod_name: Some("disk-x7k2p".to_owned()),
+            ..Options::default()
+        };
+        let mut settings = Settings::default();
+        settings.probe_interval = Duration::from_millis(20);
+        settings.identity.publish_identity = true;
+        settings.identity.startup_taint = Some(TAINT.to_owned());
+        csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap()
+    }
+
+    /// Does the kubelet's last step.
+    async fn confirm_registration(&self) {
+        let socket = self.folder.path().join(format!("{NAME}-reg.sock"));
+        eventually("the registration socket", || socket.exists()).await;
+        let channel =
+            Channel::new(Endpoint::from_path(socket).unwrap(), &ConnectOptions::default());
+        let status = RegistrationStatus { plugin_registered: true, error: String::new() };
+        RegistrationClient::new(channel).notify_registration_status(status).await.unwrap();
+    }
+
+    fn annotations(&self) -> Value {
+        self.api.get("csinodes", NODE).unwrap()["metadata"]["annotations"].take()
+    }
+
+    async fn shows(&self, text: &str) {
+        eventually(text, || self.annotations()[KEY].as_str().is_some_and(|it| it.contains(text)))
+            .await;
+    }
+
+    fn is_untainted(&self) -> bool {
+        self.api.get("nodes", NODE).unwrap()["spec"]["taints"] == json!([{"key": "other"}])
+    }
+}
+
+impl Driver {
+    async fn stop(self) {
+        drop(self.running);
+        self.task.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_annotation_follows_the_driver_until_a_clean_stop() {
+    let node = Node::new().await;
+    let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.shows("version: 1.2.3\ncapabilities: VOLUME_EXPANSION_ONLINE\nreadiness: ready").await;
+    node.shows("pod: default/disk-x7k2p").await;
+    node.confirm_registration().await;
+    node.shows("registration: registered").await;
+    driver.readiness.set("array", Readiness::broken("down"));
+    node.shows("down").await;
+    node.api.fail(Fault { request: "PATCH csinodes", status: 409, times: 1, is_late: false });
+    agent.stop().await;
+    assert_eq!(node.annotations(), json!({"a": "b"}));
+}
+
+#[tokio::test]
+async fn the_next_process_may_have_another_version_or_name() {
+    for (name, version) in [(NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
+        let node = Node::new().await;
+        let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+        node.shows("version: 1.2.3").await;
+        driver.stop().await;
+        let _driver = node.start_driver(name, version);
+        let key = KEY.replace(NAME, name);
+        eventually(version, || node.annotations()[&key].to_string().contains(version)).await;
+        assert_eq!(node.annotations().as_object().unwrap().len(), 2);
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn the_annotation_of_a_successor_stays() {
+    let node = Node::new().await;
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.shows("waiting_for_kubelet").await;
+    node.api.patch("csinodes", NODE, &json!({"metadata": {"annotations": {KEY: "successor"}}}));
+    agent.stop().await;
+    assert_eq!(node.annotations()[KEY], "successor");
+}
+
+#[tokio::test]
+async fn refused_requests_are_retried() {
+    let node = Node::new().await;
+    for request in ["WATCH csinodes", "PATCH csinodes", "GET nodes", "PATCH nodes"] {
+        node.api.fail(Fault { request, status: 403, times: 1, is_late: false });
+    }
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.confirm_registration().await;
+    node.shows("registration: registered").await;
+    eventually("the taint is removed", || node.is_untainted()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_login_that_fails_at_the_start_is_retried() {
+    let mut node = Node::new().await;
+    let answer = node.folder.path().join("answer");
+    let exec = json!({"command": "cat", "args": [answer], "interactiveMode": "Never"});
+    node.server.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    std::fs::write(answer, json!({"status": {"token": "fresh"}}).to_string()).unwrap();
+    node.confirm_registration().await;
+    eventually("the taint is removed", || node.is_untainted()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn the_taint_waits_for_the_kubelet_and_for_probe() {
+    let node = Node::new().await;
+    let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.shows("readiness: ready").await;
+    driver.readiness.set("array", Readiness::waiting("down"));
+    node.shows("readiness: not_ready").await;
+    node.confirm_registration().await;
+    node.shows("registration: registered").await;
+    node.api.end_watches(false);
+    eventually("another look at the Node", || node.api.count("WATCH nodes") > 1).await;
+    assert_eq!(node.api.count("PATCH nodes"), 0);
+    driver.readiness.set("array", Readiness::Ready);
+    eventually("the taint is removed", || node.is_untainted()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_node_needs_a_new_csi_node() {
+    // For the whole process, because the agent has a separate thread.
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+    warnings.with_writer(log.reopen().unwrap()).init();
+    let node = Node::new().await;
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.confirm_registration().await;
+    eventually("the taint is removed", || node.is_untainted()).await;
+    node.put_node("second");
+    let reason = "the startup taint stays: the CSINode belongs to an earlier Node";
+    eventually(reason, || std::fs::read_to_string(&log).unwrap().contains(reason)).await;
+    assert!(!node.is_untainted());
+    node.put_csi_node("second");
+    node.shows("registration: registered").await;
+    eventually("the taint is removed again", || node.is_untainted()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn publishing_can_be_turned_off_and_on_again() {
+    let node = Node::new().await;
+    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    node.shows("version: 1.2.3").await;
+    let mut settings = Settings::default();
+    agent.update(&settings);
+    eventually("the annotation is removed", || node.annotations()[KEY].is_null()).await;
+    settings.identity.publish_identity = true;
+    agent.update(&settings);
+    node.shows("version: 1.2.3").await;
+    agent.stop().await;
+}

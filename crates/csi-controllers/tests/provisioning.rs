@@ -1,0 +1,430 @@
+//! From a claim to its volume, in spite of errors and restarts.
+
+use serde_json::json;
+use tonic::Status;
+
+use crate::fake_api_server::Fault;
+use crate::{Cluster, eventually};
+
+#[tokio::test]
+async fn claims_get_volumes_and_take_them_along() {
+    let cluster = Cluster::start().await;
+    cluster.run_controllers();
+    let names = ["a", "b", "c", "d", "e"];
+    names.iter().for_each(|name| cluster.create_claim(name, &[]));
+    eventually("all claims are bound", || names.iter().all(|name| cluster.is_bound(name))).await;
+    eventually("the volumes are finished", || cluster.unfinished() == 0).await;
+    assert_eq!((cluster.driver.volumes().len(), cluster.driver.count("CreateVolume")), (5, 5));
+    eventually("an event", || cluster.events("ProvisioningSucceeded").len() == 5).await;
+
+    names.iter().for_each(|name| cluster.delete_claim(name));
+    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    assert_eq!((cluster.driver.volumes().len(), cluster.driver.count("DeleteVolume")), (0, 5));
+}
+
+#[tokio::test]
+async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
+    let cluster = Cluster::start().await;
+    for (request, status, is_late) in [
+        ("GET persistentvolumeclaims", 500, false),
+        ("GET storageclasses", 429, false),
+        ("POST persistentvolumes", 500, false),
+        // The PersistentVolume is there, but the controllers do not know.
+        ("POST persistentvolumes", 500, true),
+        ("GET persistentvolumes", 503, false),
+        ("DELETE persistentvolumes", 500, true),
+        ("PATCH persistentvolumes", 409, false),
+        ("WATCH persistentvolumes", 500, false),
+        ("WATCH persistentvolumeclaims", 410, false),
+        ("POST events", 500, false),
+    ] {
+        cluster.api.fail(Fault { request, status, times: 1, is_late });
+    }
+    cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the volume is finished", || cluster.unfinished() == 0).await;
+    assert_eq!(
+        (cluster.driver.volumes().len(), cluster.api.all("persistentvolumes").len()),
+        (1, 1)
+    );
+
+    cluster.delete_with_volume("data").await;
+}
+
+#[tokio::test]
+async fn watches_go_on_after_they_end() {
+    let cluster = Cluster::start().await;
+    cluster.run_controllers();
+    for (name, forget) in [("a", false), ("b", true), ("c", false)] {
+        cluster.create_claim(name, &[]);
+        eventually("the claim is bound", || cluster.is_bound(name)).await;
+        cluster.api.end_watches(forget);
+    }
+    // Nobody asks more often than needed.
+    assert!(cluster.api.count("WATCH persistentvolumeclaims") < 10);
+}
+
+#[tokio::test]
+async fn a_restart_during_create_volume_leaves_nothing_behind() {
+    let cluster = Cluster::start().await;
+    cluster.driver.close();
+    let controllers = cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+    controllers.abort();
+    cluster.delete_claim("data");
+    cluster.driver.open();
+    eventually("the driver has finished", || cluster.driver.volumes().len() == 1).await;
+    assert_eq!(cluster.unfinished(), 1);
+
+    cluster.run_controllers();
+    eventually("the volume is gone", || cluster.driver.volumes().is_empty()).await;
+    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    assert_eq!(cluster.unfinished(), 0);
+}
+
+#[tokio::test]
+async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
+    let cluster = Cluster::start().await;
+    cluster.run_controllers();
+    cluster.create_claim("first", &[]);
+    eventually("the first PVC is bound", || cluster.is_bound("first")).await;
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 2).await;
+    let mut pv = cluster.api.all("persistentvolumes").remove(0);
+    let uid = cluster.claim("data")["metadata"]["uid"].take();
+    pv["metadata"]["name"] = format!("pvc-{}", uid.as_str().unwrap()).into();
+    pv["spec"]["claimRef"] = json!({"namespace": "default", "name": "data", "uid": uid});
+    pv["spec"]["csi"]["volumeHandle"] = "another".into();
+    cluster.api.put("persistentvolumes", pv);
+    cluster.driver.open();
+    cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+}
+
+#[tokio::test]
+async fn a_file_of_the_first_release_is_finished() {
+    let cluster = Cluster::start().await;
+    let dir = cluster.folder.path().join("unfinished-volumes");
+    std::fs::create_dir(&dir).unwrap();
+    let file = dir.join("pvc-3201acd0-3159-4598-91b2-bebe3d1775eb.json");
+    std::fs::write(file, include_str!("unfinished-format-1.json")).unwrap();
+    let metadata = json!({
+        "name": "source",
+        "uid": "4d3fe3fc-d139-4900-96dd-07682468eefa",
+        "finalizers": ["provisioner.storage.kubernetes.io/cloning-protection"],
+    });
+    cluster.api.put("persistentvolumeclaims", json!({"metadata": metadata}));
+    cluster.run_controllers();
+    // Its PVC is gone, and the file does not say whether the volume had a PV.
+    cluster.wait_for_event("PossibleLeak", "pvc-3201acd0-3159-4598-91b2-bebe3d1775eb").await;
+    eventually("the file is gone", || cluster.unfinished() == 0).await;
+    assert_eq!(cluster.claim("source")["metadata"]["finalizers"], json!([]));
+}
+
+#[tokio::test]
+async fn a_damaged_file_stops_nothing_and_stays() {
+    let cluster = Cluster::start().await;
+    let dir = cluster.folder.path().join("unfinished-volumes");
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join("pvc-1.json"), "{").unwrap();
+    // Interrupted before the driver was called
+    std::fs::write(dir.join("pvc-2.new"), "{").unwrap();
+    cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the volume is finished", || cluster.unfinished() == 1).await;
+    assert_eq!(std::fs::read_to_string(dir.join("pvc-1.json")).unwrap(), "{");
+}
+
+/// A cluster whose claim was deleted before it was known whether there is a volume for it.
+async fn start_with_uncertain_volume() -> Cluster {
+    let cluster = Cluster::start().await;
+    cluster.run_controllers();
+    // The first call goes on in the driver after this answer.
+    cluster.driver.fail([Status::deadline_exceeded("slow disk")]);
+    cluster.create_claim("data", &[]);
+    eventually("a reason", || !cluster.events("ProvisioningFailed").is_empty()).await;
+    cluster.delete_claim("data");
+    cluster
+}
+
+#[tokio::test]
+async fn a_claim_deleted_during_an_uncertain_call_leaves_nothing_behind() {
+    let cluster = start_with_uncertain_volume().await;
+    eventually("another call", || cluster.driver.count("CreateVolume") == 2).await;
+    eventually("the volume is deleted", || cluster.driver.count("DeleteVolume") == 1).await;
+    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    assert_eq!((cluster.driver.volumes().len(), cluster.unfinished()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_claim_created_again_gets_its_own_volume() {
+    let mut cluster = Cluster::start().await;
+    cluster.set("--retry-interval-start=5m");
+    cluster.driver.fail([Status::aborted("still busy")]);
+    let controllers = cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "still busy").await;
+    cluster.delete_claim("data");
+    cluster.create_claim("data", &[]);
+    eventually("the second claim is bound", || cluster.is_bound("data")).await;
+    controllers.abort();
+    cluster.run_controllers();
+    eventually("the first volume is gone", || cluster.driver.count("DeleteVolume") == 1).await;
+    assert_eq!(cluster.driver.volumes().len(), 1);
+}
+
+#[tokio::test]
+async fn claims_say_in_two_ways_which_class_and_volume_they_want() {
+    let cluster = Cluster::start().await;
+    cluster.create_claim("old", &[("storageClassName", json!(null))]);
+    let class = json!({"volume.beta.kubernetes.io/storage-class": "disk"});
+    let metadata = json!({"metadata": {"annotations": class}});
+    cluster.api.patch("persistentvolumeclaims", "old", &metadata);
+    cluster.create_claim("restored", &[("volumeName", json!("of-a-backup"))]);
+    cluster.run_controllers();
+    eventually("the claim is bound", || cluster.is_bound("old")).await;
+    assert_eq!(cluster.driver.volumes().len(), 1);
+}
+
+#[tokio::test]
+async fn a_full_node_asks_for_another() {
+    let cluster = Cluster::start().await;
+    cluster.run_controllers();
+    cluster.driver.fail([Status::resource_exhausted("1 GiB is too much")]);
+    cluster.create_claim("data", &[]);
+    let selected_node = || {
+        let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
+        claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].clone()
+    };
+    eventually("the node is not selected any more", || selected_node().is_null()).await;
+    let events = || cluster.events("ProvisioningFailed");
+    eventually("an event", || !events().is_empty()).await;
+    let reason = "RESOURCE_EXHAUSTED: 1 GiB is too much (asking the scheduler for another node)";
+    assert_eq!(events(), [reason]);
+    assert_eq!((cluster.driver.count("CreateVolume"), cluster.unfinished()), (1, 0));
+}
+
+#[tokio::test]
+async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
+    let cluster = Cluster::start().await;
+    cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
+    for (claim, size) in [("data", "1Gi"), ("large", "1Ei")] {
+        cluster.create_claim(claim, &[("resources", json!({"requests": {"storage": size}}))]);
+        let metadata = json!({"annotations": {"volume.kubernetes.io/selected-node": null}});
+        cluster.api.patch("persistentvolumeclaims", claim, &json!({"metadata": metadata}));
+    }
+    cluster.run_controllers();
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("an event", || !cluster.events("ProvisioningFailed").is_empty()).await;
+    assert!(
+        cluster.events("ProvisioningFailed")[0].ends_with("on node node-1: less than 1Ei free")
+    );
+    assert_eq!(cluster.driver.count("CreateVolume"), 1);
+}
+
+#[tokio::test]
+async fn a_better_storage_class_ends_the_wait() {
+    for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
+    {
+        let mut cluster = Cluster::start().await;
+        cluster.set("--retry-interval-start=5m");
+        cluster.run_controllers();
+        cluster.driver.fail([error]);
+        cluster.create_claim("data", &[]);
+        cluster.wait_for_event("ProvisioningFailed", "pool").await;
+        let class = json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]});
+        cluster.api.patch("storageclasses", "disk", &class);
+        eventually("the claim is bound", || cluster.is_bound("data")).await;
+        assert_eq!(cluster.api.all("persistentvolumes")[0]["spec"]["mountOptions"][0], "new");
+    }
+}
+
+#[tokio::test]
+async fn the_scheduler_knows_the_free_space() {
+    let mut cluster = Cluster::start().await;
+    (cluster.options.pod_name, cluster.options.pod_uid) = (Some("pod".into()), Some("new".into()));
+    // An earlier pod has left these.
+    let topology = json!({"matchLabels": {crate::fake_driver::TOPOLOGY_KEY: "node-1"}});
+    let labels = json!({
+        "csi.storage.k8s.io/drivername": crate::fake_driver::NAME,
+        "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
+    });
+    for (name, class) in [("old", "disk"), ("twin", "disk"), ("other", "gone")] {
+        let metadata = json!({"name": name, "labels": labels});
+        let object =
+            json!({"metadata": metadata, "storageClassName": class, "nodeTopology": topology});
+        cluster.api.put("csistoragecapacities", object);
+    }
+    cluster.run_controllers();
+    let sizes = || {
+        let objects = cluster.api.all("csistoragecapacities");
+        objects.iter().map(|object| object["capacity"].clone()).collect::<Vec<_>>()
+    };
+    eventually("an object", || sizes() == ["100Gi"]).await;
+    cluster.create_claim("data", &[]);
+    // The next poll is in a minute, which is longer than this waits.
+    eventually("less space", || sizes() == ["99Gi"]).await;
+
+    let object = cluster.api.all("csistoragecapacities").remove(0);
+    assert_eq!(object["metadata"]["ownerReferences"][0]["uid"], "new");
+    assert_eq!(object["nodeTopology"], topology);
+    let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
+    cluster.api.patch("csistoragecapacities", object["metadata"]["name"].as_str().unwrap(), &now);
+    eventually("a new object", || sizes() == ["99Gi"]).await;
+    cluster.api.patch("storageclasses", "disk", &now);
+    eventually("no object", || sizes().is_empty()).await;
+}
+
+#[tokio::test]
+async fn snapshots_are_protected_while_they_are_restored() {
+    let cluster = Cluster::start().await;
+    let group = "snapshot.storage.k8s.io";
+    cluster.api.put(
+        "volumesnapshots",
+        json!({
+            "metadata": {"namespace": "default", "name": "monday", "uid": "1"},
+            "status": {"boundVolumeSnapshotContentName": "content", "readyToUse": true},
+        }),
+    );
+    cluster.api.put(
+        "volumesnapshotcontents",
+        json!({
+            "metadata": {"name": "content"},
+            "spec": {"driver": crate::fake_driver::NAME, "volumeSnapshotRef": {"uid": "1"}},
+            "status": {"snapshotHandle": "snap-1"},
+        }),
+    );
+    let finalizers = || {
+        let snapshot = cluster.api.get("volumesnapshots", "monday").unwrap();
+        snapshot["metadata"]["finalizers"].clone()
+    };
+    cluster.driver.close();
+    cluster.run_controllers();
+    let source = json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": "monday"});
+    for claim in ["data", "second", "third"] {
+        cluster.create_claim(claim, &[("dataSource", source.clone())]);
+    }
+    eventually("the calls have begun", || cluster.driver.count("CreateVolume") == 3).await;
+    let finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
+    assert_eq!(finalizers(), json!([finalizer]));
+    cluster.driver.open();
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the snapshot may go", || finalizers() == json!([])).await;
+}
+
+#[tokio::test]
+async fn volumes_of_the_go_sidecar_are_deleted_too() {
+    let cluster = Cluster::start().await;
+    // Old releases left no annotation for the secret, and this one cannot be found without the claim.
+    let key = |part| format!("csi.storage.k8s.io/node-publish-secret-{part}");
+    let parameters = json!({key("name"): "${pvc.annotations['key']}", key("namespace"): "default"});
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    cluster.run_controllers();
+    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 1).await;
+    let expression =
+        json!({"key": crate::fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    cluster.api.put(
+        "persistentvolumes",
+        json!({
+            "metadata": {
+                "name": "pvc-1",
+                "annotations": {"pv.kubernetes.io/provisioned-by": crate::fake_driver::NAME},
+                "finalizers": ["external-provisioner.volume.kubernetes.io/finalizer"],
+            },
+            "spec": {
+                "claimRef": {"namespace": "default", "name": "gone", "uid": "1"},
+                "csi": {"driver": crate::fake_driver::NAME, "volumeHandle": "pvc-1"},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}},
+                "persistentVolumeReclaimPolicy": "Delete",
+                "storageClassName": "disk",
+            },
+        }),
+    );
+    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 1);
+}
+
+#[tokio::test]
+async fn metrics_have_the_names_of_the_go_sidecar() {
+    let cluster = Cluster::start().await;
+    let endpoints = cluster.run_with_agent().await;
+
+    cluster.create_claim("good", &[]);
+    cluster.create_claim("bad", &[("selector", json!({}))]);
+    eventually("a volume", || cluster.is_bound("good")).await;
+    eventually("an event", || cluster.events("ProvisioningFailed").len() == 1).await;
+    let text = endpoints.get("/metrics").await;
+    for line in [
+        "controller_persistentvolumeclaim_provision_total{class=\"disk\",source=\"\"} 1",
+        "controller_persistentvolumeclaim_provision_failed_total{class=\"disk\",source=\"\"} 1",
+        "controller_persistentvolumeclaim_provision_duration_seconds_count{class=\"disk\",source=\"\"} 1",
+        "csi_controller_waiting{controller=\"claims\",namespace=\"default\",name=\"bad\"} 1",
+        "csi_controller_queue_length{queue=\"claims\"} 1",
+        "csistoragecapacities_desired_goal 1",
+        "csi_sidecar_operations_seconds_count{driver_name=\"disk.acme.io\",method_name=\"/csi.v1.Controller/CreateVolume\",grpc_status_code=\"OK\"} 1",
+    ] {
+        assert!(text.lines().any(|it| it == line), "{line} is not in\n{text}");
+    }
+}
+
+/// A clone whose first attempt has failed, and whose source is deleted after that.
+async fn start_with_failed_clone(error: Status) -> Cluster {
+    let mut cluster = Cluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+    cluster.set("--retry-interval-start=5m");
+    let key = |part| format!("csi.storage.k8s.io/secret-{part}");
+    let parameters = json!({key("name"): "login", key("namespace"): "default"});
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    cluster.api.put("secrets", json!({"metadata": {"name": "login"}}));
+    let controllers = cluster.run_controllers();
+    cluster.create_claim("source", &[]);
+    eventually("the source is bound", || cluster.is_bound("source")).await;
+    cluster.driver.fail([error]);
+    cluster.create_claim(
+        "clone",
+        &[("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "source"}))],
+    );
+    cluster.wait_for_event("ProvisioningFailed", "busy").await;
+    cluster.delete_claim("source");
+    cluster.wait_for_event("CloningProtection", "Waiting").await;
+    controllers.abort();
+    cluster
+}
+
+#[tokio::test]
+async fn a_source_stays_between_the_attempts_of_its_clone() {
+    let cluster = start_with_failed_clone(Status::internal("busy")).await;
+    cluster.run_controllers();
+    eventually("the clone is bound", || cluster.is_bound("clone")).await;
+    eventually("the source is gone", || cluster.claim("source").is_null()).await;
+}
+
+#[tokio::test]
+async fn an_uncertain_clone_does_not_keep_its_namespace() {
+    let cluster = start_with_failed_clone(Status::aborted("busy")).await;
+    cluster.delete_claim("clone");
+    cluster.api.delete("secrets", "login");
+    cluster.run_controllers();
+    eventually("the source is gone", || cluster.claim("source").is_null()).await;
+    assert_eq!(cluster.unfinished(), 1);
+}
+
+#[tokio::test]
+async fn a_volume_of_the_old_class_is_used_if_it_exists_after_all() {
+    let mut cluster = Cluster::start().await;
+    cluster.set("--retry-interval-start=5m");
+    cluster.run_controllers();
+    cluster.driver.fail([Status::aborted("slow"), Status::already_exists("with other options")]);
+    cluster.create_claim("data", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "slow").await;
+    cluster.api.patch(
+        "storageclasses",
+        "disk",
+        &json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]}),
+    );
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert!(cluster.api.all("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
+}

@@ -1,0 +1,518 @@
+//! Controllers that take care of all volumes of a driver, as for storage in the network.
+
+use std::time::Duration;
+
+use csi_controllers::{ClusterOptions, Controller};
+use csi_identity::ControllerCapability;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::fake_api_server::Fault;
+use crate::fake_driver::{NAME, TOPOLOGY_KEY};
+use crate::{Cluster, crash_everywhere, eventually};
+
+/// A cluster with two nodes in two zones.
+pub(crate) async fn start(controller: Controller) -> Cluster {
+    let mut cluster = Cluster::start_with(&[
+        ControllerCapability::PublishUnpublishVolume,
+        ControllerCapability::ListVolumes,
+        ControllerCapability::ListVolumesPublishedNodes,
+        ControllerCapability::ModifyVolume,
+    ])
+    .await;
+    cluster.options.controllers = vec![controller];
+    cluster.options.state_dir = None;
+    cluster.options.cluster = Some(ClusterOptions { strict_topology: true, ..Default::default() });
+    cluster.add_node("node-1", "a");
+    cluster.add_node("node-2", "b");
+    for name in ["data", "attach"] {
+        let metadata = json!({"namespace": "default", "name": name});
+        let data = json!({"password": "c2VjcmV0"});
+        cluster.api.put("secrets", json!({"metadata": metadata, "data": data}));
+    }
+    cluster
+}
+
+#[tokio::test]
+async fn volumes_are_created_where_the_scheduler_wants_them() {
+    let cluster = start(Controller::Provisioner).await;
+    let parameters = json!({
+        "csi.storage.k8s.io/provisioner-secret-name": "${pvc.name}",
+        "csi.storage.k8s.io/provisioner-secret-namespace": "${pvc.namespace}",
+        "csi.storage.k8s.io/controller-publish-secret-name": "attach",
+        "csi.storage.k8s.io/controller-publish-secret-namespace": "default",
+    });
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    let key = "volume.kubernetes.io/selected-node";
+    let selected = |node: Value| json!({"metadata": {"annotations": {key: node}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &selected(json!("node-2")));
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert_eq!(cluster.driver.secrets()["password"], "secret");
+    let volume = cluster.api.all("persistentvolumes").remove(0);
+    let place = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+    let expected =
+        json!([{"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["b"]}]}]);
+    assert_eq!(*place, expected);
+    let secret = json!({"name": "attach", "namespace": "default"});
+    assert_eq!(volume["spec"]["csi"]["controllerPublishSecretRef"], secret);
+
+    cluster.delete_with_volume("data").await;
+}
+
+#[tokio::test]
+async fn a_claim_leaves_a_node_that_is_gone_or_has_no_csinode() {
+    for plural in ["nodes", "csinodes"] {
+        let cluster = start(Controller::Provisioner).await;
+        cluster.api.delete(plural, "node-1");
+        cluster.create_claim("data", &[]);
+        cluster.run_controllers();
+        cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
+        assert!(cluster.selected_node("data").is_null());
+    }
+}
+
+#[tokio::test]
+async fn a_volume_is_deleted_without_a_secret_that_is_gone() {
+    let cluster = start(Controller::Provisioner).await;
+    let parameters = json!({
+        "csi.storage.k8s.io/provisioner-secret-name": "data",
+        "csi.storage.k8s.io/provisioner-secret-namespace": "default",
+    });
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    cluster.api.delete("secrets", "data");
+    cluster.delete_with_volume("data").await;
+}
+
+/// Another replica may have protected them, and be gone.
+#[tokio::test]
+async fn sources_go_when_nothing_needs_them() {
+    let cluster = start(Controller::Provisioner).await;
+    let cloning = "provisioner.storage.kubernetes.io/cloning-protection";
+    let restoring = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
+    let now = "2026-01-02T03:04:05Z";
+    for (name, provisioner) in [("free", NAME), ("needed", NAME), ("foreign", "other.acme.io")] {
+        cluster.create_claim(name, &[]);
+        let key = "volume.kubernetes.io/storage-provisioner";
+        let metadata = json!({"finalizers": [cloning], "annotations": {key: provisioner}});
+        let mut metadata = json!({"metadata": metadata});
+        cluster.api.patch("persistentvolumeclaims", name, &metadata);
+        metadata["metadata"]["deletionTimestamp"] = json!(now);
+        cluster.api.patch("persistentvolumeclaims", name, &metadata);
+
+        let metadata = json!({"namespace": "default", "name": name, "uid": name, "deletionTimestamp": now, "finalizers": [restoring]});
+        let status = json!({"boundVolumeSnapshotContentName": name});
+        cluster.api.put("volumesnapshots", json!({"metadata": metadata, "status": status}));
+        let spec = json!({"driver": provisioner, "volumeSnapshotRef": {"uid": name}});
+        let content = json!({"metadata": {"name": name}, "spec": spec});
+        cluster.api.put("volumesnapshotcontents", content);
+    }
+    let metadata = json!({"namespace": "default", "name": "no-content", "finalizers": [restoring]});
+    cluster.api.put("volumesnapshots", json!({"metadata": metadata}));
+    cluster.api.delete("volumesnapshots", "no-content");
+    // Another driver creates these.
+    let group = "snapshot.storage.k8s.io";
+    for (name, source) in [
+        ("copy", json!({"kind": "PersistentVolumeClaim", "name": "needed"})),
+        ("restored", json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": "needed"})),
+    ] {
+        let metadata = json!({"namespace": "default", "name": name});
+        let claim = json!({"metadata": metadata, "spec": {"dataSource": source}});
+        cluster.api.put("persistentvolumeclaims", claim);
+    }
+    cluster.run_controllers();
+    for plural in ["persistentvolumeclaims", "volumesnapshots"] {
+        eventually("one is gone", || cluster.api.get(plural, "free").is_none()).await;
+    }
+    eventually("the last is gone", || cluster.api.get("volumesnapshots", "no-content").is_none())
+        .await;
+    cluster.wait_for_event("CloningProtection", "Waiting").await;
+    for plural in ["persistentvolumeclaims", "volumesnapshots"] {
+        for name in ["needed", "foreign"] {
+            assert!(cluster.api.get(plural, name).is_some(), "{plural} {name}");
+        }
+    }
+}
+
+/// A volume that a pod on `node-1` needs.
+pub(crate) async fn start_with_attachment() -> Cluster {
+    let cluster = start(Controller::Attacher).await;
+    let csi = json!({
+        "driver": NAME,
+        "volumeHandle": "data",
+        "controllerPublishSecretRef": {"name": "attach", "namespace": "default"},
+    });
+    let spec = json!({"csi": csi, "claimRef": {"name": "data"}});
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": "data"}, "spec": spec}));
+    let source = json!({"persistentVolumeName": "data"});
+    let spec = json!({"attacher": NAME, "nodeName": "node-1", "source": source});
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    cluster
+}
+
+pub(crate) fn attachment(cluster: &Cluster) -> Value {
+    cluster.api.get("volumeattachments", "a").unwrap_or_default()
+}
+
+#[tokio::test]
+async fn a_node_is_not_read_for_each_attachment() {
+    let mut cluster = start_with_attachment().await;
+    cluster.set("--worker-threads=20");
+    let spec = attachment(&cluster)["spec"].take();
+    let add = |name: &str| {
+        cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}))
+    };
+    (0..20).for_each(|number| drop(add(&number.to_string())));
+    cluster.run_controllers();
+    let all = || cluster.api.all("volumeattachments");
+    eventually("all are attached", || all().iter().all(|it| it["status"]["attached"] == true))
+        .await;
+    assert!((1..15).contains(&cluster.api.count("GET csinodes")));
+
+    let drivers = json!([{"name": NAME, "nodeID": "new"}]);
+    cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
+    eventually("a new ID is used", || {
+        add(&all().len().to_string());
+        all().iter().any(|it| it["status"]["attachmentMetadata"]["node"] == "new")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_attachment_costs_as_many_requests_as_with_the_original() {
+    let cluster = start_with_attachment().await;
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    cluster.api.delete("volumeattachments", "a");
+    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    let counts =
+        |plural| ["GET", "PATCH"].map(|verb| cluster.api.count(&format!("{verb} {plural}")));
+    // One read of each is the first list.
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [1, 1]]);
+}
+
+#[tokio::test]
+async fn a_volume_that_has_the_finalizer_is_not_written_again() {
+    let cluster = start_with_attachment().await;
+    let spec = attachment(&cluster)["spec"].take();
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    cluster.api.delete("volumeattachments", "a");
+    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    assert_eq!(cluster.api.count("PATCH persistentvolumes"), 1);
+}
+
+#[tokio::test]
+async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
+    let cluster = start_with_attachment().await;
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    cluster.api.delete("volumeattachments", "a");
+    cluster.driver.open();
+    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    assert!(!cluster.driver.is_attached("data"));
+    assert_eq!(cluster.driver.count("ControllerUnpublishVolume"), 1);
+}
+
+/// As when an admission webhook is down.
+#[tokio::test]
+async fn a_result_that_cannot_be_saved_has_a_backoff() {
+    let cluster = start_with_attachment().await;
+    cluster.driver.close();
+    cluster.run_controllers();
+    eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    let request = "PATCH volumeattachments";
+    cluster.api.fail(Fault { request, status: 500, times: 2, is_late: false });
+    cluster.driver.open();
+    // An outage of the whole API server would not be reported so soon.
+    cluster.wait_for_event("AttachmentFailed", "a fault that the test has asked for").await;
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+}
+
+#[tokio::test]
+async fn volumes_are_attached_and_detached() {
+    let cluster = start_with_attachment().await;
+    cluster.driver.fail([Status::internal("no free slot")]);
+    cluster.run_controllers();
+    let error = || attachment(&cluster)["status"]["attachError"].clone();
+    eventually("an error", || !error().is_null()).await;
+    assert_eq!(
+        (&error()["message"], &error()["errorCode"]),
+        (&json!("INTERNAL: no free slot"), &json!(13))
+    );
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
+    let attached = attachment(&cluster);
+    assert_eq!(
+        attached["status"],
+        json!({"attached": true, "attachmentMetadata": {"node": "id of node-1"}})
+    );
+    assert_eq!(
+        attached["metadata"]["annotations"]["csi.alpha.kubernetes.io/node-id"],
+        "id of node-1"
+    );
+    assert_eq!(attached["metadata"]["finalizers"], json!(["external-attacher/disk-acme-io"]));
+    assert_eq!(cluster.driver.secrets()["password"], "secret");
+
+    // The volume has to stay until it is detached, and can be detached from a node that is gone.
+    cluster.api.delete("persistentvolumes", "data");
+    cluster.api.delete("csinodes", "node-1");
+    assert_eq!(cluster.api.all("persistentvolumes").len(), 1);
+    cluster.api.delete("volumeattachments", "a");
+    eventually("the volume is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    assert!(attachment(&cluster).is_null());
+    assert_eq!(cluster.driver.count("ControllerUnpublishVolume"), 1);
+}
+
+#[tokio::test]
+async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
+    let is_attached = |cluster: &Cluster| attachment(cluster)["status"]["attached"] == true;
+    crash_everywhere(start_with_attachment, is_attached).await;
+    let prepare = async || {
+        let cluster = start_with_attachment().await;
+        let controllers = cluster.run_controllers();
+        eventually("the volume is attached", || is_attached(&cluster)).await;
+        controllers.abort();
+        cluster.api.delete("persistentvolumes", "data");
+        cluster.api.delete("volumeattachments", "a");
+        cluster
+    };
+    crash_everywhere(prepare, |cluster| cluster.api.all("persistentvolumes").is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_volume_is_attached_again_if_the_driver_has_lost_it() {
+    let mut cluster = start_with_attachment().await;
+    let reconcile_sync = Duration::from_millis(50);
+    cluster.options.cluster = Some(ClusterOptions { reconcile_sync, ..Default::default() });
+    cluster.set("--max-entries=500");
+    cluster.run_controllers();
+    let is_attached = || attachment(&cluster)["status"]["attached"] == true;
+    eventually("the volume is attached", is_attached).await;
+    tokio::time::sleep(reconcile_sync * 3).await;
+    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+    cluster.api.patch(
+        "volumeattachments",
+        "a",
+        &json!({"status": {"attachmentMetadata": {"old": "1"}}}),
+    );
+    cluster.driver.detach("data");
+    let context = || attachment(&cluster)["status"]["attachmentMetadata"].take();
+    eventually("only the new context", || context() == json!({"node": "id of node-1"})).await;
+    assert!(cluster.driver.is_attached("data"));
+    assert_eq!(cluster.driver.seen("max_entries"), "500");
+}
+
+#[tokio::test]
+async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
+    cluster.settings.timeout = Some(Duration::from_secs(1));
+    cluster.driver.list_endlessly();
+    cluster.run_controllers();
+    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    cluster.driver.detach("data");
+    eventually("it is attached again", || cluster.driver.is_attached("data")).await;
+}
+
+#[tokio::test]
+async fn the_error_of_an_attached_volume_is_cleared_by_a_successful_call() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
+    cluster.driver.attach("data", "id of node-1");
+    let status = json!({"attached": true, "attachError": {"message": "no response within 15s"}});
+    cluster.api.patch("volumeattachments", "a", &json!({"status": status}));
+    cluster.run_controllers();
+    eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
+    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+}
+
+#[tokio::test]
+async fn a_volume_is_deleted_after_it_is_detached() {
+    let cluster = start(Controller::Provisioner).await;
+    let controllers = cluster.run_controllers();
+    cluster.create_claim("data", &[]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    controllers.abort();
+    let volume = cluster.api.all("persistentvolumes").remove(0)["metadata"]["name"].clone();
+    let source = json!({"persistentVolumeName": volume});
+    let spec = json!({"attacher": NAME, "nodeName": "node-1", "source": source});
+    cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    // They read all attachments before they delete a volume.
+    cluster.run_controllers();
+    cluster.delete_claim("data");
+    eventually("an event", || !cluster.events("VolumeDelete").is_empty()).await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    cluster.api.delete("volumeattachments", "a");
+    eventually("the volume is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    assert_eq!(cluster.driver.count("DeleteVolume"), 1);
+}
+
+#[tokio::test]
+async fn volumes_get_other_attributes() {
+    let cluster = start(Controller::Provisioner).await;
+    for (name, speed) in [("silver", "1"), ("gold", "2")] {
+        let class =
+            json!({"metadata": {"name": name}, "driverName": NAME, "parameters": {"speed": speed}});
+        cluster.api.put("volumeattributesclasses", class);
+    }
+    let provisioner = cluster.run_controllers();
+    cluster.create_claim("data", &[("volumeAttributesClassName", json!("silver"))]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert_eq!(cluster.driver.attributes()["speed"], "1");
+    let class_of_volume =
+        || cluster.api.all("persistentvolumes")[0]["spec"]["volumeAttributesClassName"].clone();
+    assert_eq!(class_of_volume(), "silver");
+    provisioner.abort();
+
+    let mut cluster = cluster;
+    cluster.options.controllers = vec![Controller::Resizer];
+    cluster.driver.fail([Status::deadline_exceeded("busy")]);
+    cluster.run_controllers();
+    let change = |class: &str| {
+        let spec = json!({"spec": {"volumeAttributesClassName": class}});
+        cluster.api.patch("persistentvolumeclaims", "data", &spec);
+    };
+    let status = || cluster.api.get("persistentvolumeclaims", "data").unwrap()["status"].clone();
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "data",
+        &json!({"status": {"currentVolumeAttributesClassName": "silver"}}),
+    );
+    change("gold");
+    eventually("an error", || !cluster.events("VolumeModifyFailed").is_empty()).await;
+    // The driver may be busy with the first class, so that one comes first.
+    change("silver");
+    eventually("the volume has the first class", || {
+        status()["currentVolumeAttributesClassName"] == "gold"
+    })
+    .await;
+    eventually("the volume has the second class", || {
+        status()["currentVolumeAttributesClassName"] == "silver"
+    })
+    .await;
+    assert_eq!(cluster.driver.attributes()["speed"], "1");
+    assert_eq!(cluster.driver.count("ControllerModifyVolume"), 3);
+    let volumes = cluster.api.all("persistentvolumes");
+    assert_eq!(volumes[0]["spec"]["volumeAttributesClassName"], "silver");
+}
+
+#[tokio::test]
+async fn the_scheduler_knows_the_space_in_each_place() {
+    let mut cluster = start(Controller::Provisioner).await;
+    cluster.options.cluster =
+        Some(ClusterOptions { enable_capacity: true, strict_topology: true, ..Default::default() });
+    cluster.run_controllers();
+    let places = || {
+        let objects = cluster.api.all("csistoragecapacities");
+        let place = |it: &Value| it["nodeTopology"]["matchLabels"][TOPOLOGY_KEY].to_string();
+        objects.iter().map(place).collect::<Vec<_>>().join(" ")
+    };
+    eventually("both places are known", || places() == r#""a" "b""#).await;
+    cluster.add_node("node-3", "c");
+    eventually("the new one too", || places().contains('c')).await;
+
+    // The driver has one pool, but is asked only about the place of the volume.
+    cluster.create_claim("data", &[]);
+    let count = |size| {
+        cluster.api.all("csistoragecapacities").iter().filter(|it| it["capacity"] == size).count()
+    };
+    eventually("less space", || count("99Gi") > 0).await;
+    cluster.create_claim("more", &[]);
+    eventually("still less", || count("98Gi") > 0).await;
+    assert_eq!([count("98Gi"), count("100Gi")], [1, 2]);
+}
+
+#[tokio::test]
+async fn claims_that_wait_at_the_start_cost_no_reads() {
+    let mut cluster = start(Controller::Provisioner).await;
+    cluster.options.cluster = Some(ClusterOptions::default());
+    let request = "GET persistentvolumes";
+    // The list of volumes is late.
+    cluster.api.fail(Fault { request, status: 500, times: 1, is_late: false });
+    (0..10).for_each(|number| cluster.create_claim(&number.to_string(), &[]));
+    cluster.run_controllers();
+    eventually("all have volumes", || cluster.api.all("persistentvolumes").len() == 10).await;
+    assert!(cluster.api.count(request) < 10);
+}
+
+#[tokio::test]
+async fn a_late_watch_does_not_create_the_deleted_volume_of_an_earlier_leader_again() {
+    let cluster = start(Controller::Provisioner).await;
+    cluster.create_claim("data", &[]);
+    let name = format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap());
+    let spec = json!({"csi": {"driver": NAME, "volumeHandle": "vol-1"}});
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    cluster.run_controllers();
+    // The first request is the list.
+    eventually("the PV is read", || cluster.api.count("GET persistentvolumes") > 1).await;
+    cluster.api.stall(Some("persistentvolumeclaims"));
+    let label = json!({"metadata": {"labels": {"app": "shop"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &label);
+    let pending = cluster.claim("data")["metadata"]["resourceVersion"].take();
+    cluster.delete_claim("data");
+    cluster.api.delete("persistentvolumes", &name);
+
+    let reads = || cluster.api.count("GET persistentvolumeclaims");
+    let (reads_before, calls) = (reads(), || cluster.driver.count("CreateVolume"));
+    cluster.api.send_until(pending.as_str().unwrap().parse().unwrap());
+    eventually("the provisioner reacts", || reads() > reads_before || calls() > 0).await;
+    assert_eq!(calls(), 0);
+}
+
+#[tokio::test]
+async fn a_late_watch_does_not_create_a_deleted_volume_again() {
+    let cluster = start(Controller::Provisioner).await;
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("the call runs", || cluster.driver.count("CreateVolume") == 1).await;
+    cluster.api.stall(Some("persistentvolumeclaims"));
+    let label = json!({"metadata": {"labels": {"app": "shop"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &label);
+    let pending = cluster.claim("data")["metadata"]["resourceVersion"].take();
+    cluster.driver.open();
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    cluster.delete_with_volume("data").await;
+
+    let reads = || cluster.api.count("GET persistentvolumeclaims");
+    let (reads_before, calls) = (reads(), || cluster.driver.count("CreateVolume"));
+    cluster.api.send_until(pending.as_str().unwrap().parse().unwrap());
+    eventually("the provisioner reacts", || reads() > reads_before || calls() > 1).await;
+    assert_eq!(calls(), 1);
+}
+
+#[tokio::test]
+async fn a_claim_costs_one_request_and_its_events() {
+    let mut cluster = start(Controller::Provisioner).await;
+    cluster.options.cluster = Some(ClusterOptions::default());
+    cluster.run_controllers();
+    let reads = || {
+        ["GET persistentvolumeclaims", "GET persistentvolumes", "GET storageclasses"]
+            .map(|it| cluster.api.count(it))
+    };
+    eventually("the watches run", || {
+        ["WATCH persistentvolumeclaims", "WATCH persistentvolumes", "WATCH storageclasses"]
+            .map(|it| cluster.api.count(it))
+            == [1; 3]
+    })
+    .await;
+    let before = reads();
+    cluster.create_claim("data", &[]);
+    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    assert_eq!(reads(), before);
+
+    // The nodes are known now, except this one.
+    cluster.add_node("node-3", "c");
+    cluster.create_claim("new", &[]);
+    cluster.select_node("new", Some("node-3"));
+    eventually("the claim is bound", || cluster.is_bound("new")).await;
+    assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
+}

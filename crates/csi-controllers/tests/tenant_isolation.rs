@@ -1,0 +1,54 @@
+//! One team's objects do not harm other teams.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use csi_controllers::Controller;
+use serde_json::json;
+
+use crate::{Cluster, eventually, shared_volumes};
+
+#[tokio::test]
+async fn a_claim_that_cannot_be_parsed_stops_no_other() {
+    for cluster in [Cluster::start().await, shared_volumes::start(Controller::Provisioner).await] {
+        let conditions = json!([{"lastProbeTime": "9999-12-31T23:59:59Z"}]);
+        let metadata = json!({"namespace": "team", "name": "odd"});
+        let odd = json!({"metadata": metadata, "status": {"conditions": conditions}});
+        cluster.api.put("persistentvolumeclaims", odd.clone());
+        cluster.run_controllers();
+        for name in ["a", "b"] {
+            cluster.create_claim(name, &[]);
+            eventually("the claim is bound", || cluster.is_bound(name)).await;
+            cluster.api.put("persistentvolumeclaims", odd.clone());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_name_from_a_user_is_no_label_and_stays_on_one_short_line() {
+    let cluster = Cluster::start().await;
+    let class = format!("odd\n{}", "x".repeat(5000));
+    let source = json!({"apiGroup": "example.com", "kind": "OddKind", "name": "a"});
+    cluster.create_claim("data", &[("storageClassName", json!(class)), ("dataSource", source)]);
+    let endpoints = cluster.run_with_agent().await;
+    cluster.wait_for_event("ProvisioningFailed", "does not exist").await;
+    assert!(cluster.events("ProvisioningFailed")[0].starts_with(r"StorageClass odd\nxxx"));
+    assert!(endpoints.get("/metrics").await.contains(r#"failed_total{class="",source="other"}"#));
+}
+
+#[tokio::test]
+async fn state_files_are_private() {
+    let cluster = Cluster::start().await;
+    let directory = cluster.folder.path().join("unfinished-volumes");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("old.json"), "").unwrap();
+    fs::set_permissions(&directory, Permissions::from_mode(0o755)).unwrap();
+    cluster.driver.close();
+    cluster.create_claim("data", &[]);
+    cluster.run_controllers();
+    eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
+    let files = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().path());
+    let modes =
+        files.chain([directory]).map(|it| it.metadata().unwrap().permissions().mode() & 0o777);
+    assert_eq!(modes.collect::<Vec<_>>(), [0o600, 0o600, 0o700]);
+}
