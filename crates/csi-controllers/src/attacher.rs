@@ -22,47 +22,48 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use self::annotations::Disk;
-use self::list_volumes_check::Finding;
-use self::node_ids::NodeIds;
-use self::pv_disks::Disks;
-use crate::api::error::Error;
-use crate::api::event_cause::Cause;
+use self::annotations::DiskReference;
+use self::list_volumes_check::AttachmentMismatch;
+use self::node_ids::NodeIdCache;
+use self::pv_disks::PvDiskIndex;
+use crate::api::error::ReconcileError;
+use crate::api::event_cause::FailureCause;
 use crate::api::metadata::change_finalizer;
-use crate::api::object_id::Id;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::single_line::one_line;
 use crate::api::well_known_names::object_name;
 use crate::runtime::call_tracking;
-use crate::runtime::context::Context;
-use crate::runtime::object_cache::{Cache, Cached};
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::Driver;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::object_cache::{CacheLookup, ObjectCache};
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::{csi_conversion, secrets};
 
-pub(crate) fn start(context: &Context, watches: &mut Watches) {
-    let attachments = Arc::new(Attachments {
+pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+    let attachments = Arc::new(AttachmentReconciler {
         context: context.clone(),
         findings: Mutex::default(),
         cache: Mutex::default(),
-        node_ids: NodeIds::default(),
-        disks: Disks::watch(
+        node_ids: NodeIdCache::default(),
+        disks: PvDiskIndex::watch(
             &context.driver,
             list_volumes_check::is_possible(&context.driver),
             watches,
         ),
     });
     watches.needs_attachments = true;
-    let queue = Queue::start(context, watches, Arc::clone(&attachments));
+    let queue = WorkQueue::start(context, watches, Arc::clone(&attachments));
     list_volumes_check::start(watches, Arc::clone(&attachments), queue.clone());
     pv_finalizer::start(context, watches);
     watches.attachments.push(Box::new(move |event| {
         if let Event::Delete(attachment) = event {
             attachments.report_unless_detached(attachment);
-            queue.set(Id::of(attachment), false);
+            queue.set(ObjectId::of(attachment), false);
         }
-        let needs_work = |attachment: &_| attachments.next_step(attachment) != Step::Nothing;
+        let needs_work =
+            |attachment: &_| attachments.next_step(attachment) != AttachmentStep::Nothing;
         let is_current = attachments.cache.lock().update(event, needs_work);
         if is_current && let Event::Apply(attachment) | Event::InitApply(attachment) = event {
             queue.see(attachment, needs_work(attachment));
@@ -72,7 +73,7 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
 
 /// What a VolumeAttachment needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum AttachmentStep {
     Nothing,
     Attach,
     /// A lost volume is attached again, although the call has failed. One last call asks for the publish
@@ -81,20 +82,26 @@ enum Step {
     Detach,
 }
 
-fn next_step(attachment: &VolumeAttachment, driver: &Driver, finding: Option<Finding>) -> Step {
+fn next_step(
+    attachment: &VolumeAttachment,
+    driver: &DriverInfo,
+    finding: Option<AttachmentMismatch>,
+) -> AttachmentStep {
     if !driver.owns_attachment(attachment) {
-        return Step::Nothing;
+        return AttachmentStep::Nothing;
     }
     if attachment.metadata.deletion_timestamp.is_none() {
         return match (is_attached(attachment), finding) {
-            (false, _) | (true, Some(Finding::Lost)) => Step::Attach,
-            (true, Some(Finding::Completed)) if has_error(attachment) => Step::Refresh,
-            (true, _) => Step::Nothing,
+            (false, _) | (true, Some(AttachmentMismatch::Lost)) => AttachmentStep::Attach,
+            (true, Some(AttachmentMismatch::Completed)) if has_error(attachment) => {
+                AttachmentStep::Refresh
+            }
+            (true, _) => AttachmentStep::Nothing,
         };
     }
     // Without it, the volume has never been attached, or is detached by now.
     let is_protected = attachment.finalizers().contains(&finalizer(driver));
-    if is_protected { Step::Detach } else { Step::Nothing }
+    if is_protected { AttachmentStep::Detach } else { AttachmentStep::Nothing }
 }
 
 fn is_attached(attachment: &VolumeAttachment) -> bool {
@@ -110,47 +117,47 @@ fn has_error(attachment: &VolumeAttachment) -> bool {
 
 /// Keeps a VolumeAttachment until its volume is detached, and a PersistentVolume as long as one needs
 /// it.
-fn finalizer(driver: &Driver) -> String {
+fn finalizer(driver: &DriverInfo) -> String {
     format!("external-attacher/{}", object_name(&driver.name))
 }
 
-struct Attachments {
-    context: Context,
+struct AttachmentReconciler {
+    context: ControllerContext,
     /// The VolumeAttachments that disagreed with ListVolumes at the last comparison.
-    findings: Mutex<HashMap<Id, Finding>>,
-    cache: Mutex<Cache<VolumeAttachment>>,
-    node_ids: NodeIds,
-    disks: Disks,
+    findings: Mutex<HashMap<ObjectId, AttachmentMismatch>>,
+    cache: Mutex<ObjectCache<VolumeAttachment>>,
+    node_ids: NodeIdCache,
+    disks: PvDiskIndex,
 }
 
-impl Worker for Attachments {
+impl Reconciler for AttachmentReconciler {
     const NAME: &str = "attachments";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
         let cached = self.cache.lock().take(&id.key);
         let attachment = match cached {
-            Cached::NeedsWork(attachment) => attachment,
-            Cached::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
+            CacheLookup::NeedsWork(attachment) => attachment,
+            CacheLookup::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
             _ => Box::new(self.attachments().get(&id.key.name).await?),
         };
         call_tracking::set_node(&attachment.spec.node_name);
         let finished = match self.next_step(&attachment) {
-            Step::Nothing => attachment,
-            Step::Attach => {
+            AttachmentStep::Nothing => attachment,
+            AttachmentStep::Attach => {
                 attempts.begin("attach", &attachment.metadata.uid)?;
                 self.attach(&attachment).await?
             }
-            Step::Refresh => {
+            AttachmentStep::Refresh => {
                 attempts.begin("attach", &attachment.metadata.uid)?;
                 Box::pin(self.refresh(&attachment)).await?
             }
-            Step::Detach => {
+            AttachmentStep::Detach => {
                 attempts.begin("detach", &attachment.metadata.uid)?;
                 self.detach(attachment).await?
             }
         };
         // The response to our write can show a deletion that came during the call.
-        if next_step(&finished, &self.context.driver, None) != Step::Detach {
+        if next_step(&finished, &self.context.driver, None) != AttachmentStep::Detach {
             self.cache.lock().finish(&finished);
         }
         self.findings.lock().remove(id);
@@ -158,40 +165,47 @@ impl Worker for Attachments {
     }
 
     /// Kubernetes copies the error from the VolumeAttachment to the events of the pod.
-    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
-        let Context { config, events, .. } = &self.context;
+    async fn report(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
+        let ControllerContext { config, events, .. } = &self.context;
         let code = error.code().filter(|_| config.features.error_codes).map(|code| code as i32);
         let (message, time) = (error.to_string(), Time(Timestamp::now()));
         let value = json!({"message": one_line(&message), "time": time, "errorCode": code});
         let field = if step == "detach" { "detachError" } else { "attachError" };
         let saved = self.save(id, json!({field: value})).await;
         // What does not come from the driver needs an operator, and there may be no pod.
-        if !matches!(saved, Err(Error::Gone)) && (saved.is_err() || error.code().is_none()) {
+        if !matches!(saved, Err(ReconcileError::Gone)) && (saved.is_err() || error.code().is_none())
+        {
             events.warning(id.reference::<VolumeAttachment>(&()), "AttachmentFailed", error);
         }
     }
 }
 
-impl Attachments {
-    fn next_step(&self, attachment: &VolumeAttachment) -> Step {
-        let finding = self.findings.lock().get(&Id::of(attachment)).copied();
+impl AttachmentReconciler {
+    fn next_step(&self, attachment: &VolumeAttachment) -> AttachmentStep {
+        let finding = self.findings.lock().get(&ObjectId::of(attachment)).copied();
         next_step(attachment, &self.context.driver, finding)
     }
 
     /// Attaches a volume that is attached already. Some drivers refuse that, so the error ends either way.
-    async fn refresh(&self, attachment: &VolumeAttachment) -> Result<Box<VolumeAttachment>, Error> {
+    async fn refresh(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         match self.attach(attachment).await {
-            Err(Error::Driver(..)) => {
-                self.save(&Id::of(attachment), json!({"attachError": null})).await
+            Err(ReconcileError::Driver(..)) => {
+                self.save(&ObjectId::of(attachment), json!({"attachError": null})).await
             }
             result => result,
         }
     }
 
     /// Returns the attachment after the last write.
-    async fn attach(&self, attachment: &VolumeAttachment) -> Result<Box<VolumeAttachment>, Error> {
-        let Context { client, driver, plugin, config, presence, .. } = &self.context;
-        let (id, node) = (&Id::of(attachment), &attachment.spec.node_name);
+    async fn attach(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Result<Box<VolumeAttachment>, ReconcileError> {
+        let ControllerContext { client, driver, plugin, config, presence, .. } = &self.context;
+        let (id, node) = (&ObjectId::of(attachment), &attachment.spec.node_name);
         presence.check_ready()?;
         if !driver.can(ControllerCapability::PublishUnpublishVolume) {
             return self.save(id, json!({"attached": true, "attachError": null})).await;
@@ -231,7 +245,7 @@ impl Attachments {
             secrets,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
-        self.protect(attachment, &Disk::of(&volume)?, &request.node_id).await?;
+        self.protect(attachment, &DiskReference::of(&volume)?, &request.node_id).await?;
 
         let response = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
         // The patch is merged, so it has to remove the keys of an earlier response.
@@ -249,9 +263,9 @@ impl Attachments {
     async fn protect(
         &self,
         attachment: &VolumeAttachment,
-        disk: &Disk,
+        disk: &DiskReference,
         node_id: &str,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ReconcileError> {
         let mut metadata = attachment.metadata.clone();
         let annotations = annotations::changes(attachment, disk, node_id);
         let lacks_finalizer =
@@ -267,7 +281,7 @@ impl Attachments {
             "annotations": annotations,
         }}));
         let saved = self.attachments().patch(&attachment.name_any(), &patch).await;
-        saved.map(drop).map_err(Error::of_change)
+        saved.map(drop).map_err(ReconcileError::of_change)
     }
 
     /// The volume that has to be attached. Without a name if a pod describes it.
@@ -277,7 +291,7 @@ impl Attachments {
         &self,
         attachment: &VolumeAttachment,
         protects: bool,
-    ) -> Result<Box<PersistentVolume>, Error> {
+    ) -> Result<Box<PersistentVolume>, ReconcileError> {
         let source = &attachment.spec.source;
         if let Some(spec) = &source.inline_volume_spec {
             let spec = Some(spec.clone());
@@ -302,25 +316,29 @@ impl Attachments {
             let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
             match volumes.patch(name, &patch).await {
                 Ok(volume) => return Ok(Box::new(volume)),
-                Err(error) => refusal = Some(Error::of_change(error)),
+                Err(error) => refusal = Some(ReconcileError::of_change(error)),
             }
         }
         let missing = || {
             let text = format!("PersistentVolume {name} does not exist; create it again");
-            Error::Blocked(Cause::Other, text)
+            ReconcileError::Blocked(FailureCause::Other, text)
         };
         let volume = volumes.get_opt(name).await?.ok_or_else(missing)?;
         match refusal.filter(|_| !is_settled(&volume)) {
-            Some(Error::Gone) => Err(Error::Conflict),
+            Some(ReconcileError::Gone) => Err(ReconcileError::Conflict),
             Some(error) => Err(error),
             None => Ok(Box::new(volume)),
         }
     }
 
-    async fn save(&self, id: &Id, status: Value) -> Result<Box<VolumeAttachment>, Error> {
+    async fn save(
+        &self,
+        id: &ObjectId,
+        status: Value,
+    ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let saved = self.attachments().patch_status(&id.key.name, &patch).await;
-        saved.map(Box::new).map_err(Error::of_change)
+        saved.map(Box::new).map_err(ReconcileError::of_change)
     }
 
     fn attachments(&self) -> Api<VolumeAttachment> {

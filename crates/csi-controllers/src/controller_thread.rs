@@ -15,16 +15,18 @@ use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::api::client::{FEW_REQUESTS, MANY_REQUESTS, Server, Throttle};
+use crate::api::client::{
+    ApiServer, FEW_CONCURRENT_REQUESTS, MANY_CONCURRENT_REQUESTS, RateLimiter,
+};
 use crate::api::error::with_causes;
-use crate::config::resolved::{Config, Deployment};
+use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::provisioner::Provisioner;
-use crate::runtime::driver_client::Plugin;
-use crate::runtime::driver_watch::Presence;
-use crate::runtime::health_reporter::Reporter;
-use crate::runtime::metrics::Stats;
-use crate::runtime::stuck_detection::Health;
-use crate::supervisor::Replica;
+use crate::runtime::driver_client::DriverClient;
+use crate::runtime::driver_watch::DriverWatch;
+use crate::runtime::health_reporter::HealthReporter;
+use crate::runtime::metrics::ControllerMetrics;
+use crate::runtime::stuck_detection::StuckDetector;
+use crate::supervisor::ControllerSupervisor;
 use crate::{Controller, Options, Settings, node_status};
 
 /// After a panic or another failure of all controllers.
@@ -61,7 +63,7 @@ impl From<kube::Error> for StartError {
 #[derive(Debug)]
 pub struct Controllers {
     stop: watch::Sender<bool>,
-    config: Arc<Config>,
+    config: Arc<ResolvedConfig>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -144,7 +146,8 @@ pub async fn start_with(
         Err(error) if has_controllers => return Err(error.into()),
         Err(error) => tracing::warn!("cannot log in, retrying: {}", with_causes(&error)),
     }
-    let (plugin, stats, stopped) = (plugin.clone(), Stats::new(&monitor.metrics()), stop.clone());
+    let (plugin, stats, stopped) =
+        (plugin.clone(), ControllerMetrics::new(&monitor.metrics()), stop.clone());
     let shared = Arc::clone(&config);
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
         let run = || {
@@ -202,7 +205,7 @@ pub async fn run_with(
     }
     let server = api_server(&config)?;
     server.check().await?;
-    let (stats, never) = (Stats::new(&monitor.metrics()), watch::Sender::new(false));
+    let (stats, never) = (ControllerMetrics::new(&monitor.metrics()), watch::Sender::new(false));
     run_until(&config, &server, &monitor, &stats, plugin, never.subscribe()).await?;
     pending().await
 }
@@ -216,10 +219,10 @@ fn configure(
     plugin: &csi_identity::Options,
     options: Options,
     settings: Settings,
-) -> Result<Arc<Config>, StartError> {
-    let config = Config::new(&plugin.agent, options, settings);
+) -> Result<Arc<ResolvedConfig>, StartError> {
+    let config = ResolvedConfig::new(&plugin.agent, options, settings);
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if config.deployment == Deployment::Node {
+    if config.deployment == DeploymentMode::Node {
         if config.runs(Controller::Attacher) {
             return Err(StartError::AttacherOnNode);
         }
@@ -233,10 +236,10 @@ fn configure(
 
 /// Runs all that was asked for until `stop` is set.
 async fn run_until(
-    config: &Arc<Config>,
-    server: &Arc<Server>,
+    config: &Arc<ResolvedConfig>,
+    server: &Arc<ApiServer>,
     monitor: &Monitor,
-    stats: &Stats,
+    stats: &ControllerMetrics,
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
@@ -255,7 +258,7 @@ async fn run_until(
 }
 
 /// Calls Probe while a setting needs its result.
-async fn keep_probing(config: &Config, monitor: &Monitor) -> Infallible {
+async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible {
     let mut gate = config.gate_on_readiness.subscribe();
     let mut identity = config.identity.subscribe();
     loop {
@@ -269,8 +272,8 @@ async fn keep_probing(config: &Config, monitor: &Monitor) -> Infallible {
 
 /// Publishes the identity and removes the taint, and starts again when their options change.
 async fn run_identity(
-    config: &Config,
-    server: &Arc<Server>,
+    config: &ResolvedConfig,
+    server: &Arc<ApiServer>,
     monitor: &Monitor,
     plugin: &csi_identity::Options,
     mut stop: watch::Receiver<bool>,
@@ -282,7 +285,7 @@ async fn run_identity(
         let run = async {
             if !options.is_idle() {
                 // A separate client, so that news of an outage does not queue behind the controllers' requests.
-                let client = server.client(FEW_REQUESTS, None)?;
+                let client = server.client(FEW_CONCURRENT_REQUESTS, None)?;
                 let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
                 node_status::run(&options, node, pod, client, monitor, plugin, has_ended).await;
             }
@@ -301,26 +304,31 @@ async fn run_identity(
 }
 
 async fn run_controllers(
-    config: &Arc<Config>,
-    server: &Arc<Server>,
+    config: &Arc<ResolvedConfig>,
+    server: &Arc<ApiServer>,
     monitor: &Monitor,
-    stats: &Stats,
+    stats: &ControllerMetrics,
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let at_once = if config.deployment == Deployment::Node { FEW_REQUESTS } else { MANY_REQUESTS };
-    let throttle = Throttle::new(config.kube_api_qps, config.kube_api_burst);
+    let at_once = if config.deployment == DeploymentMode::Node {
+        FEW_CONCURRENT_REQUESTS
+    } else {
+        MANY_CONCURRENT_REQUESTS
+    };
+    let throttle = RateLimiter::new(config.kube_api_qps, config.kube_api_burst);
     let connect = || server.client(at_once, throttle.clone());
     let capacity_client = match config.kube_api_capacity_qps {
         None => connect()?,
-        rate => server.client(at_once, Throttle::new(rate, config.kube_api_capacity_burst))?,
+        rate => server.client(at_once, RateLimiter::new(rate, config.kube_api_capacity_burst))?,
     };
-    let plugin = Plugin::new(plugin.endpoint.clone(), config.start_timeout(), monitor.metrics());
-    let (presence, follow) = Presence::follow(&plugin, config, monitor);
+    let plugin =
+        DriverClient::new(plugin.endpoint.clone(), config.start_timeout(), monitor.metrics());
+    let (presence, follow) = DriverWatch::follow(&plugin, config, monitor);
     let provisioner = Provisioner::open(config, capacity_client)?;
-    let health = Health::new(monitor.clone(), stats.clone(), Arc::clone(server));
+    let health = StuckDetector::new(monitor.clone(), stats.clone(), Arc::clone(server));
     health.set(&config.controllers, None);
-    let replica = Replica {
+    let replica = ControllerSupervisor {
         config: Arc::clone(config),
         server: Arc::clone(server),
         health,
@@ -335,18 +343,19 @@ async fn run_controllers(
         stop,
     };
     // The report must not queue behind the requests for the objects that it is about.
-    let client = server.client(FEW_REQUESTS, None)?;
-    let reporter = Reporter { client, config, plugin: &plugin, presence: &replica.presence, stats };
+    let client = server.client(FEW_CONCURRENT_REQUESTS, None)?;
+    let reporter =
+        HealthReporter { client, config, plugin: &plugin, presence: &replica.presence, stats };
     tokio::select! {
         never = follow => match never {},
         () = reporter.run_during(Box::pin(replica.run())) => Ok(()),
     }
 }
 
-fn api_server(config: &Config) -> Result<Arc<Server>, StartError> {
+fn api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError> {
     let config = config.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
     if config.accept_invalid_certs {
         tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
     }
-    Ok(Server::new(config).map_err(kube::Error::from)?)
+    Ok(ApiServer::new(config).map_err(kube::Error::from)?)
 }

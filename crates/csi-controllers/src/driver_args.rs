@@ -7,8 +7,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 use csi_identity::Plugin;
 
-use crate::config::selection_flags::{self, Binary};
-use crate::config::tuning_flags::{ScopedFlags, Topic};
+use crate::config::selection_flags::{self, BinaryKind};
+use crate::config::tuning_flags::{FlagGroup, VolumeScopeFlags};
 use crate::{
     ClusterOptions, ConnectError, Controller, IdentityOptions, Options, Settings, StartError,
     find_cluster, start_with,
@@ -129,22 +129,22 @@ impl<R: VolumeScope> Args<R> {
 
 impl<R: VolumeScope> clap::Args for Args<R> {
     fn augment_args(command: Command) -> Command {
-        let binary = if R::IS_LOCAL { Binary::Local } else { Binary::Shared };
+        let binary = if R::IS_LOCAL { BinaryKind::Local } else { BinaryKind::Shared };
         let kubeconfig = Arg::new("kubeconfig")
             .long("kubeconfig")
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
             .help("Use this kubeconfig [default: the pod's service account]");
         let controllers = |part: Command| {
-            let part = part.next_help_heading(Topic::General.heading());
+            let part = part.next_help_heading(FlagGroup::General.heading());
             part.args(selection_flags::general(binary))
                 .args(selection_flags::cluster(binary))
                 .arg(kubeconfig)
         };
         let settings = if R::IS_LOCAL {
-            ScopedFlags::<true>::augment_args
+            VolumeScopeFlags::<true>::augment_args
         } else {
-            ScopedFlags::<false>::augment_args
+            VolumeScopeFlags::<false>::augment_args
         };
         command
             .args(flags_of(csi_identity::Options::augment_args))
@@ -190,11 +190,11 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     use super::*;
-    use crate::config::resolved::Config;
+    use crate::config::resolved::ResolvedConfig;
 
     #[derive(Parser)]
     #[command(no_binary_name = true)]
-    struct Driver<R: VolumeScope> {
+    struct DriverArgs<R: VolumeScope> {
         #[command(flatten)]
         csi: Args<R>,
         #[arg(long)]
@@ -202,7 +202,7 @@ mod tests {
     }
 
     fn parse<R: VolumeScope>(flags: &str) -> Args<R> {
-        Driver::try_parse_from(flags.split_whitespace()).unwrap().csi
+        DriverArgs::try_parse_from(flags.split_whitespace()).unwrap().csi
     }
 
     fn plugin() -> Plugin {
@@ -211,8 +211,8 @@ mod tests {
 
     #[test]
     fn help_shows_only_what_applies() {
-        let [local, shared] =
-            [Driver::<Local>::command(), Driver::<Shared>::command()].map(|mut it| {
+        let [local, shared] = [DriverArgs::<Local>::command(), DriverArgs::<Shared>::command()]
+            .map(|mut it| {
                 it.clone().debug_assert();
                 it.render_long_help().to_string()
             });
@@ -236,7 +236,7 @@ mod tests {
         fn read<R: VolumeScope>() -> (bool, String, usize) {
             let flags = "--controllers=provisioner --extra-create-metadata --default-fstype=xfs";
             let args = parse::<R>(flags);
-            let config = Config::new(&args.plugin.agent, args.controllers, args.settings);
+            let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
             let unused = config.warnings.iter().filter(|it| it.contains("no effect")).count();
             (config.extra_create_metadata, config.default_fstype, unused)
         }
@@ -247,7 +247,7 @@ mod tests {
     fn timeout_applies_to_all_controllers_also_with_its_default_value() {
         for (flags, expected) in [("", 60), ("--timeout=10s", 10), ("--timeout=2m", 120)] {
             let args = parse::<Shared>(flags);
-            let config = Config::new(&args.plugin.agent, args.controllers, args.settings);
+            let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
             assert_eq!(config.timeout(Controller::Snapshotter).as_secs(), expected, "{flags}");
         }
     }

@@ -4,9 +4,9 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 
-use crate::api::objects::{Api, Object};
-use crate::api::pagination::Pages;
-use crate::api::snapshot_types::{Content, Kind};
+use crate::api::objects::{Api, ApiObject};
+use crate::api::pagination::PaginatedList;
+use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
 
 /// A PersistentVolume or a VolumeSnapshotContent of a CSI driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) ->
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let add = |volume| of_volume(volume).into_iter().for_each(&mut handle);
     for_each(&volumes, add).await?;
-    let contents = Api::<Content>::all_with(client, &Kind::Single);
+    let contents = Api::<SnapshotContent>::all_with(client, &SnapshotKind::Single);
     match for_each(&contents, |it| handle(of_content(it))).await {
         // The CRDs are not installed.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
@@ -43,8 +43,8 @@ pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) ->
 }
 
 /// Fails at an object that cannot be parsed, because its volume would look unused.
-async fn for_each<K: Object>(objects: &Api<K>, mut handle: impl FnMut(K)) -> kube::Result<()> {
-    let mut pages = Pages::new(objects, ListParams::default());
+async fn for_each<K: ApiObject>(objects: &Api<K>, mut handle: impl FnMut(K)) -> kube::Result<()> {
+    let mut pages = PaginatedList::new(objects, ListParams::default());
     while let Some(mut page) = pages.next().await? {
         if let Some(unreadable) = page.unreadable.pop() {
             return Err(unreadable.into());
@@ -68,7 +68,7 @@ fn of_volume(volume: PersistentVolume) -> Option<ClusterObject> {
     })
 }
 
-fn of_content(Content { metadata, spec, status }: Content) -> ClusterObject {
+fn of_content(SnapshotContent { metadata, spec, status }: SnapshotContent) -> ClusterObject {
     let handle = status.and_then(|it| it.snapshot_handle).or(spec.source.snapshot_handle);
     ClusterObject {
         driver: spec.driver,

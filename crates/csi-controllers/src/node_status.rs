@@ -15,10 +15,10 @@ use k8s_openapi::api::storage::v1::CSINode;
 use kube::Client;
 use tokio::sync::watch;
 
-use self::node_object::NodeObject;
+use self::node_object::NodeObjectClient;
 use self::own_pod::OwnPod;
-use self::publisher::Publisher;
-use self::startup_taint::StartupTaint;
+use self::publisher::IdentityPublisher;
+use self::startup_taint::StartupTaintRemover;
 
 const HEADING: &str = "Identity in the cluster";
 
@@ -70,7 +70,7 @@ pub(crate) async fn run(
             () = stopped() => return,
         },
     };
-    let csi_node = || NodeObject::new::<CSINode>(&client, &node);
+    let csi_node = || NodeObjectClient::new::<CSINode>(&client, &node);
 
     let publish = async {
         if !options.publish_identity {
@@ -81,7 +81,7 @@ pub(crate) async fn run(
             tracing::warn!("without --pod-name, `csi-identity status` cannot confirm readiness");
         }
         let (sender, observed) = watch::channel(None);
-        let mut publisher = Publisher::new(csi_node(), observed);
+        let mut publisher = IdentityPublisher::new(csi_node(), observed);
         tokio::select! {
             never = observer::observe(monitor, plugin, pod.as_deref(), sender) => match never {},
             never = publisher.run() => match never {},
@@ -93,9 +93,9 @@ pub(crate) async fn run(
         if !plugin.agent.register && plugin.agent.kubelet_registration_path.is_none() {
             return tracing::warn!(key, "the taint stays: --startup-taint needs --register");
         }
-        let node = NodeObject::new::<Node>(&client, &node);
+        let node = NodeObjectClient::new::<Node>(&client, &node);
         tokio::select! {
-            never = StartupTaint { key, node, csi_node: csi_node(), monitor }.run() => match never {},
+            never = StartupTaintRemover { key, node, csi_node: csi_node(), monitor }.run() => match never {},
             () = stopped() => {}
         }
     };

@@ -18,14 +18,14 @@ use std::sync::Arc;
 
 use kube::Client;
 
-use self::source_protection::Protection;
-use self::storage_classes::Classes;
-use self::unfinished_volumes::Unfinished;
+use self::source_protection::SourceProtection;
+use self::storage_classes::StorageClassCache;
+use self::unfinished_volumes::UnfinishedVolumes;
 use crate::Controller;
-use crate::config::resolved::Config;
-use crate::runtime::context::Context;
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::topology::Locations;
+use crate::config::resolved::ResolvedConfig;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::topology::NodeLocationCache;
 
 /// The provisioner's private directory inside `--state-dir`. Nothing else may write there.
 #[doc(hidden)]
@@ -33,14 +33,14 @@ pub const PROVISIONER_STATE_DIR: &str = "unfinished-volumes";
 
 /// What the provisioner keeps while it does not run.
 pub(crate) struct Provisioner {
-    unfinished: Unfinished,
+    unfinished: UnfinishedVolumes,
     capacity_client: Client,
 }
 
 impl Provisioner {
-    pub(crate) fn open(config: &Config, capacity_client: Client) -> io::Result<Self> {
+    pub(crate) fn open(config: &ResolvedConfig, capacity_client: Client) -> io::Result<Self> {
         let dir = config.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
-        let unfinished = Unfinished::open(dir.map(|dir| dir.join(PROVISIONER_STATE_DIR)))?;
+        let unfinished = UnfinishedVolumes::open(dir.map(|dir| dir.join(PROVISIONER_STATE_DIR)))?;
         Ok(Self { unfinished, capacity_client })
     }
 
@@ -55,13 +55,14 @@ impl Provisioner {
     }
 
     /// Creates PVs for such volumes, so that the leader deletes them. This needs no Lease.
-    pub(crate) fn finish_orphans(&self, context: &Context, watches: &mut Watches) {
-        let protection = Protection::new(context, &self.unfinished, false);
+    pub(crate) fn finish_orphans(&self, context: &ControllerContext, watches: &mut SharedWatches) {
+        let protection = SourceProtection::new(context, &self.unfinished, false);
         pvcs::finish_orphans(context, watches, &self.unfinished, protection);
     }
 
-    pub(crate) fn start(&self, context: &Context, watches: &mut Watches) {
-        let (classes, locations) = (Classes::watch(context, watches), Arc::<Locations>::default());
+    pub(crate) fn start(&self, context: &ControllerContext, watches: &mut SharedWatches) {
+        let (classes, locations) =
+            (StorageClassCache::watch(context, watches), Arc::<NodeLocationCache>::default());
         let protection = source_protection::start(context, watches, &self.unfinished);
         pvcs::start(context, watches, &self.unfinished, &classes, &locations, protection);
         node_assignment::start(context, watches, &classes);

@@ -6,13 +6,13 @@ mod modification;
 
 use std::time::Duration;
 
-use crate::runtime::context::Context;
-use crate::runtime::shared_watches::Watches;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::shared_watches::SharedWatches;
 
-pub(crate) fn start(context: &Context, watches: &mut Watches) {
+pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let limited = |limit: Option<Duration>| {
         let plugin = limit.map_or(context.plugin.clone(), |it| context.plugin.with_time_limit(it));
-        Context { plugin, ..context.clone() }
+        ControllerContext { plugin, ..context.clone() }
     };
     expansion::start(&limited(context.config.resize_timeout), watches);
     modification::start(&limited(context.config.modify_timeout), watches);

@@ -16,24 +16,24 @@ use kube::api::ListParams;
 use kube::runtime::watcher::Event;
 use tokio::time::{Instant, sleep};
 
-use self::reconciler::Snapshots;
-use self::snapshot_content::Step;
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use self::reconciler::SnapshotReconciler;
+use self::snapshot_content::SnapshotStep;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::snapshot_types::{Content, Kind};
-use crate::api::watch::{Start, Watch, WatchHealth};
-use crate::api::well_known_names::MANAGED_BY;
-use crate::runtime::context::Context;
-use crate::runtime::node_count::Peers;
-use crate::runtime::queue::Queue;
-use crate::runtime::shared_watches::Watches;
+use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
+use crate::api::watch::{InitialSync, WatchHealth, WatchSpec};
+use crate::api::well_known_names::MANAGED_BY_LABEL;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::node_count::NodeCount;
+use crate::runtime::queue::WorkQueue;
+use crate::runtime::shared_watches::SharedWatches;
 
 /// How often to look whether the cluster has the CRDs, and how much longer for each node.
 const POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
 
-pub(crate) fn start(context: &Context, watches: &mut Watches) {
-    let Context { driver, config, .. } = context;
+pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+    let ControllerContext { driver, config, .. } = context;
     let has_snapshots = driver.can(ControllerCapability::CreateDeleteSnapshot);
     if !has_snapshots {
         tracing::warn!("the driver cannot make snapshots: it does not have CREATE_DELETE_SNAPSHOT");
@@ -41,11 +41,11 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
     // One process can tell users that the driver lacks them. That is not worth a watch on each node.
     let is_central = driver.node().is_none();
     if has_snapshots || is_central {
-        manage(context, watches, &[Kind::Single]);
+        manage(context, watches, &[SnapshotKind::Single]);
     }
     if config.node_deployment {
         tracing::info!(
-            "managing only VolumeSnapshotContents with the label {MANAGED_BY}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
+            "managing only VolumeSnapshotContents with the label {MANAGED_BY_LABEL}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
         );
     }
     if !config.features.group_snapshots {
@@ -56,18 +56,22 @@ pub(crate) fn start(context: &Context, watches: &mut Watches) {
 }
 
 /// Manages the contents of the first of some versions that the cluster has.
-fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
-    let snapshots = Arc::new(Snapshots::new(context.clone()));
+fn manage(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    versions: &'static [SnapshotKind],
+) {
+    let snapshots = Arc::new(SnapshotReconciler::new(context.clone()));
     let (queue, driver) =
-        (Queue::start(context, watches, Arc::clone(&snapshots)), Arc::clone(&context.driver));
-    let listener = move |event: &Event<Content>| match event {
+        (WorkQueue::start(context, watches, Arc::clone(&snapshots)), Arc::clone(&context.driver));
+    let listener = move |event: &Event<SnapshotContent>| match event {
         Event::Apply(content) | Event::InitApply(content) => {
-            if !matches!(content.next_step(&driver), Step::Nothing | Step::Adopt) {
+            if !matches!(content.next_step(&driver), SnapshotStep::Nothing | SnapshotStep::Adopt) {
                 queue.see(content, true);
             }
         }
         // A content also leaves a watch when it gets a label, so the worker has to read it.
-        Event::Delete(content) => queue.wake(&Id::of(content)),
+        Event::Delete(content) => queue.wake(&ObjectId::of(content)),
         Event::Init | Event::InitDone => {}
     };
     // csi-snapshotter has no right to read volumes or nodes.
@@ -77,44 +81,45 @@ fn manage(context: &Context, watches: &mut Watches, versions: &'static [Kind]) {
     // Many charts have no permissions for groups.
     let has_snapshots = context.driver.can(ControllerCapability::CreateDeleteSnapshot);
     let (session, is_essential) =
-        (watches.session.clone(), has_snapshots && versions == [Kind::Single]);
+        (watches.session.clone(), has_snapshots && versions == [SnapshotKind::Single]);
     watches.spawn(async move {
-        let vitals = session.register(&Content::plural(&versions[0]), is_essential);
+        let vitals = session.register(&SnapshotContent::plural(&versions[0]), is_essential);
         let kind = wait_for_crds(&snapshots.context, versions, peers, vitals).await;
         snapshots.set_kind(kind);
         let watch = |labels, start, listener| {
-            let watch = Watch { objects: snapshots.contents(), labels, start, is_essential };
+            let watch = WatchSpec { objects: snapshots.contents(), labels, start, is_essential };
             watch.run(session.clone(), listener)
         };
         let Some(node) = snapshots.context.driver.node() else {
-            return watch(None, Start::List, Box::new(listener)).await;
+            return watch(None, InitialSync::List, Box::new(listener)).await;
         };
         let [own, unlabelled] =
-            [format!("{MANAGED_BY}={}", node.name), format!("!{MANAGED_BY}")].map(Some);
-        let own = watch(own, Start::Stream, Box::new(listener.clone()));
+            [format!("{MANAGED_BY_LABEL}={}", node.name), format!("!{MANAGED_BY_LABEL}")].map(Some);
+        let own = watch(own, InitialSync::Stream, Box::new(listener.clone()));
         let Some(adoption) = adoption else { return own.await };
         let both = Box::new(move |event: &_| {
             listener(event);
             adoption(event);
         });
-        tokio::join!(own, watch(unlabelled, Start::Stream, both)).0
+        tokio::join!(own, watch(unlabelled, InitialSync::Stream, both)).0
     });
 }
 
 async fn wait_for_crds(
-    context: &Context,
-    versions: &[Kind],
-    peers: Option<Peers>,
+    context: &ControllerContext,
+    versions: &[SnapshotKind],
+    peers: Option<NodeCount>,
     vitals: Arc<WatchHealth>,
-) -> Kind {
+) -> SnapshotKind {
     loop {
         let (start, mut problem) = (Instant::now(), None);
         for kind in versions {
-            let contents = Api::<Content>::all_with(context.client.clone(), kind);
-            match contents.list(&ListParams::default().limit(1)).await.map_err(Error::from) {
+            let contents = Api::<SnapshotContent>::all_with(context.client.clone(), kind);
+            match contents.list(&ListParams::default().limit(1)).await.map_err(ReconcileError::from)
+            {
                 Ok(_) => return *kind,
                 // The message names the newest version.
-                Err(error @ (Error::MissingApi(_) | Error::Gone)) => {
+                Err(error @ (ReconcileError::MissingApi(_) | ReconcileError::Gone)) => {
                     _ = problem.get_or_insert(error);
                 }
                 Err(error) => {
@@ -124,9 +129,14 @@ async fn wait_for_crds(
             }
         }
         if let Some(problem) = problem.as_ref().filter(|problem| vitals.fail(start, problem)) {
-            let text = format!("not managing {} for now: {problem}", Content::plural(&versions[0]));
+            let text = format!(
+                "not managing {} for now: {problem}",
+                SnapshotContent::plural(&versions[0])
+            );
             // A chart without permissions for groups is normal.
-            if matches!(problem, Error::MissingApi(_)) || versions != [Kind::Single] {
+            if matches!(problem, ReconcileError::MissingApi(_))
+                || versions != [SnapshotKind::Single]
+            {
                 tracing::info!("{text}");
             } else {
                 tracing::warn!("{text}");
@@ -135,7 +145,7 @@ async fn wait_for_crds(
         let [interval, per_node] = POLL_INTERVAL;
         // Most clusters never get groups.
         let is_blocking = vitals.problem().is_some_and(|problem| problem.is_blocking);
-        let interval = if versions == [Kind::Single] { interval } else { interval * 6 };
+        let interval = if versions == [SnapshotKind::Single] { interval } else { interval * 6 };
         sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
         if let Some(peers) = peers.as_ref().filter(|_| !is_blocking) {
             sleep(peers.turn(per_node).await).await;

@@ -123,17 +123,17 @@ use csi_identity::PluginName;
 use kube::Client;
 use serde::{Deserialize, Serialize};
 
-use self::common_fields::Metadata;
-use self::driver_workloads::Apps;
+use self::common_fields::PartialMetadata;
+use self::driver_workloads::CandidateWorkloads;
+use self::leaders::ClusterLeases;
 pub use self::leaders::Leader;
-use self::leaders::Leases;
-use self::node_topology::Topology;
-use self::nodes::Nodes;
+use self::node_topology::NodeTopology;
+use self::nodes::DriverNodes;
 pub use self::nodes::{Node, NodeState};
-use self::pvcs::{Class, Classes};
+use self::pvcs::{PartialStorageClass, StorageClassesByName};
 pub use self::reader::ReadError;
-use self::reader::{List, Reader, STORAGE};
-use self::wait_collection::{ByDriver, Lifecycle};
+use self::reader::{ClusterReader, ListRequest, STORAGE};
+use self::wait_collection::{WaitingByDriver, WaitingObjects};
 pub use self::waiting::{Operation, Waiting};
 pub use self::workload_failures::WorkloadFailure;
 pub use crate::api::health_report::{Outage, Pause};
@@ -212,20 +212,20 @@ pub async fn read(
     driver: Option<&PluginName>,
     limit: Duration,
 ) -> Result<Report, ReadError> {
-    let reader = Reader::new(client, limit);
+    let reader = ClusterReader::new(client, limit);
     let is_wanted = |name: &str| match driver {
         Some(driver) => name == driver.as_str(),
         // Provisioners that are not CSI drivers usually have a slash in their names.
         None => name.parse::<PluginName>().is_ok(),
     };
     let (mut declared, classes, topology) =
-        tokio::try_join!(declared_drivers(&reader), classes(&reader), Topology::read(&reader))?;
+        tokio::try_join!(declared_drivers(&reader), classes(&reader), NodeTopology::read(&reader))?;
     let (mut nodes, leases, mut waits, mut reports, mut apps) = tokio::try_join!(
-        Nodes::read(&reader, &topology, &is_wanted),
-        Leases::read(&reader),
-        Lifecycle::read(&reader, &classes, &topology, &is_wanted),
+        DriverNodes::read(&reader, &topology, &is_wanted),
+        ClusterLeases::read(&reader),
+        WaitingObjects::read(&reader, &classes, &topology, &is_wanted),
         outages::read(&reader),
-        Apps::read(&reader),
+        CandidateWorkloads::read(&reader),
     )?;
     let mut names: BTreeSet<_> = declared.keys().cloned().collect();
     names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
@@ -270,7 +270,8 @@ pub async fn read(
             }
             None => None,
         };
-        let take = |all: &mut ByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
+        let take =
+            |all: &mut WaitingByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
         let reports = reports.as_mut().map(|all| all.remove(&name).unwrap_or_default());
         let unsupported = reports.iter().flat_map(|reports| &reports.warnings).cloned().collect();
         let (outages, pauses) = reports.map(|reports| (reports.outages, reports.pauses)).unzip();
@@ -298,20 +299,22 @@ pub async fn read(
 }
 
 /// Returns the metadata of each CSIDriver, by its name.
-async fn declared_drivers(reader: &Reader) -> Result<BTreeMap<String, Metadata>, ReadError> {
+async fn declared_drivers(
+    reader: &ClusterReader,
+) -> Result<BTreeMap<String, PartialMetadata>, ReadError> {
     #[derive(Deserialize)]
-    struct CsiDriver {
-        metadata: Metadata,
+    struct PartialCsiDriver {
+        metadata: PartialMetadata,
     }
     let mut names = BTreeMap::new();
-    let add = |CsiDriver { metadata }| drop(names.insert(metadata.name.clone(), metadata));
-    reader.objects(List::new(STORAGE, "csidrivers"), add).await?;
+    let add = |PartialCsiDriver { metadata }| drop(names.insert(metadata.name.clone(), metadata));
+    reader.objects(ListRequest::new(STORAGE, "csidrivers"), add).await?;
     Ok(names)
 }
 
-async fn classes(reader: &Reader) -> Result<Classes, ReadError> {
-    let mut classes = Classes::new();
-    let add = |it: Class| _ = classes.insert(it.metadata.name.clone(), it);
-    reader.objects(List::new(STORAGE, "storageclasses"), add).await?;
+async fn classes(reader: &ClusterReader) -> Result<StorageClassesByName, ReadError> {
+    let mut classes = StorageClassesByName::new();
+    let add = |it: PartialStorageClass| _ = classes.insert(it.metadata.name.clone(), it);
+    reader.objects(ListRequest::new(STORAGE, "storageclasses"), add).await?;
     Ok(classes)
 }

@@ -1,7 +1,7 @@
 //! Runs the controllers while the driver is there and this replica leads.
 //!
-//! To add a controller: write a [`Worker`](crate::runtime::queue::Worker), with a function `start`
-//! that feeds its [`Queue`](crate::runtime::queue::Queue) from [`Watches`], and call that here.
+//! To add a controller: write a [`Worker`](crate::runtime::queue::Reconciler), with a function `start`
+//! that feeds its [`Queue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`], and call that here.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -15,22 +15,22 @@ use kube::Client;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use crate::api::client::Server;
-use crate::api::events::Events;
-use crate::api::watch::{Pace, Session};
+use crate::api::client::ApiServer;
+use crate::api::events::EventRecorder;
+use crate::api::watch::{WatchIntervals, WatchSession};
 use crate::api::well_known_names::object_name;
-use crate::config::resolved::{Config, Deployment};
+use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::provisioner::Provisioner;
-use crate::runtime::context::{Busy, Context};
-use crate::runtime::driver_client::Plugin;
-use crate::runtime::driver_watch::Presence;
-use crate::runtime::leader::{Candidate, unique_identity};
-use crate::runtime::metrics::Stats;
-use crate::runtime::shared_watches::Watches;
-use crate::runtime::stuck_detection::Health;
-use crate::volumes::capacity_changes::SpaceChanges;
-use crate::volumes::driver_info::Driver;
-use crate::volumes::migration::InTree;
+use crate::runtime::context::{ControllerContext, InFlightWork};
+use crate::runtime::driver_client::DriverClient;
+use crate::runtime::driver_watch::DriverWatch;
+use crate::runtime::leader::{LeaseCandidate, unique_identity};
+use crate::runtime::metrics::ControllerMetrics;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::runtime::stuck_detection::StuckDetector;
+use crate::volumes::capacity_changes::CapacityChanges;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::migration::InTreePlugin;
 use crate::{Controller, attacher, resizer, snapshotter};
 
 /// How long a stop waits for running calls. A pod has 30 seconds.
@@ -40,29 +40,29 @@ const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 const IS_STUCK: &str = "the controller is stuck";
 
 /// What outlasts restarts of the driver and changes of the leader.
-pub(crate) struct Replica {
-    pub(crate) config: Arc<Config>,
-    pub(crate) server: Arc<Server>,
+pub(crate) struct ControllerSupervisor {
+    pub(crate) config: Arc<ResolvedConfig>,
+    pub(crate) server: Arc<ApiServer>,
     /// For warning events, and for the lists of the watches.
     pub(crate) shared_client: Client,
     /// Indexed by [`Controller`], so that no controller waits for another controller's requests.
     pub(crate) controller_clients: [Client; 4],
     /// Leases have to be renewed in time, however busy the controllers are.
     pub(crate) lease_client: Client,
-    pub(crate) plugin: Plugin,
-    pub(crate) presence: Presence,
-    pub(crate) stats: Stats,
-    pub(crate) health: Health,
+    pub(crate) plugin: DriverClient,
+    pub(crate) presence: DriverWatch,
+    pub(crate) stats: ControllerMetrics,
+    pub(crate) health: StuckDetector,
     pub(crate) provisioner: Provisioner,
-    pub(crate) space: Arc<SpaceChanges>,
+    pub(crate) space: Arc<CapacityChanges>,
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-impl Replica {
+impl ControllerSupervisor {
     /// Runs until `stop` is set.
     pub(crate) async fn run(&self) {
         let controllers = &self.config.controllers;
-        if self.config.deployment == Deployment::Replicas {
+        if self.config.deployment == DeploymentMode::Replicas {
             let identity = unique_identity(&self.config);
             let leads = controllers.iter().map(|controller| self.lead(controller, &identity));
             join_all(leads).await;
@@ -71,7 +71,7 @@ impl Replica {
         // Without a Lease, nobody else can take the work of a stuck controller.
         let is_stuck = Notify::new();
         tokio::select! {
-            never = self.work(controllers, Busy::default(), &is_stuck) => match never {},
+            never = self.work(controllers, InFlightWork::default(), &is_stuck) => match never {},
             () = self.stopped() => {}
         }
     }
@@ -80,7 +80,8 @@ impl Replica {
     async fn lead(&self, controller: &Controller, identity: &str) {
         let Self { config, presence, health, .. } = self;
         let controllers = slice::from_ref(controller);
-        let mut candidate = Candidate::new(self.lease_client.clone(), identity, config, presence);
+        let mut candidate =
+            LeaseCandidate::new(self.lease_client.clone(), identity, config, presence);
         loop {
             let driver = tokio::select! {
                 biased;
@@ -99,7 +100,8 @@ impl Replica {
             }
 
             self.stats.set_leader(&lease, true);
-            let (busy, successor, is_stuck) = (Busy::default(), Notify::new(), Notify::new());
+            let (busy, successor, is_stuck) =
+                (InFlightWork::default(), Notify::new(), Notify::new());
             let drained = async {
                 let reason = tokio::select! {
                     () = self.stopped() => "stopping",
@@ -144,7 +146,7 @@ impl Replica {
     }
 
     /// Waits until another replica should lead.
-    async fn can_hand_over(&self, successor: &Notify, busy: &Busy) {
+    async fn can_hand_over(&self, successor: &Notify, busy: &InFlightWork) {
         loop {
             successor.notified().await;
             busy.drain().await;
@@ -154,22 +156,27 @@ impl Replica {
         }
     }
 
-    async fn finish_orphans(&self, driver: &Arc<Driver>) -> Infallible {
+    async fn finish_orphans(&self, driver: &Arc<DriverInfo>) -> Infallible {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.watches(driver);
-        let context = self.context(Controller::Provisioner, driver, Busy::default());
+        let context = self.context(Controller::Provisioner, driver, InFlightWork::default());
         self.provisioner.finish_orphans(&context, &mut watches);
         watches.run().await
     }
 
     /// Runs some controllers, and starts them again if the driver comes back with other capabilities.
-    async fn work(&self, controllers: &[Controller], busy: Busy, is_stuck: &Notify) -> Infallible {
+    async fn work(
+        &self,
+        controllers: &[Controller],
+        busy: InFlightWork,
+        is_stuck: &Notify,
+    ) -> Infallible {
         let Self { presence, health, .. } = self;
         loop {
             let driver = presence.driver(|_| true).await;
             let node = driver.node().map(|node| &node.name);
             tracing::info!(?controllers, driver = driver.name, node, "controllers started");
-            if let Some(Err(limit)) = driver.in_tree().map(InTree::check)
+            if let Some(Err(limit)) = driver.in_tree().map(InTreePlugin::check)
                 && controllers != [Controller::Snapshotter]
             {
                 tracing::warn!("{limit}");
@@ -203,19 +210,29 @@ impl Replica {
         }
     }
 
-    fn watches(&self, driver: &Arc<Driver>) -> Watches {
-        let pace = if driver.node().is_some() { Pace::NODE } else { Pace::CLUSTER };
-        let session = Session::new(Arc::clone(&self.server), pace, self.config.resync_period);
-        Watches::new(self.shared_client.clone(), session, Arc::clone(driver))
+    fn watches(&self, driver: &Arc<DriverInfo>) -> SharedWatches {
+        let pace =
+            if driver.node().is_some() { WatchIntervals::NODE } else { WatchIntervals::CLUSTER };
+        let session = WatchSession::new(Arc::clone(&self.server), pace, self.config.resync_period);
+        SharedWatches::new(self.shared_client.clone(), session, Arc::clone(driver))
     }
 
-    fn context(&self, controller: Controller, driver: &Arc<Driver>, busy: Busy) -> Context {
+    fn context(
+        &self,
+        controller: Controller,
+        driver: &Arc<DriverInfo>,
+        busy: InFlightWork,
+    ) -> ControllerContext {
         let client = self.controller_clients[controller as usize].clone();
         let node = driver.node().map(|node| node.name.clone());
         let instance = node.unwrap_or_else(|| self.config.replica());
-        let events =
-            Events::start(client.clone(), self.shared_client.clone(), &driver.name, &instance);
-        Context {
+        let events = EventRecorder::start(
+            client.clone(),
+            self.shared_client.clone(),
+            &driver.name,
+            &instance,
+        );
+        ControllerContext {
             client,
             plugin: self.plugin.with_time_limit(self.config.timeout(controller)),
             workers: self.config.workers(controller),

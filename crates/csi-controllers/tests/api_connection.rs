@@ -34,7 +34,7 @@ const HTTP2: &[&str] = &["h2", "http/1.1"];
 const NOTICED: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
-struct Seen {
+struct RecordedRequest {
     connection: usize,
     version: Version,
     uri: String,
@@ -43,15 +43,15 @@ struct Seen {
 }
 
 /// Its watches are silent, its lists never end, and it refuses the token `old`.
-struct Server {
+struct TlsServer {
     url: String,
     folder: TempDir,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    seen: Arc<Mutex<Vec<RecordedRequest>>>,
     /// Open connections stay open, and get no more answers.
     freeze: Arc<Notify>,
 }
 
-impl Server {
+impl TlsServer {
     async fn start(name: &str, protocols: &[&str]) -> Self {
         let key = PrivateKeyDer::from_pem_file(file("leaf.key")).unwrap();
         #[allow(deprecated, reason = "the client has no other provider")]
@@ -60,7 +60,7 @@ impl Server {
         let config = config
             .with_safe_default_protocol_versions()
             .unwrap()
-            .with_client_cert_verifier(Arc::new(AnyClient));
+            .with_client_cert_verifier(Arc::new(AcceptAnyClientCertificate));
         let mut config = config.with_single_cert(vec![certificate(name)], key).unwrap();
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
         let tls = TlsAcceptor::from(Arc::new(config));
@@ -83,7 +83,8 @@ impl Server {
                         let token = token.map_or("", |it| it.to_str().unwrap()).to_owned();
                         let (version, uri) = (request.version(), request.uri().to_string());
                         let certificate = certificate.clone();
-                        let request = Seen { connection, version, uri, token, certificate };
+                        let request =
+                            RecordedRequest { connection, version, uri, token, certificate };
                         let response = answer(&request);
                         seen.lock().push(request);
                         async { Ok::<_, Infallible>(response) }
@@ -111,7 +112,7 @@ impl Server {
         });
         let path = self.write("kubeconfig", kubeconfig.to_string());
         let config = csi_controllers::find_cluster(Some(&path), None).unwrap();
-        csi_controllers::log_in(config, crate::LIMIT).await.map_err(|it| it.to_string())
+        csi_controllers::log_in(config, crate::TEST_TIMEOUT).await.map_err(|it| it.to_string())
     }
 
     async fn client(&self, user: Value) -> Client {
@@ -135,23 +136,27 @@ impl Server {
         fs::read(self.folder.path().join("logins")).unwrap().len()
     }
 
-    fn last(&self) -> Seen {
+    fn last(&self) -> RecordedRequest {
         self.seen.lock().last().unwrap().clone()
     }
 }
 
-fn answer(request: &Seen) -> Response<Body> {
+fn answer(request: &RecordedRequest) -> Response<Body> {
     let endless = |first| stream::iter([Ok::<_, Infallible>(first)]).chain(stream::pending());
     let (status, body) = match request {
-        Seen { token, .. } if token == "Bearer old" => (401, Body::empty()),
-        Seen { uri, .. } if uri.contains("watch=true") => (200, Body::from_stream(endless(""))),
-        Seen { uri, .. } if uri.contains("nodes") => (200, Body::from_stream(endless("{"))),
-        Seen { uri, .. } if uri.contains("csi-identity-check") => (500, Body::empty()),
-        Seen { uri, .. } if uri.contains("secrets") => {
+        RecordedRequest { token, .. } if token == "Bearer old" => (401, Body::empty()),
+        RecordedRequest { uri, .. } if uri.contains("watch=true") => {
+            (200, Body::from_stream(endless("")))
+        }
+        RecordedRequest { uri, .. } if uri.contains("nodes") => {
+            (200, Body::from_stream(endless("{")))
+        }
+        RecordedRequest { uri, .. } if uri.contains("csi-identity-check") => (500, Body::empty()),
+        RecordedRequest { uri, .. } if uri.contains("secrets") => {
             let megabyte = Ok::<_, Infallible>(Bytes::from(vec![b' '; 1 << 20]));
             (200, Body::from_stream(stream::repeat(megabyte)))
         }
-        Seen { uri, .. } if uri.contains("persistentvolumeclaims") => {
+        RecordedRequest { uri, .. } if uri.contains("persistentvolumeclaims") => {
             (200, Body::from(r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#))
         }
         _ => (200, Body::empty()),
@@ -161,11 +166,11 @@ fn answer(request: &Seen) -> Response<Body> {
 
 /// rustls cannot check certificates of version 1, as the API server does.
 #[derive(Debug)]
-struct AnyClient;
+struct AcceptAnyClientCertificate;
 
-type Verified<T> = Result<T, rustls::Error>;
+type TlsResult<T> = Result<T, rustls::Error>;
 
-impl ClientCertVerifier for AnyClient {
+impl ClientCertVerifier for AcceptAnyClientCertificate {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -179,7 +184,7 @@ impl ClientCertVerifier for AnyClient {
         _: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: UnixTime,
-    ) -> Verified<ClientCertVerified> {
+    ) -> TlsResult<ClientCertVerified> {
         Ok(ClientCertVerified::assertion())
     }
 
@@ -188,7 +193,7 @@ impl ClientCertVerifier for AnyClient {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Verified<HandshakeSignatureValid> {
+    ) -> TlsResult<HandshakeSignatureValid> {
         Ok(HandshakeSignatureValid::assertion())
     }
 
@@ -197,7 +202,7 @@ impl ClientCertVerifier for AnyClient {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Verified<HandshakeSignatureValid> {
+    ) -> TlsResult<HandshakeSignatureValid> {
         Ok(HandshakeSignatureValid::assertion())
     }
 
@@ -255,7 +260,7 @@ async fn fast<T>(work: impl Future<Output = T>) -> (T, Duration) {
 
 #[tokio::test]
 async fn quiet_watches_share_a_connection_until_it_dies() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     let (mut first, connection) = (Box::pin(watch(&client).await), server.last().connection);
     assert!(fast(timeout(Duration::from_secs(100), &mut first)).await.0.is_err());
@@ -274,7 +279,7 @@ async fn quiet_watches_share_a_connection_until_it_dies() {
 #[tokio::test]
 async fn watches_leave_a_connection_whose_server_cannot_read() {
     let (server, mut cluster) =
-        (Server::start("server", HTTP2).await, crate::Cluster::start().await);
+        (TlsServer::start("server", HTTP2).await, crate::TestCluster::start().await);
     let mut config = kube::Config::new(server.url.parse().unwrap());
     config.root_cert = Some(vec![certificate("ca").to_vec()]);
     cluster.options.api_server = Some(config);
@@ -293,7 +298,7 @@ async fn watches_leave_a_connection_whose_server_cannot_read() {
 
 #[tokio::test]
 async fn a_response_has_a_size_limit() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let request = Request::get("/secrets").body(Vec::new()).unwrap();
     let error = server.client(json!({})).await.request_text(request).await.unwrap_err();
     assert!(error.to_string().ends_with("larger than 64 MiB"), "{error}");
@@ -301,7 +306,7 @@ async fn a_response_has_a_size_limit() {
 
 #[tokio::test]
 async fn without_http2_watches_are_short() {
-    let server = Server::start("server", HTTP1).await;
+    let server = TlsServer::start("server", HTTP1).await;
     let client = server.client(json!({})).await;
     // The first was asked for in the hope of pings, so its silence is not a failure.
     let (error, took) = fast(watch(&client).await).await;
@@ -313,7 +318,7 @@ async fn without_http2_watches_are_short() {
 
 #[tokio::test]
 async fn lists_and_calls_have_a_limit() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     call(&client).await.unwrap();
     let (list, took) =
@@ -339,7 +344,7 @@ async fn which_server_is_trusted() {
         ("expired", "expired", "", Some("expired")),
         ("client", "client", "", Some("is unusable")),
     ] {
-        let (server, mut cluster) = (Server::start(shown, HTTP2).await, trust(trusted));
+        let (server, mut cluster) = (TlsServer::start(shown, HTTP2).await, trust(trusted));
         cluster["tls-server-name"] = json!(name);
         let result = call(&server.log_in(cluster, json!({})).await.unwrap()).await;
         let is_right = match error {
@@ -352,7 +357,7 @@ async fn which_server_is_trusted() {
 
 #[tokio::test]
 async fn what_cannot_work_is_refused_before_a_request() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let (chain, key) = (file("client.crt"), file("other.key"));
     server.write("empty", "\n");
     for (authority, user, error) in [
@@ -380,7 +385,7 @@ async fn what_cannot_work_is_refused_before_a_request() {
 
 #[tokio::test]
 async fn empty_and_unused_values_do_not_count() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let cluster = json!({"certificate-authority": "", "insecure-skip-tls-verify": true});
     for mut user in [
         json!({"username": "", "password": ""}),
@@ -395,7 +400,7 @@ async fn empty_and_unused_values_do_not_count() {
 
 #[tokio::test]
 async fn a_token_file_is_trimmed_and_read_again() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     server.write("token", "old\n");
     let client = server.client(json!({"tokenFile": "token"})).await;
     call(&client).await.unwrap_err();
@@ -413,7 +418,7 @@ async fn a_token_file_is_trimmed_and_read_again() {
 
 #[tokio::test]
 async fn a_client_certificate_is_read_again_and_may_have_version_1() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let install = |name| server.write("user.crt", fs::read(file(&format!("{name}.crt"))).unwrap());
     install("client");
     let user =
@@ -430,7 +435,7 @@ async fn a_client_certificate_is_read_again_and_may_have_version_1() {
 
 #[tokio::test]
 async fn a_plugin_runs_again_only_after_a_refusal_or_the_expiry() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(server.plugin(json!({"token": "old"}))).await;
     skip(3600).await;
     call(&client).await.unwrap_err();
@@ -449,7 +454,7 @@ async fn a_plugin_runs_again_only_after_a_refusal_or_the_expiry() {
 
 #[tokio::test]
 async fn the_clients_of_the_controllers_share_a_login() {
-    let server = Server::start("server", HTTP2).await;
+    let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::shared_volumes::start(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     let user = serde_json::from_value(server.plugin(json!({"token": "fresh"}))).unwrap();

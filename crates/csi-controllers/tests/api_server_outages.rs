@@ -7,27 +7,27 @@ use serde_json::json;
 use tokio::time::sleep;
 use tonic::Status;
 
-use crate::fake_api_server::Fault;
+use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{Cluster, eventually};
+use crate::{TestCluster, eventually};
 
-fn always(request: &'static str, status: u16) -> Fault {
-    Fault { request, status, times: usize::MAX, is_late: false }
+fn always(request: &'static str, status: u16) -> InjectedFault {
+    InjectedFault { request, status, times: usize::MAX, is_late: false }
 }
 
 #[tokio::test]
 async fn a_404_that_names_no_object_drops_no_work() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_claim("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    cluster.api.fail(Fault { times: 2, ..always("GET persistentvolumes", 404) });
+    cluster.api.fail(InjectedFault { times: 2, ..always("GET persistentvolumes", 404) });
     cluster.delete_with_volume("data").await;
 }
 
 #[tokio::test]
 async fn a_node_works_with_an_old_etcd() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.api.use_old_etcd();
     cluster.create_claim("data", &[]);
     cluster.run_controllers();
@@ -55,7 +55,7 @@ async fn work_goes_on_after_a_restore_of_etcd() {
     }
     cluster.create_claim("before", &[]);
     eventually("the claim is bound", || cluster.is_bound("before")).await;
-    cluster.api.fail(Fault { times: 1, ..always("WATCH persistentvolumeclaims", 502) });
+    cluster.api.fail(InjectedFault { times: 1, ..always("WATCH persistentvolumeclaims", 502) });
     cluster.api.rewind(10);
     cluster.create_claim("after", &[]);
     eventually("the claim is bound", || cluster.is_bound("after")).await;
@@ -127,7 +127,7 @@ async fn an_edit_ends_the_backoff_and_our_own_writes_do_not() {
 
 #[tokio::test]
 async fn an_edit_ends_the_backoff_of_a_claim() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.set("--retry-interval-start=5m");
     cluster.driver.fail([Status::internal("wrong password")]);
     cluster.create_claim("data", &[]);

@@ -6,19 +6,19 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{Cluster, eventually, expansion, snapshots};
+use crate::{TestCluster, eventually, expansion, snapshots};
 
 #[tokio::test]
 async fn a_missing_right() {
     let claim = async || {
-        let cluster = Cluster::start().await;
+        let cluster = TestCluster::start().await;
         cluster.create_claim("data", &[]);
         cluster
     };
     let released = async || {
         let cluster = shared_volumes::start(Controller::Provisioner).await;
         let spec = json!({
-            "csi": {"driver": crate::fake_driver::NAME, "volumeHandle": "old"},
+            "csi": {"driver": crate::fake_driver::DRIVER_NAME, "volumeHandle": "old"},
             "claimRef": {"name": "gone"},
             "persistentVolumeReclaimPolicy": "Delete",
         });

@@ -8,10 +8,12 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{Cluster, Endpoints, LIMIT, eventually, expansion, fake_driver, snapshots};
+use crate::{
+    AgentHttpEndpoint, TEST_TIMEOUT, TestCluster, eventually, expansion, fake_driver, snapshots,
+};
 
 /// Only the end of the outage can end a backoff in time.
-fn run_during_outage(cluster: &mut Cluster) {
+fn run_during_outage(cluster: &mut TestCluster) {
     cluster.set("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.run_controllers();
@@ -19,7 +21,7 @@ fn run_during_outage(cluster: &mut Cluster) {
 
 #[tokio::test]
 async fn work_waits_with_the_reason_and_goes_on_without_a_backoff() {
-    let claim = Cluster::start().await;
+    let claim = TestCluster::start().await;
     claim.create_claim("data", &[]);
     let expansion = expansion::start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
     for (mut cluster, event, call) in [
@@ -49,7 +51,7 @@ async fn volumes_are_detached_but_not_attached() {
 
 #[tokio::test]
 async fn a_node_reports_no_free_space() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     run_during_outage(&mut cluster);
     let has =
         |size| cluster.api.all("csistoragecapacities").iter().any(|it| it["capacity"] == size);
@@ -58,15 +60,15 @@ async fn a_node_reports_no_free_space() {
     eventually("all space", || has("100Gi")).await;
 }
 
-async fn status_of(cluster: &Cluster) -> status::Driver {
+async fn status_of(cluster: &TestCluster) -> status::Driver {
     let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
-    status::read(client, None, LIMIT).await.unwrap().drivers.remove(0)
+    status::read(client, None, TEST_TIMEOUT).await.unwrap().drivers.remove(0)
 }
 
 const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
 
 /// Starts a controller whose calls all fail with an error.
-async fn start_failing(controller: Controller, error: Status) -> Cluster {
+async fn start_failing(controller: Controller, error: Status) -> TestCluster {
     let mut cluster = shared_volumes::start(controller).await;
     cluster.set("--retry-interval-max=1s");
     cluster.driver.fail(vec![error; 10_000]);
@@ -74,7 +76,7 @@ async fn start_failing(controller: Controller, error: Status) -> Cluster {
 }
 
 /// Creates a PVC with the name of its namespace.
-fn create_claim_in(cluster: &Cluster, namespace: &str) {
+fn create_claim_in(cluster: &TestCluster, namespace: &str) {
     cluster.create_claim("template", &[]);
     let mut claim = cluster.claim("template");
     cluster.delete_claim("template");
@@ -84,7 +86,10 @@ fn create_claim_in(cluster: &Cluster, namespace: &str) {
     cluster.api.put("persistentvolumeclaims", claim);
 }
 
-async fn start_with_failing_claims(error: Status, namespaces: &[&str]) -> (Cluster, Endpoints) {
+async fn start_with_failing_claims(
+    error: Status,
+    namespaces: &[&str],
+) -> (TestCluster, AgentHttpEndpoint) {
     let cluster = start_failing(Controller::Provisioner, error).await;
     namespaces.iter().for_each(|namespace| create_claim_in(&cluster, namespace));
     let agent = cluster.run_with_agent().await;
@@ -95,9 +100,9 @@ async fn start_with_failing_claims(error: Status, namespaces: &[&str]) -> (Clust
 #[tokio::test]
 async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_their_class_or_pvc_is_gone()
  {
-    type End = fn(&Cluster);
-    let delete_class: End = |cluster| cluster.api.delete("storageclasses", "disk");
-    let cases: [(Status, End); 5] = [
+    type EndOutage = fn(&TestCluster);
+    let delete_class: EndOutage = |cluster| cluster.api.delete("storageclasses", "disk");
+    let cases: [(Status, EndOutage); 5] = [
         (Status::invalid_argument("wrong key"), |cluster| cluster.driver.stop_failing()),
         (Status::internal("no such pool"), delete_class),
         // The provisioner keeps repeating these calls, because they may have created a volume.
@@ -143,11 +148,11 @@ async fn attachments_and_detachments_count_in_the_namespaces_of_their_pvcs() {
             start_failing(Controller::Attacher, Status::resource_exhausted("cannot detach")).await;
         for name in NAMESPACES {
             cluster.add_node(name, "a");
-            let csi = json!({"driver": fake_driver::NAME, "volumeHandle": name});
+            let csi = json!({"driver": fake_driver::DRIVER_NAME, "volumeHandle": name});
             let claim = json!({"namespace": name, "name": name});
             let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": csi, "claimRef": claim});
             cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
-            let spec = json!({"attacher": fake_driver::NAME, "nodeName": name, "source": {"persistentVolumeName": name}});
+            let spec = json!({"attacher": fake_driver::DRIVER_NAME, "nodeName": name, "source": {"persistentVolumeName": name}});
             let metadata = json!({"name": name, "finalizers": ["external-attacher/disk-acme-io"]});
             cluster.api.put("volumeattachments", json!({"metadata": metadata, "spec": spec}));
             if method == "ControllerUnpublishVolume" {
@@ -173,7 +178,7 @@ async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() 
 
 #[tokio::test]
 async fn a_driver_that_never_responds_is_a_pause() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     let socket = cluster.plugin.endpoint.path();
     eventually("the socket exists", || socket.exists()).await;
     std::fs::remove_file(socket).unwrap();
@@ -184,7 +189,7 @@ async fn a_driver_that_never_responds_is_a_pause() {
 
 #[tokio::test]
 async fn a_failing_probe_backs_off_and_is_reported_without_a_lease() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.driver.readiness.set("array", Readiness::broken("login failed"));
     let agent = cluster.run_with_agent().await;
     cluster.wait_for_event("ControllerHealth", "paused").await;
@@ -197,9 +202,9 @@ async fn a_failing_probe_backs_off_and_is_reported_without_a_lease() {
 
 #[tokio::test]
 async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.set("--retry-interval-start=5m");
-    let monitor = Monitor::new(cluster.plugin.endpoint.clone(), LIMIT, Metrics::default());
+    let monitor = Monitor::new(cluster.plugin.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
     let (options, settings) = (cluster.options.clone(), cluster.settings.clone());
     let running = csi_controllers::start_with(monitor.clone(), &cluster.plugin, options, settings)
         .await
@@ -222,7 +227,7 @@ async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
 
 #[tokio::test]
 async fn a_restarted_container_withdraws_its_report() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.set("--gate-on-readiness");
     cluster.driver.readiness.set("array", Readiness::waiting("down"));
     let killed = cluster.run_controllers();

@@ -5,23 +5,23 @@ use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{Cluster, crash_everywhere, eventually, fake_driver};
+use crate::{TestCluster, crash_everywhere, eventually, fake_driver};
 
 const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 /// A volume with 1 GiB, whose claim asks for another size. The kubelet has to expand it.
-async fn start(size: &str) -> Cluster {
+async fn start(size: &str) -> TestCluster {
     start_with(&[], size).await
 }
 
-pub(crate) async fn start_with(capabilities: &[ControllerCapability], size: &str) -> Cluster {
-    let mut cluster = Cluster::start_with(capabilities).await;
+pub(crate) async fn start_with(capabilities: &[ControllerCapability], size: &str) -> TestCluster {
+    let mut cluster = TestCluster::start_with(capabilities).await;
     cluster.options.controllers = vec![Controller::Resizer];
     put_volume(&cluster, "data", size);
     cluster
 }
 
-fn put_volume(cluster: &Cluster, name: &str, size: &str) {
+fn put_volume(cluster: &TestCluster, name: &str, size: &str) {
     let metadata = json!({"namespace": "default", "name": name, "uid": name});
     let claim = json!({
         "metadata": metadata,
@@ -35,14 +35,14 @@ fn put_volume(cluster: &Cluster, name: &str, size: &str) {
             "name": name,
             "annotations": {},
             "labels": {
-                "csi.storage.k8s.io/drivername": fake_driver::NAME,
+                "csi.storage.k8s.io/drivername": fake_driver::DRIVER_NAME,
                 "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
             },
         },
         "spec": {
             "capacity": {"storage": "1Gi"},
             "claimRef": metadata,
-            "csi": {"driver": fake_driver::NAME, "volumeHandle": name},
+            "csi": {"driver": fake_driver::DRIVER_NAME, "volumeHandle": name},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         },
         "status": {"phase": "Bound"},
@@ -51,7 +51,7 @@ fn put_volume(cluster: &Cluster, name: &str, size: &str) {
 }
 
 /// How far a claim has come, and the size of its PersistentVolume.
-fn progress(cluster: &Cluster, name: &str) -> (Value, Value) {
+fn progress(cluster: &TestCluster, name: &str) -> (Value, Value) {
     let claim = cluster.api.get("persistentvolumeclaims", name).unwrap();
     let volume = cluster.api.get("persistentvolumes", name).unwrap();
     let state = claim["status"]["allocatedResourceStatuses"]["storage"].clone();
@@ -59,7 +59,7 @@ fn progress(cluster: &Cluster, name: &str) -> (Value, Value) {
 }
 
 /// Does what the kubelet does when a pod uses the volume.
-fn expand_on_node(cluster: &Cluster, name: &str) {
+fn expand_on_node(cluster: &TestCluster, name: &str) {
     let (_, size) = progress(cluster, name);
     let status = json!({
         "capacity": {"storage": size},
@@ -71,7 +71,7 @@ fn expand_on_node(cluster: &Cluster, name: &str) {
 
 #[tokio::test]
 async fn volumes_grow_whenever_the_controllers_are_stopped() {
-    let is_pending = |cluster: &Cluster| {
+    let is_pending = |cluster: &TestCluster| {
         let volume = cluster.api.get("persistentvolumes", "data").unwrap();
         progress(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
             && volume["metadata"]["annotations"][OLD_SIZE] == "1Gi"
@@ -272,7 +272,7 @@ async fn a_modification_has_its_own_secret_or_the_secret_for_expansion() {
             let metadata = json!({"namespace": "default", "name": name});
             cluster.api.put("secrets", json!({"metadata": metadata, "data": {name: "c2VjcmV0"}}));
         }
-        let class = json!({"metadata": {"name": "gold"}, "driverName": fake_driver::NAME});
+        let class = json!({"metadata": {"name": "gold"}, "driverName": fake_driver::DRIVER_NAME});
         cluster.api.put("volumeattributesclasses", class);
         let csi = json!({"controllerExpandSecretRef": {"namespace": "default", "name": "expand"}});
         let volume = json!({"metadata": {"annotations": annotations}, "spec": {"csi": csi}});

@@ -17,14 +17,14 @@ use tokio::sync::watch;
 
 /// Has an address of its own, and ends with the test's runtime.
 #[derive(Clone)]
-pub(crate) struct ApiServer {
-    store: Arc<Mutex<Store>>,
+pub(crate) struct FakeApiServer {
+    store: Arc<Mutex<ApiServerState>>,
     /// Tells watches of each write.
     changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
-struct Store {
+struct ApiServerState {
     /// By plural, namespace and name.
     objects: BTreeMap<[String; 3], Value>,
     /// Plural, type and object of each change. Their number is the resource version.
@@ -33,7 +33,7 @@ struct Store {
     oldest: usize,
     /// Counts up to end all watches.
     epoch: u64,
-    faults: Vec<Fault>,
+    faults: Vec<InjectedFault>,
     /// A resource whose watches send nothing after the version `stalled_at`.
     stalled: Option<&'static str>,
     stalled_at: usize,
@@ -48,12 +48,12 @@ struct Store {
     requests: Vec<String>,
     /// Of the last request.
     headers: HeaderMap,
-    crash: Option<Crash>,
+    crash: Option<CrashPoint>,
 }
 
 /// The moment at which a test stops the controllers.
 #[derive(Clone, Copy)]
-pub(crate) struct Crash {
+pub(crate) struct CrashPoint {
     /// How many requests they can finish before.
     pub(crate) requests: usize,
     /// Whether the next one is still carried out.
@@ -61,7 +61,7 @@ pub(crate) struct Crash {
 }
 
 /// A wrong answer to the next requests such as `POST persistentvolumes`.
-pub(crate) struct Fault {
+pub(crate) struct InjectedFault {
     pub(crate) request: &'static str,
     pub(crate) status: u16,
     pub(crate) times: usize,
@@ -69,7 +69,7 @@ pub(crate) struct Fault {
     pub(crate) is_late: bool,
 }
 
-impl ApiServer {
+impl FakeApiServer {
     /// Returns the server and its address.
     pub(crate) async fn start() -> (Self, String) {
         let server = Self { store: Arc::default(), changed: watch::Sender::default() };
@@ -83,13 +83,13 @@ impl ApiServer {
         (server, address)
     }
 
-    pub(crate) fn fail(&self, fault: Fault) {
+    pub(crate) fn fail(&self, fault: InjectedFault) {
         self.lock().faults.push(fault);
     }
 
     /// Refuses a request from now on, as without the right for it.
     pub(crate) fn forbid(&self, request: &'static str) {
-        self.fail(Fault { request, status: 403, times: usize::MAX, is_late: false });
+        self.fail(InjectedFault { request, status: 403, times: usize::MAX, is_late: false });
     }
 
     /// Behaves like a cluster without a resource such as `csinodes`, or without an API group.
@@ -145,7 +145,7 @@ impl ApiServer {
     }
 
     /// Answers no more requests from some moment on. Events do not count.
-    pub(crate) fn crash(&self, crash: Option<Crash>) {
+    pub(crate) fn crash(&self, crash: Option<CrashPoint>) {
         self.lock().crash = crash;
     }
 
@@ -212,7 +212,7 @@ impl ApiServer {
         object
     }
 
-    fn lock(&self) -> MutexGuard<'_, Store> {
+    fn lock(&self) -> MutexGuard<'_, ApiServerState> {
         self.store.lock().unwrap()
     }
 
@@ -277,7 +277,7 @@ impl ApiServer {
     }
 }
 
-async fn hang(State(server): State<ApiServer>, request: Request) -> Request {
+async fn hang(State(server): State<FakeApiServer>, request: Request) -> Request {
     let name = format!("{} {}", request.method(), request.uri().path().rsplit('/').next().unwrap());
     if server.lock().hanging == Some(&name) {
         server.lock().requests.push(name);
@@ -287,7 +287,7 @@ async fn hang(State(server): State<ApiServer>, request: Request) -> Request {
 }
 
 /// Lists the versions of the storage APIs that the test has not removed.
-fn api_groups(server: &ApiServer) -> Response {
+fn api_groups(server: &FakeApiServer) -> Response {
     let missing = server.lock().missing.clone();
     let names = ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
     let groups = names.iter().filter(|name| !missing.contains(name)).map(|name| {
@@ -301,7 +301,7 @@ fn api_groups(server: &ApiServer) -> Response {
 }
 
 /// Lists the optional resources that the test has not removed, for any API version.
-fn api_resources(server: &ApiServer) -> Response {
+fn api_resources(server: &FakeApiServer) -> Response {
     let missing = server.lock().missing.clone();
     let plurals = [
         "csistoragecapacities",
@@ -318,7 +318,7 @@ fn api_resources(server: &ApiServer) -> Response {
 }
 
 async fn handle(
-    State(server): State<ApiServer>,
+    State(server): State<FakeApiServer>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
@@ -361,7 +361,7 @@ async fn handle(
     }
     let counts = !is_watch && plural != "events";
     let fault = match &mut store.crash {
-        Some(Crash { requests: 0, .. }) if counts => Some((500, false)),
+        Some(CrashPoint { requests: 0, .. }) if counts => Some((500, false)),
         Some(crash) if counts => {
             crash.requests -= 1;
             if crash.requests == 0 { Some((500, crash.is_late)) } else { fault }

@@ -14,21 +14,21 @@ use csi_identity::{ControllerCapability, NodeCapability, Plugin, ReadinessHandle
 use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
-pub(crate) const NAME: &str = "disk.acme.io";
+pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
 /// A driver of this name has no ListSnapshots.
-pub(crate) const WITHOUT_LIST: &str = "simple.acme.io";
+pub(crate) const DRIVER_WITHOUT_LIST_SNAPSHOTS: &str = "simple.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
 #[derive(Clone)]
-pub(crate) struct Driver {
-    state: Arc<Mutex<State>>,
+pub(crate) struct FakeDriver {
+    state: Arc<Mutex<FakeDriverState>>,
     pub(crate) readiness: ReadinessHandle,
     /// Calls that create, attach and expand volumes wait until it is open.
     gate: watch::Sender<bool>,
 }
 
 #[derive(Default)]
-struct State {
+struct FakeDriverState {
     /// Size by name.
     volumes: BTreeMap<String, i64>,
     /// Node by name of the volume.
@@ -51,12 +51,12 @@ struct State {
     seen: HashMap<&'static str, String>,
 }
 
-impl Driver {
+impl FakeDriver {
     pub(crate) fn start(
         socket: &Path,
         more: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
-        Self::start_as(NAME, socket, more)
+        Self::start_as(DRIVER_NAME, socket, more)
     }
 
     /// Serves the driver of `node-1` until the sender is dropped. Some drivers can do `more`.
@@ -79,8 +79,9 @@ impl Driver {
         ];
         let plugin = plugin.group_controller(driver.clone());
         let capabilities = capabilities.into_iter().chain(more.iter().copied());
-        let capabilities = capabilities
-            .filter(|it| name != WITHOUT_LIST || *it != ControllerCapability::ListSnapshots);
+        let capabilities = capabilities.filter(|it| {
+            name != DRIVER_WITHOUT_LIST_SNAPSHOTS || *it != ControllerCapability::ListSnapshots
+        });
         let plugin = plugin.controller_with(capabilities, driver.clone());
         let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
         let plugin = plugin.node_id("node-1").unwrap().topology(TOPOLOGY_KEY, "node-1").unwrap();
@@ -186,13 +187,13 @@ impl Driver {
         self.lock().errors.pop_front().map_or(Ok(request.into_inner()), Err)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FakeDriverState> {
         self.state.lock().unwrap()
     }
 }
 
 #[tonic::async_trait]
-impl Controller for Driver {
+impl Controller for FakeDriver {
     async fn create_volume(
         &self,
         request: Request<CreateVolumeRequest>,
@@ -366,10 +367,10 @@ impl Controller for Driver {
 }
 
 /// The kubelet is not there, so nobody calls it.
-impl Node for Driver {}
+impl Node for FakeDriver {}
 
 #[tonic::async_trait]
-impl GroupController for Driver {
+impl GroupController for FakeDriver {
     async fn group_controller_get_capabilities(
         &self,
         _: Request<GroupControllerGetCapabilitiesRequest>,

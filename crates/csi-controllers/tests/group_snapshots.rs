@@ -4,7 +4,7 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{Cluster, crash_everywhere, eventually, fake_driver, shared_volumes};
+use crate::{TestCluster, crash_everywhere, eventually, fake_driver, shared_volumes};
 
 const CONTENTS: &str = "volumegroupsnapshotcontents";
 
@@ -12,7 +12,7 @@ fn key(name: &str) -> String {
     format!("groupsnapshot.storage.kubernetes.io/{name}")
 }
 
-async fn start(source: Value) -> Cluster {
+async fn start(source: Value) -> TestCluster {
     let cluster = shared_volumes::start(Controller::Snapshotter).await;
     let get = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
     let parameters = json!({get("name"): "attach", get("namespace"): "default"});
@@ -29,7 +29,7 @@ async fn start(source: Value) -> Cluster {
         },
         "spec": {
             "deletionPolicy": "Delete",
-            "driver": fake_driver::NAME,
+            "driver": fake_driver::DRIVER_NAME,
             "source": source,
             "volumeGroupSnapshotClassName": "disk",
             "volumeGroupSnapshotRef": {"namespace": "default", "name": "monday", "uid": "1"},
@@ -39,11 +39,11 @@ async fn start(source: Value) -> Cluster {
     cluster
 }
 
-fn status(cluster: &Cluster) -> Value {
+fn status(cluster: &TestCluster) -> Value {
     cluster.api.all(CONTENTS)[0]["status"].clone()
 }
 
-fn delete(cluster: &Cluster) {
+fn delete(cluster: &TestCluster) {
     let annotations = json!({key("volumegroupsnapshot-being-deleted"): "yes"});
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"annotations": annotations}}));
     cluster.api.delete(CONTENTS, "monday");
@@ -113,15 +113,18 @@ async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
     let mut cluster = start(json!({"volumeHandles": ["a"]})).await;
     let socket = cluster.folder.path().join("simple.sock");
     (cluster.driver, cluster.running) =
-        fake_driver::Driver::start_as(fake_driver::WITHOUT_LIST, &socket, &[]);
+        fake_driver::FakeDriver::start_as(fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS, &socket, &[]);
     cluster.plugin.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
-    let (spec, group) = (json!({"driver": fake_driver::WITHOUT_LIST}), "volumeGroupSnapshotHandle");
+    let (spec, group) = (
+        json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS}),
+        "volumeGroupSnapshotHandle",
+    );
     cluster.api.patch(
         CONTENTS,
         "monday",
         &json!({"spec": spec, "status": {group: "groupsnapshot-1"}}),
     );
-    let spec = json!({"driver": fake_driver::WITHOUT_LIST, "source": {"volumeHandle": "a"}});
+    let spec = json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS, "source": {"volumeHandle": "a"}});
     let status = json!({group: "groupsnapshot-1", "snapshotHandle": "id of a"});
     let member = json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
     cluster.api.put("volumesnapshotcontents", member);

@@ -4,12 +4,12 @@ use csi_controllers::Controller;
 use serde_json::json;
 use tonic::Status;
 
-use crate::fake_driver::{NAME, TOPOLOGY_KEY};
-use crate::{Cluster, eventually, shared_volumes};
+use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
+use crate::{TestCluster, eventually, shared_volumes};
 
 /// A cluster with local volumes and a cluster with shared storage. Each has the PVC `data`.
-async fn clusters() -> [Cluster; 2] {
-    [Cluster::start().await, shared_volumes::start(Controller::Provisioner).await].map(
+async fn clusters() -> [TestCluster; 2] {
+    [TestCluster::start().await, shared_volumes::start(Controller::Provisioner).await].map(
         |mut cluster| {
             cluster.set("--retry-interval-start=5m");
             cluster.create_claim("data", &[]);
@@ -18,16 +18,16 @@ async fn clusters() -> [Cluster; 2] {
     )
 }
 
-fn volume_name(cluster: &Cluster) -> String {
+fn volume_name(cluster: &TestCluster) -> String {
     format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap())
 }
 
 /// Writes a PV for the volume of the PVC `data`.
-pub(crate) fn import(cluster: &Cluster, claim: &str, policy: &str) {
+pub(crate) fn import(cluster: &TestCluster, claim: &str, policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let spec = json!({
         "claimRef": {"name": claim, "uid": cluster.claim(claim)["metadata"]["uid"]},
-        "csi": {"driver": NAME, "volumeHandle": format!("vol-{}", volume_name(cluster))},
+        "csi": {"driver": DRIVER_NAME, "volumeHandle": format!("vol-{}", volume_name(cluster))},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
         "persistentVolumeReclaimPolicy": policy,
     });
@@ -118,7 +118,7 @@ async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
         (on(TOPOLOGY_KEY, "node-2"), false),
     ] {
         for times_out in [false, true] {
-            let cluster = Cluster::start().await;
+            let cluster = TestCluster::start().await;
             cluster.create_claim("data", &[]);
             import(&cluster, "other", "Retain");
             cluster.api.patch(
@@ -147,7 +147,7 @@ async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
 #[tokio::test]
 async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
     let [_, cluster] = clusters().await;
-    let spec = json!({"attacher": NAME, "source": {"persistentVolumeName": "by-hand"}});
+    let spec = json!({"attacher": DRIVER_NAME, "source": {"persistentVolumeName": "by-hand"}});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     import(&cluster, "gone", "Delete");
     cluster.run_controllers();
@@ -161,7 +161,7 @@ async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
 
 #[tokio::test]
 async fn a_final_error_after_a_timeout_is_reported_if_the_pvc_is_gone() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.driver.fail([Status::deadline_exceeded("slow"), Status::internal("broken")]);
     cluster.driver.close();
     cluster.create_claim("data", &[]);

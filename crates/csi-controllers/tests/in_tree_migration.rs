@@ -5,18 +5,18 @@ use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
 use csi_identity::Endpoint;
 use serde_json::json;
 
-use crate::fake_driver::Driver;
+use crate::fake_driver::FakeDriver;
 use crate::replaced_objects::{detach, force_delete};
-use crate::{Cluster, eventually, shared_volumes};
+use crate::{TestCluster, eventually, shared_volumes};
 
 /// A driver that replaces a plugin, and a claim for that plugin.
-async fn start(driver: &str, plugin: &str) -> Cluster {
+async fn start(driver: &str, plugin: &str) -> TestCluster {
     let mut cluster = shared_volumes::start(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
     let socket = cluster.folder.path().join("cloud.sock");
     cluster.plugin.endpoint = Endpoint::from_path(&socket).unwrap();
     (cluster.driver, cluster.running) =
-        Driver::start_as(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
+        FakeDriver::start_as(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
     let zone = "topology.ebs.csi.aws.com/zone";
     cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
     let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);
@@ -34,7 +34,7 @@ async fn start(driver: &str, plugin: &str) -> Cluster {
     cluster
 }
 
-async fn attach_and_expand(cluster: &Cluster, driver: &str) {
+async fn attach_and_expand(cluster: &TestCluster, driver: &str) {
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     let source = json!({"persistentVolumeName": cluster.claim("data")["spec"]["volumeName"]});
     let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});

@@ -8,15 +8,15 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use crate::fake_api_server::Fault;
-use crate::fake_driver::Driver;
-use crate::{Cluster, LIMIT, eventually, shared_volumes};
+use crate::fake_api_server::InjectedFault;
+use crate::fake_driver::FakeDriver;
+use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
 
 const FAST: &str = "--leader-election-retry-period=50ms";
 const GATE: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
 /// A cluster, and a second driver for the same API server.
-async fn start(flags: &str) -> [Cluster; 2] {
+async fn start(flags: &str) -> [TestCluster; 2] {
     let mut first = shared_volumes::start(Controller::Provisioner).await;
     let mut second = shared_volumes::start(Controller::Provisioner).await;
     first.options.cluster.as_mut().unwrap().leader_election = true;
@@ -27,25 +27,25 @@ async fn start(flags: &str) -> [Cluster; 2] {
 }
 
 /// Starts a replica, and waits until it or another one leads.
-async fn run(replica: &Cluster, cluster: &Cluster) -> Controllers {
-    let Cluster { plugin, options, settings, .. } = replica;
-    let monitor = Monitor::new(plugin.endpoint.clone(), LIMIT, Metrics::default());
+async fn run(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
+    let TestCluster { plugin, options, settings, .. } = replica;
+    let monitor = Monitor::new(plugin.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
     let started = csi_controllers::start_with(monitor, plugin, options.clone(), settings.clone());
     let controllers = started.await.unwrap();
     eventually("a leader", || !lease(cluster).is_null()).await;
     controllers
 }
 
-fn lease(cluster: &Cluster) -> Value {
+fn lease(cluster: &TestCluster) -> Value {
     cluster.api.get("leases", "disk-acme-io").unwrap_or_default()
 }
 
-async fn wait_for_renewals(cluster: &Cluster) {
+async fn wait_for_renewals(cluster: &TestCluster) {
     let before = cluster.api.count("PUT leases");
     eventually("renewals", || cluster.api.count("PUT leases") > before + 5).await;
 }
 
-async fn provision(cluster: &Cluster, claim: &str) {
+async fn provision(cluster: &TestCluster, claim: &str) {
     cluster.create_claim(claim, &[]);
     eventually("the claim is bound", || cluster.is_bound(claim)).await;
 }
@@ -74,7 +74,7 @@ async fn neither_a_conflict_nor_a_stop_ends_a_call() {
     first.driver.close();
     first.create_claim("data", &[]);
     eventually("the call has begun", || first.driver.count("CreateVolume") == 1).await;
-    first.api.fail(Fault { request: "PUT leases", status: 409, times: 2, is_late: false });
+    first.api.fail(InjectedFault { request: "PUT leases", status: 409, times: 2, is_late: false });
     let stopped = tokio::spawn(leader.stop());
     wait_for_renewals(&first).await;
     assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
@@ -97,7 +97,8 @@ async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
     let socket = first.plugin.endpoint.path().to_owned();
     first.running = oneshot::channel().0;
     eventually("the driver has stopped", || !socket.exists()).await;
-    (first.driver, first.running) = Driver::start(&socket, &[ControllerCapability::CloneVolume]);
+    (first.driver, first.running) =
+        FakeDriver::start(&socket, &[ControllerCapability::CloneVolume]);
     eventually("the new capability counts", || first.is_bound("clone")).await;
     assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
 
@@ -170,7 +171,7 @@ async fn a_former_leader_that_saw_the_deletion_of_a_pvc_need_not_read_it() {
     // The watch shows the changes in their order.
     provision(&first, "later").await;
     let request = "GET persistentvolumeclaims";
-    first.api.fail(Fault { request, status: 502, times: usize::MAX, is_late: false });
+    first.api.fail(InjectedFault { request, status: 502, times: usize::MAX, is_late: false });
     first.driver.readiness.set("array", Readiness::broken("down"));
     eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     first.driver.readiness.set("array", Readiness::Ready);

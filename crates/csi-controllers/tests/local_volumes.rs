@@ -3,24 +3,24 @@
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::fake_driver::{NAME, TOPOLOGY_KEY};
-use crate::{Cluster, eventually};
+use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
+use crate::{TestCluster, eventually};
 
 /// The controllers are those of `node-1`.
-async fn start() -> Cluster {
-    let cluster = Cluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+async fn start() -> TestCluster {
+    let cluster = TestCluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
     ["node-1", "node-2"].into_iter().for_each(|node| cluster.add_node(node, node));
     cluster
 }
 
-async fn bind_on(cluster: &Cluster, claim: &str, node: &str, handle: &str) {
+async fn bind_on(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
     let uid = cluster.claim(claim)["metadata"]["uid"].take();
     let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
     let volume = json!({
         "metadata": {"name": format!("pvc-{}", uid.as_str().unwrap())},
         "spec": {
             "claimRef": {"namespace": "default", "name": claim, "uid": uid},
-            "csi": {"driver": NAME, "volumeHandle": handle},
+            "csi": {"driver": DRIVER_NAME, "volumeHandle": handle},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         },
     });
@@ -29,7 +29,7 @@ async fn bind_on(cluster: &Cluster, claim: &str, node: &str, handle: &str) {
 }
 
 /// A clone on `node-1`, which the driver refuses once.
-async fn refuse_clone(home: &str, is_central: bool, code: Code) -> Cluster {
+async fn refuse_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
     let mut cluster = start().await;
     cluster.options.cluster = is_central.then(Default::default);
     cluster.set("--retry-interval-start=5m");
@@ -192,7 +192,7 @@ async fn a_claim_learns_why_no_node_has_room_for_its_class() {
         let metadata = json!({"name": class});
         cluster.api.put(
             "storageclasses",
-            json!({"metadata": metadata, "provisioner": NAME, "volumeBindingMode": mode, "parameters": parameters}),
+            json!({"metadata": metadata, "provisioner": DRIVER_NAME, "volumeBindingMode": mode, "parameters": parameters}),
         );
         // Kubernetes names no provisioner before the scheduler has chosen a node.
         let metadata = json!({"namespace": "default", "name": class});

@@ -41,16 +41,16 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::fake_api_server::{ApiServer, Crash};
-use crate::fake_driver::Driver;
+use crate::fake_api_server::{CrashPoint, FakeApiServer};
+use crate::fake_driver::FakeDriver;
 
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-const LIMIT: Duration = Duration::from_secs(30);
+const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster with one node, a driver, and a StorageClass `disk`.
-struct Cluster {
-    api: ApiServer,
-    driver: Driver,
+struct TestCluster {
+    api: FakeApiServer,
+    driver: FakeDriver,
     plugin: csi_identity::Options,
     options: Options,
     settings: Settings,
@@ -58,7 +58,7 @@ struct Cluster {
     running: oneshot::Sender<()>,
 }
 
-impl Cluster {
+impl TestCluster {
     async fn start() -> Self {
         Self::start_with(&[]).await
     }
@@ -66,9 +66,9 @@ impl Cluster {
     /// Starts with a driver that can do more than others.
     async fn start_with(capabilities: &[ControllerCapability]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (api, address) = ApiServer::start().await;
+        let (api, address) = FakeApiServer::start().await;
         let socket = folder.path().join("csi.sock");
-        let (driver, running) = Driver::start(&socket, capabilities);
+        let (driver, running) = FakeDriver::start(&socket, capabilities);
         let endpoint = Endpoint::from_path(&socket).unwrap();
         let plugin = csi_identity::Options { endpoint, ..Default::default() };
         let controllers = vec![Controller::Provisioner];
@@ -84,7 +84,7 @@ impl Cluster {
             "storageclasses",
             json!({
                 "metadata": {"name": "disk"},
-                "provisioner": fake_driver::NAME,
+                "provisioner": fake_driver::DRIVER_NAME,
                 "reclaimPolicy": "Delete",
                 "volumeBindingMode": "WaitForFirstConsumer",
             }),
@@ -102,18 +102,18 @@ impl Cluster {
 
     /// Runs the controllers until they are aborted, which is like a crash.
     fn run_controllers(&self) -> AbortHandle {
-        self.run_with(Monitor::new(self.plugin.endpoint.clone(), LIMIT, Metrics::default()))
+        self.run_with(Monitor::new(self.plugin.endpoint.clone(), TEST_TIMEOUT, Metrics::default()))
     }
 
     /// Runs the controllers next to an agent with health and metrics.
-    async fn run_with_agent(&self) -> Endpoints {
+    async fn run_with_agent(&self) -> AgentHttpEndpoint {
         let http_endpoint = Some("127.0.0.1:0".into());
         let options = AgentOptions { http_endpoint, ..AgentOptions::default() };
         let agent = Agent::bind(self.plugin.endpoint.clone(), options).await.unwrap();
         let address = agent.http_address().unwrap();
         self.run_with(agent.monitor());
         tokio::spawn(agent.run_until(std::future::pending()));
-        Endpoints(address)
+        AgentHttpEndpoint(address)
     }
 
     fn run_with(&self, monitor: Monitor) -> AbortHandle {
@@ -137,7 +137,7 @@ impl Cluster {
             spec[*key] = value.clone();
         }
         let annotations = json!({
-            "volume.kubernetes.io/storage-provisioner": fake_driver::NAME,
+            "volume.kubernetes.io/storage-provisioner": fake_driver::DRIVER_NAME,
             "volume.kubernetes.io/selected-node": "node-1",
         });
         let metadata = json!({"namespace": "default", "name": name, "annotations": annotations});
@@ -177,11 +177,11 @@ impl Cluster {
     }
 
     fn selected_node(&self, claim: &str) -> Value {
-        self.claim(claim)["metadata"]["annotations"][SELECTED_NODE].take()
+        self.claim(claim)["metadata"]["annotations"][SELECTED_NODE_ANNOTATION].take()
     }
 
     fn select_node(&self, claim: &str, node: Option<&str>) {
-        let change = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
+        let change = json!({"metadata": {"annotations": {SELECTED_NODE_ANNOTATION: node}}});
         self.api.patch("persistentvolumeclaims", claim, &change);
     }
 
@@ -189,7 +189,8 @@ impl Cluster {
     fn add_node(&self, name: &str, place: &str) {
         let (key, id) = (fake_driver::TOPOLOGY_KEY, format!("id of {name}"));
         self.api.put("nodes", json!({"metadata": {"name": name, "labels": {key: place}}}));
-        let drivers = json!([{"name": fake_driver::NAME, "nodeID": id, "topologyKeys": [key]}]);
+        let drivers =
+            json!([{"name": fake_driver::DRIVER_NAME, "nodeID": id, "topologyKeys": [key]}]);
         self.api.put("csinodes", json!({"metadata": {"name": name}, "spec": {"drivers": drivers}}));
     }
 
@@ -200,9 +201,9 @@ impl Cluster {
 }
 
 /// The HTTP port of an agent.
-struct Endpoints(SocketAddr);
+struct AgentHttpEndpoint(SocketAddr);
 
-impl Endpoints {
+impl AgentHttpEndpoint {
     /// The whole response.
     async fn get(&self, path: &str) -> String {
         let (mut connection, mut text) = (TcpStream::connect(self.0).await.unwrap(), String::new());
@@ -217,12 +218,14 @@ impl Endpoints {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(LIMIT, check).await.unwrap_or_else(|_| panic!("not in time: {part} at {path}"));
+        timeout(TEST_TIMEOUT, check)
+            .await
+            .unwrap_or_else(|_| panic!("not in time: {part} at {path}"));
     }
 }
 
 /// Does what the controller manager of Kubernetes does with volumes and claims.
-async fn bind_claims(api: ApiServer) {
+async fn bind_claims(api: FakeApiServer) {
     loop {
         for volume in api.all("persistentvolumes") {
             let wanted = &volume["spec"]["claimRef"];
@@ -256,11 +259,14 @@ async fn bind_claims(api: ApiServer) {
 
 /// Stops the controllers at each of their requests in turn, and starts them again. Each time, they
 /// have to reach the same end.
-async fn crash_everywhere(prepare: impl AsyncFn() -> Cluster, is_done: impl Fn(&Cluster) -> bool) {
+async fn crash_everywhere(
+    prepare: impl AsyncFn() -> TestCluster,
+    is_done: impl Fn(&TestCluster) -> bool,
+) {
     for is_late in [false, true] {
         for requests in 1.. {
             let cluster = prepare().await;
-            cluster.api.crash(Some(Crash { requests, is_late }));
+            cluster.api.crash(Some(CrashPoint { requests, is_late }));
             let controllers = cluster.run_controllers();
             let has_ended = || cluster.api.has_crashed() || is_done(&cluster);
             eventually("an end or a crash", has_ended).await;
@@ -284,5 +290,5 @@ async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(LIMIT, check).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+    timeout(TEST_TIMEOUT, check).await.unwrap_or_else(|_| panic!("not in time: {what}"));
 }

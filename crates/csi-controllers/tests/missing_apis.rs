@@ -9,9 +9,9 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::fake_api_server::ApiServer;
+use crate::fake_api_server::FakeApiServer;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{LIMIT, eventually};
+use crate::{TEST_TIMEOUT, eventually};
 
 const NO_CSI_NODES: &str = "the API server does not serve csinodes in storage.k8s.io/v1; this API \
                             needs Kubernetes 1.17 or later";
@@ -57,7 +57,7 @@ async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots
     cluster.wait_for_event("ControllerHealth", warning).await;
 
     let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
-    let report = csi_controllers::status::read(client, None, LIMIT).await.unwrap();
+    let report = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap();
     let [unsupported] = &report.drivers[0].unsupported[..] else { panic!("{report:#?}") };
     assert!(unsupported.starts_with(warning), "{unsupported}");
 }
@@ -114,24 +114,24 @@ async fn without_csi_nodes_an_attachment_says_why_it_waits() {
 
 #[tokio::test]
 async fn status_names_a_missing_api_and_reads_the_others() {
-    let (api, address) = ApiServer::start().await;
+    let (api, address) = FakeApiServer::start().await;
     api.put("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": "disk.acme.io"}));
     api.remove_api("csinodes");
     api.remove_api("snapshot.storage.k8s.io");
     let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();
-    let report = csi_controllers::status::read(client.clone(), None, LIMIT).await.unwrap();
+    let report = csi_controllers::status::read(client.clone(), None, TEST_TIMEOUT).await.unwrap();
     assert_eq!(report.unchecked, [NO_CSI_NODES]);
     assert_eq!((&*report.drivers[0].name, report.drivers[0].registered), ("disk.acme.io", None));
 
     // Every cluster has nodes.
     api.remove_api("nodes");
-    let error = csi_controllers::status::read(client, None, LIMIT).await.unwrap_err();
+    let error = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("a proxy or gateway"), "{error}");
 }
 
 #[tokio::test]
 async fn other_users_of_the_client_still_get_not_found() {
-    let (api, address) = ApiServer::start().await;
+    let (api, address) = FakeApiServer::start().await;
     api.remove_api("csinodes");
     let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();
     assert_eq!(Api::<CSINode>::all(client).get_opt("node-1").await.unwrap(), None);

@@ -17,28 +17,28 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::eventually;
-use crate::fake_api_server::{ApiServer, Fault};
-use crate::fake_driver::NAME;
+use crate::fake_api_server::{FakeApiServer, InjectedFault};
+use crate::fake_driver::DRIVER_NAME;
 
 const NODE: &str = "node-1";
 const KEY: &str = "csi-identity.github.io/disk.acme.io";
 const TAINT: &str = "disk.acme.io/not-ready";
 
-struct Node {
-    api: ApiServer,
+struct TestNode {
+    api: FakeApiServer,
     server: kube::Config,
     folder: TempDir,
 }
 
-struct Driver {
+struct RunningDriver {
     readiness: ReadinessHandle,
     running: oneshot::Sender<()>,
     task: JoinHandle<Result<(), csi_identity::Error>>,
 }
 
-impl Node {
+impl TestNode {
     async fn new() -> Self {
-        let (api, address) = ApiServer::start().await;
+        let (api, address) = FakeApiServer::start().await;
         let server = kube::Config::new(address.parse().unwrap());
         let node = Self { api, server, folder: tempfile::tempdir().unwrap() };
         node.put_node("first");
@@ -54,8 +54,10 @@ impl Node {
     fn put_csi_node(&self, owner: &str) {
         let owners = json!([{"apiVersion": "v1", "kind": "Node", "name": NODE, "uid": owner}]);
         let metadata = json!({"name": NODE, "ownerReferences": owners, "annotations": {"a": "b"}});
-        self.api
-            .put("csinodes", json!({"metadata": metadata, "spec": {"drivers": [{"name": NAME}]}}));
+        self.api.put(
+            "csinodes",
+            json!({"metadata": metadata, "spec": {"drivers": [{"name": DRIVER_NAME}]}}),
+        );
     }
 
     fn plugin_options(&self) -> csi_identity::Options {
@@ -63,13 +65,13 @@ impl Node {
         csi_identity::Options { endpoint, ..Default::default() }
     }
 
-    fn start_driver(&self, name: &str, version: &str) -> Driver {
+    fn start_driver(&self, name: &str, version: &str) -> RunningDriver {
         let plugin = Plugin::new(name, version).unwrap().node_id(NODE).unwrap();
         let plugin = plugin.volume_expansion(VolumeExpansion::Online);
         let (readiness, (running, stopped)) = (plugin.readiness(), oneshot::channel());
         let task =
             tokio::spawn(plugin.run_until(self.plugin_options(), async { _ = stopped.await }));
-        Driver { readiness, running, task }
+        RunningDriver { readiness, running, task }
     }
 
     async fn start_agent(&self) -> Controllers {
@@ -97,7 +99,7 @@ impl Node {
 
     /// Does the kubelet's last step.
     async fn confirm_registration(&self) {
-        let socket = self.folder.path().join(format!("{NAME}-reg.sock"));
+        let socket = self.folder.path().join(format!("{DRIVER_NAME}-reg.sock"));
         eventually("the registration socket", || socket.exists()).await;
         let channel =
             Channel::new(Endpoint::from_path(socket).unwrap(), &ConnectOptions::default());
@@ -119,7 +121,7 @@ impl Node {
     }
 }
 
-impl Driver {
+impl RunningDriver {
     async fn stop(self) {
         drop(self.running);
         self.task.await.unwrap().unwrap();
@@ -128,28 +130,33 @@ impl Driver {
 
 #[tokio::test]
 async fn the_annotation_follows_the_driver_until_a_clean_stop() {
-    let node = Node::new().await;
-    let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let node = TestNode::new().await;
+    let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.shows("version: 1.2.3\ncapabilities: VOLUME_EXPANSION_ONLINE\nreadiness: ready").await;
     node.shows("pod: default/disk-x7k2p").await;
     node.confirm_registration().await;
     node.shows("registration: registered").await;
     driver.readiness.set("array", Readiness::broken("down"));
     node.shows("down").await;
-    node.api.fail(Fault { request: "PATCH csinodes", status: 409, times: 1, is_late: false });
+    node.api.fail(InjectedFault {
+        request: "PATCH csinodes",
+        status: 409,
+        times: 1,
+        is_late: false,
+    });
     agent.stop().await;
     assert_eq!(node.annotations(), json!({"a": "b"}));
 }
 
 #[tokio::test]
 async fn the_next_process_may_have_another_version_or_name() {
-    for (name, version) in [(NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
-        let node = Node::new().await;
-        let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    for (name, version) in [(DRIVER_NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
+        let node = TestNode::new().await;
+        let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
         node.shows("version: 1.2.3").await;
         driver.stop().await;
         let _driver = node.start_driver(name, version);
-        let key = KEY.replace(NAME, name);
+        let key = KEY.replace(DRIVER_NAME, name);
         eventually(version, || node.annotations()[&key].to_string().contains(version)).await;
         assert_eq!(node.annotations().as_object().unwrap().len(), 2);
         agent.stop().await;
@@ -158,8 +165,8 @@ async fn the_next_process_may_have_another_version_or_name() {
 
 #[tokio::test]
 async fn the_annotation_of_a_successor_stays() {
-    let node = Node::new().await;
-    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let node = TestNode::new().await;
+    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.shows("waiting_for_kubelet").await;
     node.api.patch("csinodes", NODE, &json!({"metadata": {"annotations": {KEY: "successor"}}}));
     agent.stop().await;
@@ -168,11 +175,11 @@ async fn the_annotation_of_a_successor_stays() {
 
 #[tokio::test]
 async fn refused_requests_are_retried() {
-    let node = Node::new().await;
+    let node = TestNode::new().await;
     for request in ["WATCH csinodes", "PATCH csinodes", "GET nodes", "PATCH nodes"] {
-        node.api.fail(Fault { request, status: 403, times: 1, is_late: false });
+        node.api.fail(InjectedFault { request, status: 403, times: 1, is_late: false });
     }
-    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.confirm_registration().await;
     node.shows("registration: registered").await;
     eventually("the taint is removed", || node.is_untainted()).await;
@@ -181,11 +188,11 @@ async fn refused_requests_are_retried() {
 
 #[tokio::test]
 async fn a_login_that_fails_at_the_start_is_retried() {
-    let mut node = Node::new().await;
+    let mut node = TestNode::new().await;
     let answer = node.folder.path().join("answer");
     let exec = json!({"command": "cat", "args": [answer], "interactiveMode": "Never"});
     node.server.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
-    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     std::fs::write(answer, json!({"status": {"token": "fresh"}}).to_string()).unwrap();
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
@@ -194,8 +201,8 @@ async fn a_login_that_fails_at_the_start_is_retried() {
 
 #[tokio::test]
 async fn the_taint_waits_for_the_kubelet_and_for_probe() {
-    let node = Node::new().await;
-    let (driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let node = TestNode::new().await;
+    let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.shows("readiness: ready").await;
     driver.readiness.set("array", Readiness::waiting("down"));
     node.shows("readiness: not_ready").await;
@@ -215,8 +222,8 @@ async fn a_new_node_needs_a_new_csi_node() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
     warnings.with_writer(log.reopen().unwrap()).init();
-    let node = Node::new().await;
-    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let node = TestNode::new().await;
+    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
     node.put_node("second");
@@ -231,8 +238,8 @@ async fn a_new_node_needs_a_new_csi_node() {
 
 #[tokio::test]
 async fn publishing_can_be_turned_off_and_on_again() {
-    let node = Node::new().await;
-    let (_driver, agent) = (node.start_driver(NAME, "1.2.3"), node.start_agent().await);
+    let node = TestNode::new().await;
+    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.shows("version: 1.2.3").await;
     let mut settings = Settings::default();
     agent.update(&settings);

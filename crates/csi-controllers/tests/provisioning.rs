@@ -3,12 +3,12 @@
 use serde_json::json;
 use tonic::Status;
 
-use crate::fake_api_server::Fault;
-use crate::{Cluster, eventually};
+use crate::fake_api_server::InjectedFault;
+use crate::{TestCluster, eventually};
 
 #[tokio::test]
 async fn claims_get_volumes_and_take_them_along() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.run_controllers();
     let names = ["a", "b", "c", "d", "e"];
     names.iter().for_each(|name| cluster.create_claim(name, &[]));
@@ -24,7 +24,7 @@ async fn claims_get_volumes_and_take_them_along() {
 
 #[tokio::test]
 async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     for (request, status, is_late) in [
         ("GET persistentvolumeclaims", 500, false),
         ("GET storageclasses", 429, false),
@@ -38,7 +38,7 @@ async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
         ("WATCH persistentvolumeclaims", 410, false),
         ("POST events", 500, false),
     ] {
-        cluster.api.fail(Fault { request, status, times: 1, is_late });
+        cluster.api.fail(InjectedFault { request, status, times: 1, is_late });
     }
     cluster.run_controllers();
     cluster.create_claim("data", &[]);
@@ -54,7 +54,7 @@ async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
 
 #[tokio::test]
 async fn watches_go_on_after_they_end() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.run_controllers();
     for (name, forget) in [("a", false), ("b", true), ("c", false)] {
         cluster.create_claim(name, &[]);
@@ -67,7 +67,7 @@ async fn watches_go_on_after_they_end() {
 
 #[tokio::test]
 async fn a_restart_during_create_volume_leaves_nothing_behind() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.driver.close();
     let controllers = cluster.run_controllers();
     cluster.create_claim("data", &[]);
@@ -86,7 +86,7 @@ async fn a_restart_during_create_volume_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_claim("first", &[]);
     eventually("the first PVC is bound", || cluster.is_bound("first")).await;
@@ -106,7 +106,7 @@ async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
 
 #[tokio::test]
 async fn a_file_of_the_first_release_is_finished() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let dir = cluster.folder.path().join("unfinished-volumes");
     std::fs::create_dir(&dir).unwrap();
     let file = dir.join("pvc-3201acd0-3159-4598-91b2-bebe3d1775eb.json");
@@ -126,7 +126,7 @@ async fn a_file_of_the_first_release_is_finished() {
 
 #[tokio::test]
 async fn a_damaged_file_stops_nothing_and_stays() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let dir = cluster.folder.path().join("unfinished-volumes");
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(dir.join("pvc-1.json"), "{").unwrap();
@@ -140,8 +140,8 @@ async fn a_damaged_file_stops_nothing_and_stays() {
 }
 
 /// A cluster whose claim was deleted before it was known whether there is a volume for it.
-async fn start_with_uncertain_volume() -> Cluster {
-    let cluster = Cluster::start().await;
+async fn start_with_uncertain_volume() -> TestCluster {
+    let cluster = TestCluster::start().await;
     cluster.run_controllers();
     // The first call goes on in the driver after this answer.
     cluster.driver.fail([Status::deadline_exceeded("slow disk")]);
@@ -162,7 +162,7 @@ async fn a_claim_deleted_during_an_uncertain_call_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_claim_created_again_gets_its_own_volume() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.set("--retry-interval-start=5m");
     cluster.driver.fail([Status::aborted("still busy")]);
     let controllers = cluster.run_controllers();
@@ -179,7 +179,7 @@ async fn a_claim_created_again_gets_its_own_volume() {
 
 #[tokio::test]
 async fn claims_say_in_two_ways_which_class_and_volume_they_want() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.create_claim("old", &[("storageClassName", json!(null))]);
     let class = json!({"volume.beta.kubernetes.io/storage-class": "disk"});
     let metadata = json!({"metadata": {"annotations": class}});
@@ -192,7 +192,7 @@ async fn claims_say_in_two_ways_which_class_and_volume_they_want() {
 
 #[tokio::test]
 async fn a_full_node_asks_for_another() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.driver.fail([Status::resource_exhausted("1 GiB is too much")]);
     cluster.create_claim("data", &[]);
@@ -210,7 +210,7 @@ async fn a_full_node_asks_for_another() {
 
 #[tokio::test]
 async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
     for (claim, size) in [("data", "1Gi"), ("large", "1Ei")] {
         cluster.create_claim(claim, &[("resources", json!({"requests": {"storage": size}}))]);
@@ -230,7 +230,7 @@ async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
 async fn a_better_storage_class_ends_the_wait() {
     for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
     {
-        let mut cluster = Cluster::start().await;
+        let mut cluster = TestCluster::start().await;
         cluster.set("--retry-interval-start=5m");
         cluster.run_controllers();
         cluster.driver.fail([error]);
@@ -245,12 +245,12 @@ async fn a_better_storage_class_ends_the_wait() {
 
 #[tokio::test]
 async fn the_scheduler_knows_the_free_space() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     (cluster.options.pod_name, cluster.options.pod_uid) = (Some("pod".into()), Some("new".into()));
     // An earlier pod has left these.
     let topology = json!({"matchLabels": {crate::fake_driver::TOPOLOGY_KEY: "node-1"}});
     let labels = json!({
-        "csi.storage.k8s.io/drivername": crate::fake_driver::NAME,
+        "csi.storage.k8s.io/drivername": crate::fake_driver::DRIVER_NAME,
         "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
     });
     for (name, class) in [("old", "disk"), ("twin", "disk"), ("other", "gone")] {
@@ -281,7 +281,7 @@ async fn the_scheduler_knows_the_free_space() {
 
 #[tokio::test]
 async fn snapshots_are_protected_while_they_are_restored() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let group = "snapshot.storage.k8s.io";
     cluster.api.put(
         "volumesnapshots",
@@ -294,7 +294,7 @@ async fn snapshots_are_protected_while_they_are_restored() {
         "volumesnapshotcontents",
         json!({
             "metadata": {"name": "content"},
-            "spec": {"driver": crate::fake_driver::NAME, "volumeSnapshotRef": {"uid": "1"}},
+            "spec": {"driver": crate::fake_driver::DRIVER_NAME, "volumeSnapshotRef": {"uid": "1"}},
             "status": {"snapshotHandle": "snap-1"},
         }),
     );
@@ -318,7 +318,7 @@ async fn snapshots_are_protected_while_they_are_restored() {
 
 #[tokio::test]
 async fn volumes_of_the_go_sidecar_are_deleted_too() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     // Old releases left no annotation for the secret, and this one cannot be found without the claim.
     let key = |part| format!("csi.storage.k8s.io/node-publish-secret-{part}");
     let parameters = json!({key("name"): "${pvc.annotations['key']}", key("namespace"): "default"});
@@ -332,12 +332,12 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
         json!({
             "metadata": {
                 "name": "pvc-1",
-                "annotations": {"pv.kubernetes.io/provisioned-by": crate::fake_driver::NAME},
+                "annotations": {"pv.kubernetes.io/provisioned-by": crate::fake_driver::DRIVER_NAME},
                 "finalizers": ["external-provisioner.volume.kubernetes.io/finalizer"],
             },
             "spec": {
                 "claimRef": {"namespace": "default", "name": "gone", "uid": "1"},
-                "csi": {"driver": crate::fake_driver::NAME, "volumeHandle": "pvc-1"},
+                "csi": {"driver": crate::fake_driver::DRIVER_NAME, "volumeHandle": "pvc-1"},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}},
                 "persistentVolumeReclaimPolicy": "Delete",
                 "storageClassName": "disk",
@@ -350,7 +350,7 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
 
 #[tokio::test]
 async fn metrics_have_the_names_of_the_go_sidecar() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let endpoints = cluster.run_with_agent().await;
 
     cluster.create_claim("good", &[]);
@@ -372,8 +372,9 @@ async fn metrics_have_the_names_of_the_go_sidecar() {
 }
 
 /// A clone whose first attempt has failed, and whose source is deleted after that.
-async fn start_with_failed_clone(error: Status) -> Cluster {
-    let mut cluster = Cluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+async fn start_with_failed_clone(error: Status) -> TestCluster {
+    let mut cluster =
+        TestCluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
     cluster.set("--retry-interval-start=5m");
     let key = |part| format!("csi.storage.k8s.io/secret-{part}");
     let parameters = json!({key("name"): "login", key("namespace"): "default"});
@@ -414,7 +415,7 @@ async fn an_uncertain_clone_does_not_keep_its_namespace() {
 
 #[tokio::test]
 async fn a_volume_of_the_old_class_is_used_if_it_exists_after_all() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.set("--retry-interval-start=5m");
     cluster.run_controllers();
     cluster.driver.fail([Status::aborted("slow"), Status::already_exists("with other options")]);

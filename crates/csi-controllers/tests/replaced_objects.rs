@@ -4,39 +4,39 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::fake_driver::{NAME, TOPOLOGY_KEY};
+use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{Cluster, eventually};
+use crate::{TestCluster, eventually};
 
 /// What Kubernetes calls the attachment of the handle `data` to `node-1`.
 const HASHED: &str = "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
 const LEAK: &str = "volume data may still be attached to id of node-1";
 
-pub(crate) fn force_delete(cluster: &Cluster, plural: &str, name: &str) {
+pub(crate) fn force_delete(cluster: &TestCluster, plural: &str, name: &str) {
     let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
     cluster.api.patch(plural, name, &json!({"metadata": metadata}));
 }
 
-fn replace_node(cluster: &Cluster) {
-    let drivers = json!([{"name": NAME, "nodeID": "new machine"}]);
+fn replace_node(cluster: &TestCluster) {
+    let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new machine"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
 }
 
-fn replace_volume(cluster: &Cluster) {
+fn replace_volume(cluster: &TestCluster) {
     force_delete(cluster, "persistentvolumes", "data");
     let metadata = json!({"name": "data", "finalizers": ["external-attacher/disk-acme-io"]});
-    let csi = json!({"driver": NAME, "volumeHandle": "restored"});
+    let csi = json!({"driver": DRIVER_NAME, "volumeHandle": "restored"});
     let spec = json!({"csi": csi, "claimRef": {"name": "data"}});
     cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
 }
 
-async fn attach(cluster: &Cluster) -> tokio::task::AbortHandle {
+async fn attach(cluster: &TestCluster) -> tokio::task::AbortHandle {
     let controllers = cluster.run_controllers();
     eventually("it is attached", || attachment(cluster)["status"]["attached"] == true).await;
     controllers
 }
 
-pub(crate) async fn detach(cluster: &Cluster, name: &str) -> Vec<[String; 2]> {
+pub(crate) async fn detach(cluster: &TestCluster, name: &str) -> Vec<[String; 2]> {
     cluster.api.delete("volumeattachments", name);
     eventually("it is gone", || cluster.api.get("volumeattachments", name).is_none()).await;
     cluster.driver.detached()
@@ -44,7 +44,8 @@ pub(crate) async fn detach(cluster: &Cluster, name: &str) -> Vec<[String; 2]> {
 
 #[tokio::test]
 async fn a_detach_names_the_disk_that_was_attached() {
-    for change in [replace_volume, |it: &Cluster| force_delete(it, "persistentvolumes", "data")] {
+    for change in [replace_volume, |it: &TestCluster| force_delete(it, "persistentvolumes", "data")]
+    {
         let cluster = start_with_attachment().await;
         attach(&cluster).await;
         change(&cluster);
@@ -116,15 +117,15 @@ async fn a_replaced_node_gets_its_volume_and_the_old_machine_is_reported() {
 
 #[tokio::test]
 async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
-    type Change = fn(&Cluster);
-    let restore: Change = |cluster| {
+    type ClusterChange = fn(&TestCluster);
+    let restore: ClusterChange = |cluster| {
         cluster.api.patch(
             "volumeattachments",
             "a",
             &json!({"metadata": {"uid": "restored"}, "status": null}),
         );
     };
-    let older_release: Change = |cluster| {
+    let older_release: ClusterChange = |cluster| {
         let annotations = json!({"csi-identity/attachment-uid": null, "csi-identity/earlier-node-ids": r#"["first"]"#});
         cluster.api.patch(
             "volumeattachments",
@@ -132,9 +133,9 @@ async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
             &json!({"metadata": {"annotations": annotations}}),
         );
     };
-    let remove_node: Change = |cluster| cluster.api.delete("csinodes", "node-1");
+    let remove_node: ClusterChange = |cluster| cluster.api.delete("csinodes", "node-1");
     // The changes, the machine that loses the disk, and the warning
-    let cases: [(&[Change], _, _); 10] = [
+    let cases: [(&[ClusterChange], _, _); 10] = [
         (&[replace_node], Some("new machine"), LEAK),
         (&[replace_node, replace_volume], None, LEAK),
         (&[restore, replace_node], Some("new machine"), LEAK),
@@ -187,7 +188,7 @@ async fn removing_the_finalizer_of_an_attachment_causes_a_warning_and_no_detach(
 }
 
 /// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.
-async fn move_claim(errors: impl IntoIterator<Item = Status>) -> Cluster {
+async fn move_claim(errors: impl IntoIterator<Item = Status>) -> TestCluster {
     let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.set("--retry-interval-start=5m");
     cluster.driver.fail([Status::deadline_exceeded("the node is dead")].into_iter().chain(errors));
@@ -225,14 +226,14 @@ async fn a_timeout_on_the_second_node_does_not_hide_the_first_call() {
 
 #[tokio::test]
 async fn a_node_deletes_a_volume_that_was_written_again_with_the_labels_of_another() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let labels = json!({
-        "csi.storage.k8s.io/drivername": NAME,
+        "csi.storage.k8s.io/drivername": DRIVER_NAME,
         "csi.storage.k8s.io/managed-by": "external-provisioner-old-node",
     });
     let term = json!({"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]}]});
     let spec = json!({
-        "csi": {"driver": NAME, "volumeHandle": "data"},
+        "csi": {"driver": DRIVER_NAME, "volumeHandle": "data"},
         "claimRef": {"name": "data", "uid": "gone"},
         "persistentVolumeReclaimPolicy": "Delete",
         "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},

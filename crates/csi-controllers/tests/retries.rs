@@ -8,14 +8,14 @@ use csi_controllers::Controller;
 use serde_json::json;
 use tonic::Status;
 
-use crate::fake_api_server::Fault;
+use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{Cluster, eventually};
+use crate::{TestCluster, eventually};
 
 const ATTACH: &str = "ControllerPublishVolume";
 
 /// Runs an attacher that compares often, and whose backoff outlasts the test.
-async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> Cluster {
+async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(20);
     cluster.set("--retry-interval-start=2m");
@@ -24,12 +24,12 @@ async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> Cluster {
     cluster
 }
 
-async fn wait_for_comparisons(cluster: &Cluster) {
+async fn wait_for_comparisons(cluster: &TestCluster) {
     let before = cluster.driver.count("ListVolumes");
     eventually("more comparisons", || cluster.driver.count("ListVolumes") > before + 5).await;
 }
 
-async fn wait_for_status(cluster: &Cluster, field: &str) {
+async fn wait_for_status(cluster: &TestCluster, field: &str) {
     eventually(field, || !attachment(cluster)["status"][field].is_null()).await;
 }
 
@@ -94,7 +94,7 @@ async fn a_refused_pv_is_written_again_without_another_create_volume() {
     let mut cluster = shared_volumes::start(Controller::Provisioner).await;
     cluster.set("--retry-interval-start=10ms");
     let request = "POST persistentvolumes";
-    cluster.api.fail(Fault { request, status: 403, times: 3, is_late: false });
+    cluster.api.fail(InjectedFault { request, status: 403, times: 3, is_late: false });
     cluster.run_controllers();
     cluster.create_claim("data", &[]);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;

@@ -8,13 +8,13 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fake_api_server::ApiServer;
+use crate::fake_api_server::FakeApiServer;
 use crate::shared_volumes::{attachment, start_with_attachment};
-use crate::{Cluster, eventually};
+use crate::{TestCluster, eventually};
 
 #[tokio::test]
 async fn calls_at_once() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.set("--worker-threads=2");
     cluster.driver.close();
     (0..5).for_each(|number| cluster.create_claim(&format!("data-{number}"), &[]));
@@ -48,7 +48,7 @@ async fn requests_are_throttled() {
 
 #[tokio::test]
 async fn a_node_deployment_needs_no_directory() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.options.state_dir = None;
     cluster.set("--node-deployment --capacity-for-immediate-binding --volume-name-prefix=k8s");
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
@@ -61,7 +61,7 @@ async fn a_node_deployment_needs_no_directory() {
 #[tokio::test]
 async fn proxy_and_impersonation_of_a_kubeconfig() {
     let ((api, address), proxy) =
-        (ApiServer::start().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+        (FakeApiServer::start().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
     let mut config = kube::Config::new("http://cluster.invalid:80".parse().unwrap());
     config.proxy_url = format!("http://a:b@{}", proxy.local_addr().unwrap()).parse().ok();
     config.auth_info.impersonate = Some("storage".to_owned());

@@ -7,13 +7,13 @@ use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::fake_api_server::Fault;
-use crate::fake_driver::{NAME, TOPOLOGY_KEY};
-use crate::{Cluster, crash_everywhere, eventually};
+use crate::fake_api_server::InjectedFault;
+use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
+use crate::{TestCluster, crash_everywhere, eventually};
 
 /// A cluster with two nodes in two zones.
-pub(crate) async fn start(controller: Controller) -> Cluster {
-    let mut cluster = Cluster::start_with(&[
+pub(crate) async fn start(controller: Controller) -> TestCluster {
+    let mut cluster = TestCluster::start_with(&[
         ControllerCapability::PublishUnpublishVolume,
         ControllerCapability::ListVolumes,
         ControllerCapability::ListVolumesPublishedNodes,
@@ -95,7 +95,9 @@ async fn sources_go_when_nothing_needs_them() {
     let cloning = "provisioner.storage.kubernetes.io/cloning-protection";
     let restoring = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
     let now = "2026-01-02T03:04:05Z";
-    for (name, provisioner) in [("free", NAME), ("needed", NAME), ("foreign", "other.acme.io")] {
+    for (name, provisioner) in
+        [("free", DRIVER_NAME), ("needed", DRIVER_NAME), ("foreign", "other.acme.io")]
+    {
         cluster.create_claim(name, &[]);
         let key = "volume.kubernetes.io/storage-provisioner";
         let metadata = json!({"finalizers": [cloning], "annotations": {key: provisioner}});
@@ -139,22 +141,22 @@ async fn sources_go_when_nothing_needs_them() {
 }
 
 /// A volume that a pod on `node-1` needs.
-pub(crate) async fn start_with_attachment() -> Cluster {
+pub(crate) async fn start_with_attachment() -> TestCluster {
     let cluster = start(Controller::Attacher).await;
     let csi = json!({
-        "driver": NAME,
+        "driver": DRIVER_NAME,
         "volumeHandle": "data",
         "controllerPublishSecretRef": {"name": "attach", "namespace": "default"},
     });
     let spec = json!({"csi": csi, "claimRef": {"name": "data"}});
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": "data"}, "spec": spec}));
     let source = json!({"persistentVolumeName": "data"});
-    let spec = json!({"attacher": NAME, "nodeName": "node-1", "source": source});
+    let spec = json!({"attacher": DRIVER_NAME, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     cluster
 }
 
-pub(crate) fn attachment(cluster: &Cluster) -> Value {
+pub(crate) fn attachment(cluster: &TestCluster) -> Value {
     cluster.api.get("volumeattachments", "a").unwrap_or_default()
 }
 
@@ -173,7 +175,7 @@ async fn a_node_is_not_read_for_each_attachment() {
         .await;
     assert!((1..15).contains(&cluster.api.count("GET csinodes")));
 
-    let drivers = json!([{"name": NAME, "nodeID": "new"}]);
+    let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
     eventually("a new ID is used", || {
         add(&all().len().to_string());
@@ -229,7 +231,7 @@ async fn a_result_that_cannot_be_saved_has_a_backoff() {
     cluster.run_controllers();
     eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
     let request = "PATCH volumeattachments";
-    cluster.api.fail(Fault { request, status: 500, times: 2, is_late: false });
+    cluster.api.fail(InjectedFault { request, status: 500, times: 2, is_late: false });
     cluster.driver.open();
     // An outage of the whole API server would not be reported so soon.
     cluster.wait_for_event("AttachmentFailed", "a fault that the test has asked for").await;
@@ -273,7 +275,7 @@ async fn volumes_are_attached_and_detached() {
 
 #[tokio::test]
 async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
-    let is_attached = |cluster: &Cluster| attachment(cluster)["status"]["attached"] == true;
+    let is_attached = |cluster: &TestCluster| attachment(cluster)["status"]["attached"] == true;
     crash_everywhere(start_with_attachment, is_attached).await;
     let prepare = async || {
         let cluster = start_with_attachment().await;
@@ -343,7 +345,7 @@ async fn a_volume_is_deleted_after_it_is_detached() {
     controllers.abort();
     let volume = cluster.api.all("persistentvolumes").remove(0)["metadata"]["name"].clone();
     let source = json!({"persistentVolumeName": volume});
-    let spec = json!({"attacher": NAME, "nodeName": "node-1", "source": source});
+    let spec = json!({"attacher": DRIVER_NAME, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     // They read all attachments before they delete a volume.
     cluster.run_controllers();
@@ -359,8 +361,7 @@ async fn a_volume_is_deleted_after_it_is_detached() {
 async fn volumes_get_other_attributes() {
     let cluster = start(Controller::Provisioner).await;
     for (name, speed) in [("silver", "1"), ("gold", "2")] {
-        let class =
-            json!({"metadata": {"name": name}, "driverName": NAME, "parameters": {"speed": speed}});
+        let class = json!({"metadata": {"name": name}, "driverName": DRIVER_NAME, "parameters": {"speed": speed}});
         cluster.api.put("volumeattributesclasses", class);
     }
     let provisioner = cluster.run_controllers();
@@ -436,7 +437,7 @@ async fn claims_that_wait_at_the_start_cost_no_reads() {
     cluster.options.cluster = Some(ClusterOptions::default());
     let request = "GET persistentvolumes";
     // The list of volumes is late.
-    cluster.api.fail(Fault { request, status: 500, times: 1, is_late: false });
+    cluster.api.fail(InjectedFault { request, status: 500, times: 1, is_late: false });
     (0..10).for_each(|number| cluster.create_claim(&number.to_string(), &[]));
     cluster.run_controllers();
     eventually("all have volumes", || cluster.api.all("persistentvolumes").len() == 10).await;
@@ -448,7 +449,7 @@ async fn a_late_watch_does_not_create_the_deleted_volume_of_an_earlier_leader_ag
     let cluster = start(Controller::Provisioner).await;
     cluster.create_claim("data", &[]);
     let name = format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap());
-    let spec = json!({"csi": {"driver": NAME, "volumeHandle": "vol-1"}});
+    let spec = json!({"csi": {"driver": DRIVER_NAME, "volumeHandle": "vol-1"}});
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
     cluster.run_controllers();
     // The first request is the list.

@@ -4,15 +4,15 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{Cluster, crash_everywhere, eventually, fake_driver};
+use crate::{TestCluster, crash_everywhere, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
 const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
 const BEING_CREATED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 
 /// A snapshot as the snapshot-controller wants it, with changes.
-pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> Cluster {
-    let mut cluster = Cluster::start().await;
+pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> TestCluster {
+    let mut cluster = TestCluster::start().await;
     cluster.options.controllers = vec![Controller::Snapshotter];
     cluster.api.put("volumesnapshotclasses", json!({"metadata": {"name": "disk"}}));
     let mut content = json!({
@@ -25,7 +25,7 @@ pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> Cluster {
         },
         "spec": {
             "deletionPolicy": "Delete",
-            "driver": fake_driver::NAME,
+            "driver": fake_driver::DRIVER_NAME,
             "source": {"volumeHandle": "volume"},
             "volumeSnapshotClassName": "disk",
             "volumeSnapshotRef": {"namespace": "default", "name": "monday", "uid": "1"},
@@ -36,17 +36,17 @@ pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> Cluster {
     cluster
 }
 
-fn content(cluster: &Cluster) -> Value {
+fn content(cluster: &TestCluster) -> Value {
     cluster.api.get(CONTENTS, "monday").unwrap_or_default()
 }
 
-fn is_ready(cluster: &Cluster) -> bool {
+fn is_ready(cluster: &TestCluster) -> bool {
     let content = content(cluster);
     content["status"]["readyToUse"] == true && content["metadata"]["annotations"] == json!({})
 }
 
 /// Does what the snapshot-controller does when a user deletes the VolumeSnapshot.
-fn delete(cluster: &Cluster) {
+fn delete(cluster: &TestCluster) {
     let annotation = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
     let metadata = json!({
         "deletionTimestamp": "2026-01-02T03:04:05Z",
@@ -148,13 +148,13 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
         "metadata": {
             "name": "volume",
             "labels": {
-                "csi.storage.k8s.io/drivername": fake_driver::NAME,
+                "csi.storage.k8s.io/drivername": fake_driver::DRIVER_NAME,
                 "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
             },
         },
         "spec": {
             "claimRef": {"name": "data"},
-            "csi": {"driver": fake_driver::NAME, "volumeHandle": "volume"},
+            "csi": {"driver": fake_driver::DRIVER_NAME, "volumeHandle": "volume"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         },
     });
@@ -169,7 +169,7 @@ async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
     let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let put_volume = |name: &str| {
         let spec = json!({
-            "csi": {"driver": fake_driver::NAME, "volumeHandle": name},
+            "csi": {"driver": fake_driver::DRIVER_NAME, "volumeHandle": name},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
         });
         cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));

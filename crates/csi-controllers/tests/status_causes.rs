@@ -5,11 +5,11 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use tonic::Status;
 
-use crate::{Cluster, LIMIT, eventually};
+use crate::{TEST_TIMEOUT, TestCluster, eventually};
 
 #[tokio::test]
 async fn the_wording_of_an_event_does_not_decide_whether_a_pvc_is_stuck() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster
         .api
         .put("volumesnapshots", json!({"metadata": {"namespace": "default", "name": "monday"}}));
@@ -41,7 +41,7 @@ async fn the_wording_of_an_event_does_not_decide_whether_a_pvc_is_stuck() {
             claim["metadata"]["creationTimestamp"] = json!(created);
             cluster.api.put("persistentvolumeclaims", claim);
         }
-        let report = status::read(client.clone(), None, LIMIT).await.unwrap();
+        let report = status::read(client.clone(), None, TEST_TIMEOUT).await.unwrap();
         let claims = report.drivers[0].claims.as_ref().unwrap();
         let stuck: Vec<_> =
             claims.iter().filter(|claim| claim.stuck).map(|claim| &claim.name).collect();

@@ -6,11 +6,13 @@ use std::os::unix::fs::PermissionsExt;
 use csi_controllers::Controller;
 use serde_json::json;
 
-use crate::{Cluster, eventually, shared_volumes};
+use crate::{TestCluster, eventually, shared_volumes};
 
 #[tokio::test]
 async fn a_claim_that_cannot_be_parsed_stops_no_other() {
-    for cluster in [Cluster::start().await, shared_volumes::start(Controller::Provisioner).await] {
+    for cluster in
+        [TestCluster::start().await, shared_volumes::start(Controller::Provisioner).await]
+    {
         let conditions = json!([{"lastProbeTime": "9999-12-31T23:59:59Z"}]);
         let metadata = json!({"namespace": "team", "name": "odd"});
         let odd = json!({"metadata": metadata, "status": {"conditions": conditions}});
@@ -26,7 +28,7 @@ async fn a_claim_that_cannot_be_parsed_stops_no_other() {
 
 #[tokio::test]
 async fn a_name_from_a_user_is_no_label_and_stays_on_one_short_line() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let class = format!("odd\n{}", "x".repeat(5000));
     let source = json!({"apiGroup": "example.com", "kind": "OddKind", "name": "a"});
     cluster.create_claim("data", &[("storageClassName", json!(class)), ("dataSource", source)]);
@@ -38,7 +40,7 @@ async fn a_name_from_a_user_is_no_label_and_stays_on_one_short_line() {
 
 #[tokio::test]
 async fn state_files_are_private() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let directory = cluster.folder.path().join("unfinished-volumes");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("old.json"), "").unwrap();

@@ -8,7 +8,7 @@ use tokio::time::{self, sleep};
 use tonic::Status;
 
 use crate::shared_volumes::{attachment, start_with_attachment};
-use crate::{Cluster, eventually, snapshots};
+use crate::{TestCluster, eventually, snapshots};
 
 #[tokio::test]
 async fn hanging_writes_of_pvs_stop_neither_the_attacher_nor_events() {
@@ -27,7 +27,7 @@ async fn hanging_writes_of_pvs_stop_neither_the_attacher_nor_events() {
 
 #[tokio::test]
 async fn a_write_waits_longer_than_the_api_server_and_then_causes_a_warning() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     cluster.api.hang("POST persistentvolumes");
     cluster.create_claim("data", &[]);
     cluster.run_controllers();

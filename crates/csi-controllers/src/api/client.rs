@@ -26,15 +26,15 @@ use tower::retry::RetryLayer;
 use tower::timeout::Timeout;
 use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 
-use self::concurrency_limit::Slots;
-use self::credentials::Login;
+use self::concurrency_limit::ConcurrencyLimiter;
+use self::credentials::CredentialsProvider;
 pub use self::error::ConnectError;
 pub use self::kubeconfig::find_cluster;
 pub(crate) use self::limited_body::is_too_large;
-use self::proxy::Proxy;
-pub(crate) use self::rate_limit::{Throttle, mark_retry};
-use self::tls::Tls;
-use self::transport::{Purpose, Transport};
+use self::proxy::ApiServerProxy;
+pub(crate) use self::rate_limit::{RateLimiter, mark_retry};
+use self::tls::TlsSettings;
+use self::transport::{ClientPurpose, HttpTransport};
 
 /// Its first part is the field manager of what we write.
 const AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
@@ -45,9 +45,9 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// cancel each write that has to wait for a slow admission webhook.
 const WRITE_TIME_LIMIT: Duration = Duration::from_secs(50);
 /// Each call at the same time has its own connection, which takes memory on both sides.
-pub(crate) const FEW_REQUESTS: usize = 8;
+pub(crate) const FEW_CONCURRENT_REQUESTS: usize = 8;
 /// For a controller that works for the whole cluster.
-pub(crate) const MANY_REQUESTS: usize = 16;
+pub(crate) const MANY_CONCURRENT_REQUESTS: usize = 16;
 /// After 429, 503 and 504. If the server says how long to wait, this is only the least.
 const RETRIES: u32 = 5;
 const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
@@ -62,7 +62,7 @@ const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_s
 ///
 /// Fails if the address, the proxy, a certificate or a key is invalid. It sends no request.
 pub fn connect(config: Config) -> kube::Result<Client> {
-    Server::new(config)?.client(FEW_REQUESTS, None)
+    ApiServer::new(config)?.client(FEW_CONCURRENT_REQUESTS, None)
 }
 
 /// Like [`connect`], but runs the login plugin now, if there is one, and kills it after `limit`.
@@ -71,24 +71,24 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 ///
 /// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
 pub async fn log_in(config: Config, limit: Duration) -> Result<Client, ConnectError> {
-    let server = Server::new(config)?;
+    let server = ApiServer::new(config)?;
     server.login.credentials(Some(limit)).await?;
-    server.client(FEW_REQUESTS, None).map_err(|error| ConnectError::of(&error))
+    server.client(FEW_CONCURRENT_REQUESTS, None).map_err(|error| ConnectError::of(&error))
 }
 
 /// An API server and how to reach it. Its clients share one login, but no connections.
-pub(crate) struct Server {
+pub(crate) struct ApiServer {
     /// Without the credentials that `login` has.
     config: Config,
-    tls: Tls,
-    proxy: Option<Proxy>,
-    login: Login,
+    tls: TlsSettings,
+    proxy: Option<ApiServerProxy>,
+    login: CredentialsProvider,
     /// Counts up when all calls should use new connections.
     reconnections: AtomicU64,
     has_responded: AtomicBool,
 }
 
-impl Server {
+impl ApiServer {
     /// Refuses what can never work.
     pub(crate) fn new(mut config: Config) -> Result<Arc<Self>, ConnectError> {
         config.cluster_url = kubeconfig::without_login(&config.cluster_url)?;
@@ -98,9 +98,9 @@ impl Server {
         if config.headers.iter().all(|(name, _)| name != USER_AGENT) {
             config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
         }
-        let proxy = Proxy::choose(&config, |name| env::var(name).ok())?;
-        let tls = Tls::new(&config)?;
-        let login = Login::new(config.auth_info.clone(), tls.provider())?;
+        let proxy = ApiServerProxy::choose(&config, |name| env::var(name).ok())?;
+        let tls = TlsSettings::new(&config)?;
+        let login = CredentialsProvider::new(config.auth_info.clone(), tls.provider())?;
         // Passwords and `auth-provider` are left to kube.
         let user = &mut config.auth_info;
         (user.token, user.token_file, user.exec) = (None, None, None);
@@ -117,14 +117,14 @@ impl Server {
     pub(crate) fn client(
         self: &Arc<Self>,
         at_once: usize,
-        throttle: Option<Throttle>,
+        throttle: Option<RateLimiter>,
     ) -> kube::Result<Client> {
-        self.build(Purpose::Any, at_once, throttle)
+        self.build(ClientPurpose::Any, at_once, throttle)
     }
 
     /// A client whose other requests also use the connection of its watches.
     pub(crate) fn client_for_watches(self: &Arc<Self>) -> Client {
-        let client = self.build(Purpose::Watches, MANY_REQUESTS, None);
+        let client = self.build(ClientPurpose::Watches, MANY_CONCURRENT_REQUESTS, None);
         client.expect("only the settings can cause an error, and `check` has tried them")
     }
 
@@ -140,15 +140,15 @@ impl Server {
 
     fn build(
         self: &Arc<Self>,
-        purpose: Purpose,
+        purpose: ClientPurpose,
         at_once: usize,
-        throttle: Option<Throttle>,
+        throttle: Option<RateLimiter>,
     ) -> kube::Result<Client> {
         let (config, transport) =
-            (&self.config, Arc::new(Transport::new(Arc::clone(self), purpose)));
+            (&self.config, Arc::new(HttpTransport::new(Arc::clone(self), purpose)));
         let [first, longest] = RETRY_AFTER;
         // A watch has its own backoff, and a check must not take a busy server for a sick one.
-        let retries = if purpose == Purpose::Watches { 0 } else { RETRIES };
+        let retries = if purpose == ClientPurpose::Watches { 0 } else { RETRIES };
         let retries = RetryPolicy::new(first, longest, retries, true)
             .map_err(|it| kube::Error::Service(it.into()))?;
         let service = ServiceBuilder::new()
@@ -158,7 +158,7 @@ impl Server {
             .option_layer(config.auth_layer()?)
             .map_err(BoxError::from)
             .service_fn(move |request| Arc::clone(&transport).send(request));
-        let slots = Arc::new(Slots::new(at_once, throttle));
+        let slots = Arc::new(ConcurrencyLimiter::new(at_once, throttle));
         let service = service_fn(move |request: Request<Body>| {
             let limit = if request.method().is_safe() { TIME_LIMIT } else { WRITE_TIME_LIMIT };
             let (slots, service) = (Arc::clone(&slots), Timeout::new(service.clone(), limit));

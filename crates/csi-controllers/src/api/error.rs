@@ -7,7 +7,7 @@ use csi_identity::code_name;
 use kube::core::Status;
 use tonic::Code;
 
-use crate::api::event_cause::Cause;
+use crate::api::event_cause::FailureCause;
 use crate::api::missing_api::is_missing_api;
 use crate::api::single_line::one_line;
 
@@ -15,7 +15,7 @@ use crate::api::single_line::one_line;
 ///
 /// Its text can contain what users have written, so it is shown as one line of limited length.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub(crate) enum ReconcileError {
     /// The object is gone, and the work with it.
     #[error("the object was deleted")]
     Gone,
@@ -36,7 +36,7 @@ pub(crate) enum Error {
     Failed(String),
     /// The same, because another object is not ready. `status` needs the cause.
     #[error("{}", one_line(.1))]
-    Blocked(Cause, String),
+    Blocked(FailureCause, String),
     /// The same, because of a missing RBAC permission.
     #[error("API server: {}", one_line(.0))]
     Forbidden(String),
@@ -48,19 +48,19 @@ pub(crate) enum Error {
     Driver(Code, String),
 }
 
-impl From<String> for Error {
+impl From<String> for ReconcileError {
     fn from(reason: String) -> Self {
         Self::Failed(reason)
     }
 }
 
-impl From<&str> for Error {
+impl From<&str> for ReconcileError {
     fn from(reason: &str) -> Self {
         Self::Failed(reason.to_owned())
     }
 }
 
-impl From<kube::Error> for Error {
+impl From<kube::Error> for ReconcileError {
     fn from(error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if is_missing_api(&status) => Self::MissingApi(status.message),
@@ -77,7 +77,7 @@ impl From<kube::Error> for Error {
     }
 }
 
-impl Error {
+impl ReconcileError {
     /// The gRPC code, if the driver has answered with this error.
     pub(crate) fn code(&self) -> Option<Code> {
         if let Self::Driver(code, _) = self { Some(*code) } else { None }

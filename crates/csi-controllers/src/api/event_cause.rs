@@ -1,11 +1,11 @@
 //! The cause of a warning event in machine-readable form. The controllers write it, and `status` reads it.
 
-/// The annotation on an Event that holds its [`Cause`].
-pub(crate) const ANNOTATION: &str = "csi-identity/cause";
+/// The annotation on an Event that holds its [`FailureCause`].
+pub(crate) const CAUSE_ANNOTATION: &str = "csi-identity/cause";
 
 /// Why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum FailureCause {
     /// The StorageClass or the data source is missing or not bound. It may have been created together
     /// with the PVC, so a short wait is normal.
     DependencyMissing,
@@ -15,7 +15,7 @@ pub(crate) enum Cause {
     Other,
 }
 
-impl Cause {
+impl FailureCause {
     /// The value of the annotation. Other releases read it, so it must not change.
     pub(crate) fn name(self) -> &'static str {
         match self {

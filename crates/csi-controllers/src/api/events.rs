@@ -17,8 +17,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::api::error::Error;
-use crate::api::event_cause::{self, Cause};
+use crate::api::error::ReconcileError;
+use crate::api::event_cause::{self, FailureCause};
 use crate::api::objects::Api;
 use crate::api::single_line::one_line;
 
@@ -35,32 +35,32 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const OUTAGE_CODES: [u16; 3] = [429, 502, 503];
 
 #[derive(Clone, Copy, Debug, Hash)]
-enum Kind {
+enum EventType {
     Normal,
     Warning,
 }
 
 /// Writes events in the name of a driver.
 #[derive(Clone)]
-pub(crate) struct Events {
-    normal: mpsc::Sender<Note>,
+pub(crate) struct EventRecorder {
+    normal: mpsc::Sender<QueuedEvent>,
     /// The order in which the `warnings` are written.
     warning_keys: mpsc::UnboundedSender<u64>,
-    warnings: Warnings,
+    warnings: QueuedWarnings,
 }
 
-type Warnings = Arc<Mutex<HashMap<u64, Box<Note>>>>;
+type QueuedWarnings = Arc<Mutex<HashMap<u64, Box<QueuedEvent>>>>;
 
-struct Note {
+struct QueuedEvent {
     about: ObjectReference,
-    kind: Kind,
-    cause: Option<Cause>,
+    kind: EventType,
+    cause: Option<FailureCause>,
     reason: &'static str,
     text: String,
     time: Time,
 }
 
-impl Events {
+impl EventRecorder {
     /// Writes events in the background until all clones are dropped. The `instance` is the name of the
     /// node, or of this replica.
     ///
@@ -72,7 +72,7 @@ impl Events {
         driver: &str,
         instance: &str,
     ) -> Self {
-        let writer = |client| Writer {
+        let writer = |client| EventWriter {
             client,
             driver: driver.to_owned(),
             instance: instance.to_owned(),
@@ -81,23 +81,32 @@ impl Events {
         let (normal, notes) = mpsc::channel(MAX_NORMAL);
         tokio::spawn(writer(client).write_normal(notes));
         let (warning_keys, keys) = mpsc::unbounded_channel();
-        let warnings = Warnings::default();
+        let warnings = QueuedWarnings::default();
         tokio::spawn(writer(warning_client).write_warnings(keys, Arc::clone(&warnings)));
         Self { normal, warning_keys, warnings }
     }
 
     pub(crate) fn normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
         if let Ok(slot) = self.normal.try_reserve() {
-            slot.send(Note::new(about, Kind::Normal, None, reason, text));
+            slot.send(QueuedEvent::new(about, EventType::Normal, None, reason, text));
         }
     }
 
-    pub(crate) fn warning(&self, about: ObjectReference, reason: &'static str, error: &Error) {
-        let cause = if let Error::Blocked(cause, _) = error { *cause } else { Cause::Other };
+    pub(crate) fn warning(
+        &self,
+        about: ObjectReference,
+        reason: &'static str,
+        error: &ReconcileError,
+    ) {
+        let cause = if let ReconcileError::Blocked(cause, _) = error {
+            *cause
+        } else {
+            FailureCause::Other
+        };
         let key = hash((&about.uid, &about.name, reason));
         self.queue_warning(
             key,
-            Note::new(about, Kind::Warning, Some(cause), reason, &error.to_string()),
+            QueuedEvent::new(about, EventType::Warning, Some(cause), reason, &error.to_string()),
         );
     }
 
@@ -108,12 +117,18 @@ impl Events {
         let key = hash((&about.uid, text));
         self.queue_warning(
             key,
-            Note::new(about, Kind::Warning, Some(Cause::Other), "PossibleLeak", text),
+            QueuedEvent::new(
+                about,
+                EventType::Warning,
+                Some(FailureCause::Other),
+                "PossibleLeak",
+                text,
+            ),
         );
     }
 
     /// Replaces a waiting warning with the same key, so that retries cannot crowd out other objects.
-    fn queue_warning(&self, key: u64, note: Note) {
+    fn queue_warning(&self, key: u64, note: QueuedEvent) {
         let mut warnings = self.warnings.lock();
         let has_space = warnings.len() < MAX_WARNINGS || warnings.contains_key(&key);
         if has_space && warnings.insert(key, Box::new(note)).is_none() {
@@ -122,11 +137,11 @@ impl Events {
     }
 }
 
-impl Note {
+impl QueuedEvent {
     fn new(
         about: ObjectReference,
-        kind: Kind,
-        cause: Option<Cause>,
+        kind: EventType,
+        cause: Option<FailureCause>,
         reason: &'static str,
         text: &str,
     ) -> Self {
@@ -134,21 +149,25 @@ impl Note {
     }
 }
 
-struct Writer {
+struct EventWriter {
     client: Client,
     driver: String,
     instance: String,
     refused: Once,
 }
 
-impl Writer {
-    async fn write_normal(self, mut notes: mpsc::Receiver<Note>) {
+impl EventWriter {
+    async fn write_normal(self, mut notes: mpsc::Receiver<QueuedEvent>) {
         while let Some(note) = notes.recv().await {
             Box::pin(self.write(note, 0)).await;
         }
     }
 
-    async fn write_warnings(self, mut keys: mpsc::UnboundedReceiver<u64>, warnings: Warnings) {
+    async fn write_warnings(
+        self,
+        mut keys: mpsc::UnboundedReceiver<u64>,
+        warnings: QueuedWarnings,
+    ) {
         while let Some(key) = keys.recv().await {
             let Some(note) = warnings.lock().remove(&key) else { continue };
             Box::pin(self.write(*note, WARNING_RETRIES)).await;
@@ -156,16 +175,16 @@ impl Writer {
     }
 
     /// If the same event is already there, it counts up.
-    async fn write(&self, note: Note, mut retries: u32) {
+    async fn write(&self, note: QueuedEvent, mut retries: u32) {
         let event = self.event(note);
         while let Err(error) = publish(self.client.clone(), &event).await {
             // A webhook that fails the events of one namespace must not delay all other warnings.
             let may_retry = retries > 0
                 && !matches!(&error, kube::Error::Api(status) if !OUTAGE_CODES.contains(&status.code));
-            match Error::from(error) {
-                Error::Unreachable(_) if may_retry => retries -= 1,
+            match ReconcileError::from(error) {
+                ReconcileError::Unreachable(_) if may_retry => retries -= 1,
                 // A namespace that is being deleted takes no events.
-                Error::Forbidden(message) if !message.contains("being terminated") => {
+                ReconcileError::Forbidden(message) if !message.contains("being terminated") => {
                     let warn = || tracing::warn!("cannot write events: {}", one_line(&message));
                     return self.refused.call_once(warn);
                 }
@@ -176,8 +195,8 @@ impl Writer {
     }
 
     /// The same event always has the same name, so that nothing has to be remembered.
-    fn event(&self, note: Note) -> Event {
-        let Note { about, kind, cause, reason, text, time: now } = note;
+    fn event(&self, note: QueuedEvent) -> Event {
+        let QueuedEvent { about, kind, cause, reason, text, time: now } = note;
         let suffix = hash((&about.uid, kind, reason, &text, &self.instance));
         let object = about.name.as_deref().unwrap_or_default();
         let object = &object[..object.len().min(MAX_NAME - 17)];
@@ -185,8 +204,9 @@ impl Writer {
             metadata: ObjectMeta {
                 name: Some(format!("{}.{suffix:016x}", object.trim_end_matches(['-', '.']))),
                 namespace: Some(about.namespace.clone().unwrap_or_else(|| "default".to_owned())),
-                annotations: cause
-                    .map(|it| [(event_cause::ANNOTATION.to_owned(), it.name().to_owned())].into()),
+                annotations: cause.map(|it| {
+                    [(event_cause::CAUSE_ANNOTATION.to_owned(), it.name().to_owned())].into()
+                }),
                 ..ObjectMeta::default()
             },
             count: Some(1),
@@ -237,7 +257,10 @@ mod tests {
 
     /// Each request takes a second, and fails during the first `outage`. The failure is a `status`, or else
     /// a refused connection. Returns the written warnings.
-    fn start(outage: Duration, status: Option<u16>) -> (Events, mpsc::UnboundedReceiver<String>) {
+    fn start(
+        outage: Duration,
+        status: Option<u16>,
+    ) -> (EventRecorder, mpsc::UnboundedReceiver<String>) {
         let (sender, warnings) = mpsc::unbounded_channel();
         let outage_end = Instant::now() + outage;
         let server = tower::service_fn(move |request: http::Request<Body>| {
@@ -259,7 +282,7 @@ mod tests {
             }
         });
         let client = Client::new(server, "default");
-        (Events::start(client.clone(), client, "disk.acme.io", "node-1"), warnings)
+        (EventRecorder::start(client.clone(), client, "disk.acme.io", "node-1"), warnings)
     }
 
     fn pvc(name: &str) -> ObjectReference {

@@ -10,16 +10,16 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Kubernetes keeps the events of cluster-scoped objects here.
-pub(crate) const NAMESPACE: &str = "default";
-pub(crate) const REASON: &str = "ControllerHealth";
-/// Has the [`Report`] as JSON.
-pub(crate) const ANNOTATION: &str = "csi-identity/health";
+pub(crate) const HEALTH_EVENT_NAMESPACE: &str = "default";
+pub(crate) const HEALTH_EVENT_REASON: &str = "ControllerHealth";
+/// Has the [`HealthReport`] as JSON.
+pub(crate) const HEALTH_ANNOTATION: &str = "csi-identity/health";
 /// How often trouble is confirmed. A killed process cannot withdraw its report.
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(30);
+pub(crate) const HEALTH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Report {
+pub(crate) struct HealthReport {
     pub(crate) outages: Vec<Outage>,
     pub(crate) pause: Option<Pause>,
     /// The features that cannot work in this cluster.
@@ -65,13 +65,13 @@ pub struct Pause {
     pub reason: String,
 }
 
-impl Report {
+impl HealthReport {
     pub(crate) fn is_empty(&self) -> bool {
         self.outages.is_empty() && self.pause.is_none() && self.warnings.is_empty()
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for HealthReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_empty() {
             return f.write_str("the controllers no longer report failing calls or a pause");

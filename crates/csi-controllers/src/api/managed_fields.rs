@@ -7,22 +7,22 @@ use std::fmt;
 use serde::de::{DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
-pub(crate) struct Lean<K>(pub(crate) K);
+pub(crate) struct WithoutManagedFields<K>(pub(crate) K);
 
-impl<'de, K: Deserialize<'de>> Deserialize<'de> for Lean<K> {
+impl<'de, K: Deserialize<'de>> Deserialize<'de> for WithoutManagedFields<K> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        K::deserialize(Filter(input)).map(Self)
+        K::deserialize(ManagedFieldsFilter(input)).map(Self)
     }
 }
 
 /// Wraps each party of serde on the way to the fields of the object, and to those of its metadata.
-struct Filter<T>(T);
+struct ManagedFieldsFilter<T>(T);
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Filter<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for ManagedFieldsFilter<D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.0.deserialize_map(Filter(visitor))
+        self.0.deserialize_map(ManagedFieldsFilter(visitor))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -35,7 +35,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Filter<D> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Filter<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for ManagedFieldsFilter<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,15 +43,15 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Filter<V> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
-        self.0.visit_map(Fields { map, is_metadata: false })
+        self.0.visit_map(FilteredMapAccess { map, is_metadata: false })
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Filter<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for ManagedFieldsFilter<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Filter(input))
+        self.0.deserialize(ManagedFieldsFilter(input))
     }
 }
 
@@ -60,12 +60,12 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Filter<S> {
 #[serde(transparent)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-struct Fields<A> {
+struct FilteredMapAccess<A> {
     map: A,
     is_metadata: bool,
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for FilteredMapAccess<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
@@ -84,7 +84,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<A> {
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
         if self.is_metadata {
-            self.map.next_value_seed(Filter(seed))
+            self.map.next_value_seed(ManagedFieldsFilter(seed))
         } else {
             self.map.next_value_seed(seed)
         }
@@ -105,6 +105,6 @@ mod tests {
         let text = json!({"metadata": metadata, "parameters": same_names}).to_string();
         let mut expected: StorageClass = from_str(&text).unwrap();
         expected.metadata.managed_fields.take().unwrap();
-        assert_eq!(from_str::<Lean<StorageClass>>(&text).unwrap().0, expected);
+        assert_eq!(from_str::<WithoutManagedFields<StorageClass>>(&text).unwrap().0, expected);
     }
 }

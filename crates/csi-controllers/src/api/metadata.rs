@@ -6,9 +6,9 @@ use kube::core::PartialObjectMeta;
 use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
 
-use crate::api::error::Error;
-use crate::api::object_id::Id;
-use crate::api::objects::{Api, Object};
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
+use crate::api::objects::{Api, ApiObject};
 
 /// Sets whether an object of a built-in kind has a finalizer. The API server merges the lists, so this
 /// takes one request and has no conflicts.
@@ -17,9 +17,9 @@ pub(crate) async fn merge_finalizer<K>(
     object: &K,
     finalizer: &str,
     is_wanted: bool,
-) -> Result<(), Error>
+) -> Result<(), ReconcileError>
 where
-    K: Object<DynamicType = ()>,
+    K: ApiObject<DynamicType = ()>,
 {
     if object.finalizers().iter().any(|it| it == finalizer) == is_wanted {
         return Ok(());
@@ -27,9 +27,9 @@ where
     let field = if is_wanted { "finalizers" } else { "$deleteFromPrimitiveList/finalizers" };
     let patch = Patch::Strategic(json!({"metadata": {"uid": object.uid(), field: [finalizer]}}));
     let objects = Api::<PartialObjectMeta<K>>::all(client.clone());
-    match objects.patch(&object.name_any(), &patch).await.map_err(Error::of_change) {
-        Err(Error::Gone) if is_wanted => Err(Error::Conflict),
-        Ok(_) | Err(Error::Gone) => Ok(()),
+    match objects.patch(&object.name_any(), &patch).await.map_err(ReconcileError::of_change) {
+        Err(ReconcileError::Gone) if is_wanted => Err(ReconcileError::Conflict),
+        Ok(_) | Err(ReconcileError::Gone) => Ok(()),
         Err(error) => Err(error),
     }
 }
@@ -43,9 +43,9 @@ pub(crate) async fn set_finalizer<K>(
     uid: Option<&str>,
     finalizer: &str,
     is_wanted: bool,
-) -> Result<(), Error>
+) -> Result<(), ReconcileError>
 where
-    K: Object,
+    K: ApiObject,
 {
     loop {
         let Some(mut object) = objects.get_opt(name).await? else { return Ok(()) };
@@ -72,10 +72,10 @@ where
 /// Returns whether it has changed the object.
 pub(crate) async fn update<K: Resource<DynamicType = ()>>(
     client: &Client,
-    id: &Id,
+    id: &ObjectId,
     change: impl Fn(&mut ObjectMeta) -> bool,
-) -> Result<bool, Error> {
-    let Id { key, uid } = id;
+) -> Result<bool, ReconcileError> {
+    let ObjectId { key, uid } = id;
     let kind = ApiResource::erase::<K>(&());
     let objects = Api::<DynamicObject>::namespaced_with(client.clone(), &key.namespace, &kind);
     loop {
@@ -106,10 +106,10 @@ pub(crate) fn change_finalizer(
 }
 
 /// False if somebody else was faster.
-fn is_written<T>(result: kube::Result<T>) -> Result<bool, Error> {
-    match result.map_err(Error::of_change) {
-        Ok(_) | Err(Error::Gone) => Ok(true),
-        Err(Error::Conflict) => Ok(false),
+fn is_written<T>(result: kube::Result<T>) -> Result<bool, ReconcileError> {
+    match result.map_err(ReconcileError::of_change) {
+        Ok(_) | Err(ReconcileError::Gone) => Ok(true),
+        Err(ReconcileError::Conflict) => Ok(false),
         Err(error) => Err(error),
     }
 }

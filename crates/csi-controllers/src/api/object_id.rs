@@ -7,23 +7,23 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::{Client, Resource, ResourceExt};
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::Error;
-use crate::api::objects::{Api, Object};
+use crate::api::error::ReconcileError;
+use crate::api::objects::{Api, ApiObject};
 
 /// Where an object is. Objects that belong to no namespace have an empty one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
-pub(crate) struct Key {
+pub(crate) struct ObjectKey {
     pub(crate) namespace: String,
     pub(crate) name: String,
 }
 
-impl Key {
+impl ObjectKey {
     pub(crate) fn of(object: &impl Resource) -> Self {
         Self { namespace: object.namespace().unwrap_or_default(), name: object.name_any() }
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.namespace.is_empty() {
             write!(f, "{}/", self.namespace)?;
@@ -34,29 +34,29 @@ impl fmt::Display for Key {
 
 /// An object, as opposed to a later one with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Id {
-    pub(crate) key: Key,
+pub(crate) struct ObjectId {
+    pub(crate) key: ObjectKey,
     pub(crate) uid: Option<String>,
 }
 
-impl Id {
+impl ObjectId {
     pub(crate) fn of(object: &impl Resource) -> Self {
-        Self { key: Key::of(object), uid: object.uid() }
+        Self { key: ObjectKey::of(object), uid: object.uid() }
     }
 
     /// Any object with this name and no namespace.
     pub(crate) fn named(name: &str) -> Self {
-        Self { key: Key { namespace: String::new(), name: name.to_owned() }, uid: None }
+        Self { key: ObjectKey { namespace: String::new(), name: name.to_owned() }, uid: None }
     }
 
     /// Reads the object, which has a namespace. It is gone too if another one has its name now.
-    pub(crate) async fn read<K>(&self, client: &Client) -> Result<K, Error>
+    pub(crate) async fn read<K>(&self, client: &Client) -> Result<K, ReconcileError>
     where
-        K: Object<DynamicType = (), Scope = NamespaceResourceScope>,
+        K: ApiObject<DynamicType = (), Scope = NamespaceResourceScope>,
     {
         let object =
             Api::<K>::namespaced(client.clone(), &self.key.namespace).get(&self.key.name).await?;
-        if object.meta().uid == self.uid { Ok(object) } else { Err(Error::Gone) }
+        if object.meta().uid == self.uid { Ok(object) } else { Err(ReconcileError::Gone) }
     }
 
     /// What an event about the object refers to.
@@ -72,10 +72,10 @@ impl Id {
     }
 }
 
-impl From<&ObjectReference> for Id {
+impl From<&ObjectReference> for ObjectId {
     fn from(reference: &ObjectReference) -> Self {
         let [namespace, name] =
             [&reference.namespace, &reference.name].map(|it| it.clone().unwrap_or_default());
-        Self { key: Key { namespace, name }, uid: reference.uid.clone() }
+        Self { key: ObjectKey { namespace, name }, uid: reference.uid.clone() }
     }
 }

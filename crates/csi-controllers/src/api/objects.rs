@@ -20,15 +20,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::api::missing_api::is_missing_api;
-use crate::api::parse::{self, Page};
+use crate::api::parse::{self, ListPage};
 
 /// What an object has to be for [`Api`].
-pub(crate) trait Object:
+pub(crate) trait ApiObject:
     Resource<Scope: 'static> + DeserializeOwned + Send + 'static
 {
 }
 
-impl<K: Resource<Scope: 'static> + DeserializeOwned + Send + 'static> Object for K {}
+impl<K: Resource<Scope: 'static> + DeserializeOwned + Send + 'static> ApiObject for K {}
 
 pub(crate) struct Api<K> {
     client: Client,
@@ -45,7 +45,7 @@ impl<K> Clone for Api<K> {
     }
 }
 
-impl<K: Object<DynamicType = ()>> Api<K> {
+impl<K: ApiObject<DynamicType = ()>> Api<K> {
     pub(crate) fn all(client: Client) -> Self {
         Self::all_with(client, &())
     }
@@ -55,7 +55,7 @@ impl<K: Object<DynamicType = ()>> Api<K> {
     }
 }
 
-impl<K: Object> Api<K> {
+impl<K: ApiObject> Api<K> {
     pub(crate) fn all_with(client: Client, kind: &K::DynamicType) -> Self {
         let has_namespace = TypeId::of::<K::Scope>() == TypeId::of::<NamespaceResourceScope>();
         let narrow_path = has_namespace.then(|| K::url_path(kind, Some("default")));
@@ -93,7 +93,7 @@ impl<K: Object> Api<K> {
     }
 
     /// Reads one page. [`pagination`](super::pagination) reads whole lists.
-    pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<Page<K>> {
+    pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<ListPage<K>> {
         let build = if K::metadata_api() { Request::list_metadata } else { Request::list };
         parse::page(&send(&self.client, build(&self.path, query)).await?)
     }
@@ -137,7 +137,7 @@ impl<K: Object> Api<K> {
     }
 }
 
-impl<K: Object + Serialize> Api<K> {
+impl<K: ApiObject + Serialize> Api<K> {
     pub(crate) async fn create(&self, object: &K) -> kube::Result<K> {
         parse::object(&self.post(object).await?)
     }

@@ -3,26 +3,26 @@
 use kube::api::ListParams;
 
 use crate::api::client::is_too_large;
-use crate::api::objects::{Api, Object};
-use crate::api::parse::Page;
+use crate::api::objects::{Api, ApiObject};
+use crate::api::parse::ListPage;
 
 /// Objects that are in memory at the same time.
 pub(crate) const PAGE_SIZE: u32 = 100;
 
 /// A list that is being read.
-pub(crate) struct Pages<'a, K> {
+pub(crate) struct PaginatedList<'a, K> {
     objects: &'a Api<K>,
     /// None after the last page.
     query: Option<ListParams>,
 }
 
-impl<'a, K: Object> Pages<'a, K> {
+impl<'a, K: ApiObject> PaginatedList<'a, K> {
     pub(crate) fn new(objects: &'a Api<K>, query: ListParams) -> Self {
         Self { objects, query: Some(query.limit(PAGE_SIZE)) }
     }
 
     /// Logs the objects that cannot be parsed.
-    pub(crate) async fn next(&mut self) -> kube::Result<Option<Page<K>>> {
+    pub(crate) async fn next(&mut self) -> kube::Result<Option<ListPage<K>>> {
         let Some(mut query) = self.query.take() else { return Ok(None) };
         let page = loop {
             match (self.objects.list(&query).await, &mut query.limit) {
@@ -43,7 +43,7 @@ impl<'a, K: Object> Pages<'a, K> {
 }
 
 /// Goes through all objects that match a query and can be parsed.
-pub(crate) async fn for_each<K: Object>(
+pub(crate) async fn for_each<K: ApiObject>(
     objects: &Api<K>,
     query: ListParams,
     mut handle: impl FnMut(K),
@@ -56,12 +56,12 @@ pub(crate) async fn for_each<K: Object>(
 }
 
 /// Like [`for_each`], until an object is wanted. Returns whether there was one.
-pub(crate) async fn any<K: Object>(
+pub(crate) async fn any<K: ApiObject>(
     objects: &Api<K>,
     query: ListParams,
     mut is_wanted: impl FnMut(K) -> bool,
 ) -> kube::Result<bool> {
-    let mut pages = Pages::new(objects, query);
+    let mut pages = PaginatedList::new(objects, query);
     while let Some(page) = pages.next().await? {
         if page.items.into_iter().any(&mut is_wanted) {
             return Ok(true);

@@ -9,29 +9,29 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::api::managed_fields::Lean;
+use crate::api::managed_fields::WithoutManagedFields;
 use crate::api::single_line::one_line;
 
 /// One page of a list.
-pub(crate) struct Page<K> {
+pub(crate) struct ListPage<K> {
     pub(crate) metadata: ListMeta,
     pub(crate) items: Vec<K>,
-    pub(crate) unreadable: Vec<Unreadable>,
+    pub(crate) unreadable: Vec<UnparsableObject>,
 }
 
 /// An object that the API server has accepted, but that our types cannot hold, for example because of
 /// a date at the end of the year 9999.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot parse {} at or after its field {field:?}", one_line(&self.full_name()))]
-pub(crate) struct Unreadable {
-    pub(crate) names: Names,
+pub(crate) struct UnparsableObject {
+    pub(crate) names: MinimalMetadata,
     field: String,
 }
 
 /// The metadata that can always be parsed.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct Names {
+pub(crate) struct MinimalMetadata {
     namespace: Option<String>,
     name: String,
     uid: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct Names {
 
 /// One line of a watch.
 #[derive(Deserialize)]
-pub(crate) struct Line<'a, T> {
+pub(crate) struct WatchLine<'a, T> {
     #[serde(rename = "type", borrow)]
     pub(crate) change: Cow<'a, str>,
     pub(crate) object: T,
@@ -55,15 +55,15 @@ pub(crate) fn object<K: Resource + DeserializeOwned>(text: &str) -> kube::Result
     }
 }
 
-pub(crate) fn page<K: DeserializeOwned>(text: &str) -> kube::Result<Page<K>> {
+pub(crate) fn page<K: DeserializeOwned>(text: &str) -> kube::Result<ListPage<K>> {
     #[derive(Deserialize)]
-    struct List<'a> {
+    struct RawList<'a> {
         metadata: ListMeta,
         #[serde(borrow, default)]
         items: Option<Vec<&'a RawValue>>,
     }
-    let list: List<'_> = serde_json::from_str(text).map_err(|_| foreign())?;
-    let mut page = Page { metadata: list.metadata, items: Vec::new(), unreadable: Vec::new() };
+    let list: RawList<'_> = serde_json::from_str(text).map_err(|_| foreign())?;
+    let mut page = ListPage { metadata: list.metadata, items: Vec::new(), unreadable: Vec::new() };
     for text in list.items.unwrap_or_default() {
         match item(text.get()) {
             Ok(object) => page.items.push(object),
@@ -73,24 +73,24 @@ pub(crate) fn page<K: DeserializeOwned>(text: &str) -> kube::Result<Page<K>> {
     Ok(page)
 }
 
-pub(crate) fn line<'a, T: Deserialize<'a>>(text: &'a str) -> kube::Result<Line<'a, T>> {
+pub(crate) fn line<'a, T: Deserialize<'a>>(text: &'a str) -> kube::Result<WatchLine<'a, T>> {
     serde_json::from_str(text).map_err(|_| foreign())
 }
 
 /// Parses an object of a list or a watch.
-pub(crate) fn item<K: DeserializeOwned>(text: &str) -> Result<K, Unreadable> {
+pub(crate) fn item<K: DeserializeOwned>(text: &str) -> Result<K, UnparsableObject> {
     // serde's message can quote a value.
     serde_json::from_str(text)
-        .map(|Lean(object)| object)
-        .map_err(|error| Unreadable { names: names(text), field: last_field(text, &error) })
+        .map(|WithoutManagedFields(object)| object)
+        .map_err(|error| UnparsableObject { names: names(text), field: last_field(text, &error) })
 }
 
-pub(crate) fn names(text: &str) -> Names {
+pub(crate) fn names(text: &str) -> MinimalMetadata {
     #[derive(Deserialize)]
-    struct Object {
-        metadata: Names,
+    struct MetadataOnly {
+        metadata: MinimalMetadata,
     }
-    serde_json::from_str::<Object>(text).map(|object| object.metadata).unwrap_or_default()
+    serde_json::from_str::<MetadataOnly>(text).map(|object| object.metadata).unwrap_or_default()
 }
 
 /// The error for a response that the API server would never send.
@@ -98,22 +98,22 @@ pub(crate) fn foreign() -> kube::Error {
     kube::Error::Service("the response is incomplete, or comes from a proxy or gateway".into())
 }
 
-impl Unreadable {
+impl UnparsableObject {
     /// An object with only the name and the UID, which is enough to report a deletion.
     pub(crate) fn stub<K: DeserializeOwned>(&self) -> Option<K> {
-        let Names { namespace, name, uid, .. } = &self.names;
+        let MinimalMetadata { namespace, name, uid, .. } = &self.names;
         let metadata = json!({"namespace": namespace, "name": name, "uid": uid});
         item(&json!({"metadata": metadata}).to_string()).ok()
     }
 
     fn full_name(&self) -> String {
-        let Names { namespace, name, .. } = &self.names;
+        let MinimalMetadata { namespace, name, .. } = &self.names;
         namespace.iter().chain([name]).map(String::as_str).collect::<Vec<_>>().join("/")
     }
 }
 
-impl From<Unreadable> for kube::Error {
-    fn from(unreadable: Unreadable) -> Self {
+impl From<UnparsableObject> for kube::Error {
+    fn from(unreadable: UnparsableObject) -> Self {
         Self::SerdeError(serde_json::Error::custom(unreadable))
     }
 }
@@ -130,7 +130,7 @@ fn last_field(text: &str, error: &serde_json::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::PersistentVolumeClaim as Claim;
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim as Pvc;
     use proptest::prelude::*;
 
     use super::*;
@@ -146,19 +146,19 @@ mod tests {
             "metadata": {"namespace": "team", "name": "bad", "annotations": {"a": "secret"}},
             "status": {"conditions": [{"lastProbeTime": FAR}]},
         });
-        let page: Page<Claim> =
+        let page: ListPage<Pvc> =
             page(&format!(r#"{{"metadata": {{}}, "items": [{bad}, {good}]}}"#)).unwrap();
         assert_eq!(page.items[0].metadata.name.as_deref(), Some("good"));
         let expected = r#"cannot parse team/bad at or after its field "lastProbeTime""#;
         assert_eq!(page.unreadable[0].to_string(), expected);
-        let stub = page.unreadable[0].stub::<Claim>().unwrap();
+        let stub = page.unreadable[0].stub::<Pvc>().unwrap();
         assert_eq!(stub.metadata.name.as_deref(), Some("bad"));
     }
 
     #[test]
     fn a_foreign_response_is_neither_an_object_nor_an_empty_list() {
         for text in ["", "{}", "[]", "<html>secret</html>", r#"{"status": "secret"}"#] {
-            for error in [object::<Claim>(text).err(), page::<Claim>(text).err()] {
+            for error in [object::<Pvc>(text).err(), page::<Pvc>(text).err()] {
                 assert_eq!(error.unwrap().to_string(), foreign().to_string(), "{text}");
             }
         }
@@ -169,7 +169,7 @@ mod tests {
         fn no_error_quotes_a_value(value in "(?s).{0,30}", is_pretty: bool) {
             let bad = json!({"metadata": {"name": "a"}, "spec": {"accessModes": value + "secret"}});
             let text = if is_pretty { format!("{bad:#}") } else { bad.to_string() };
-            prop_assert!(!object::<Claim>(&text).unwrap_err().to_string().contains("secret"));
+            prop_assert!(!object::<Pvc>(&text).unwrap_err().to_string().contains("secret"));
         }
     }
 }

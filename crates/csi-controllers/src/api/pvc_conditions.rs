@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 /// A condition that is true.
-pub(crate) struct Condition<'a> {
+pub(crate) struct PvcCondition<'a> {
     pub(crate) type_: &'a str,
     pub(crate) reason: Option<&'a str>,
     pub(crate) message: Option<&'a str>,
@@ -17,10 +17,10 @@ pub(crate) struct Condition<'a> {
 pub(crate) fn replace<'a>(
     claim: &PersistentVolumeClaim,
     types: &[&str],
-    new: impl IntoIterator<Item = Condition<'a>>,
+    new: impl IntoIterator<Item = PvcCondition<'a>>,
 ) -> Vec<PersistentVolumeClaimCondition> {
     let old = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let new = new.into_iter().map(|Condition { type_, reason, message }| {
+    let new = new.into_iter().map(|PvcCondition { type_, reason, message }| {
         let is_same = |it: &&PersistentVolumeClaimCondition| {
             it.type_ == type_ && it.reason.as_deref() == reason && it.message.as_deref() == message
         };

@@ -12,7 +12,7 @@ use kube::api::ApiResource;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub(crate) const GROUP: &str = "snapshot.storage.k8s.io";
+pub(crate) const SNAPSHOT_API_GROUP: &str = "snapshot.storage.k8s.io";
 
 /// What a user asks for, with the fields that are needed here.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -37,18 +37,18 @@ pub(crate) struct VolumeSnapshotStatus {
 /// Fields may be missing: one object that cannot be read would keep all others from being watched.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Content {
+pub(crate) struct SnapshotContent {
     pub(crate) metadata: ObjectMeta,
-    pub(crate) spec: ContentSpec,
-    pub(crate) status: Option<ContentStatus>,
+    pub(crate) spec: SnapshotContentSpec,
+    pub(crate) status: Option<SnapshotContentStatus>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct ContentSpec {
+pub(crate) struct SnapshotContentSpec {
     pub(crate) deletion_policy: String,
     pub(crate) driver: String,
-    pub(crate) source: ContentSource,
+    pub(crate) source: SnapshotContentSource,
     pub(crate) source_volume_mode: Option<String>,
     #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
     pub(crate) class: Option<String>,
@@ -60,26 +60,26 @@ pub(crate) struct ContentSpec {
 /// Has one of its fields: the volumes to make it of, or what exists already.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct ContentSource {
+pub(crate) struct SnapshotContentSource {
     pub(crate) volume_handle: Option<String>,
     pub(crate) volume_handles: Vec<String>,
     pub(crate) snapshot_handle: Option<String>,
-    pub(crate) group_snapshot_handles: Option<GroupHandles>,
+    pub(crate) group_snapshot_handles: Option<GroupSnapshotHandles>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct GroupHandles {
+pub(crate) struct GroupSnapshotHandles {
     pub(crate) volume_group_snapshot_handle: String,
     pub(crate) volume_snapshot_handles: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct ContentStatus {
+pub(crate) struct SnapshotContentStatus {
     pub(crate) snapshot_handle: Option<String>,
     pub(crate) volume_group_snapshot_handle: Option<String>,
-    pub(crate) volume_snapshot_info_list: Vec<Member>,
+    pub(crate) volume_snapshot_info_list: Vec<GroupMemberStatus>,
     /// Nanoseconds since 1970 for a snapshot, a date for a group.
     pub(crate) creation_time: Value,
     pub(crate) ready_to_use: Option<bool>,
@@ -88,58 +88,58 @@ pub(crate) struct ContentStatus {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Member {
+pub(crate) struct GroupMemberStatus {
     pub(crate) snapshot_handle: String,
     pub(crate) ready_to_use: bool,
 }
 
-/// Which resource of the API server a [`Content`] is.
+/// Which resource of the API server a [`SnapshotContent`] is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SnapshotKind {
     #[default]
     Single,
     /// With the version of its API.
     Group(&'static str),
 }
 
-impl Kind {
+impl SnapshotKind {
     /// The resource of its classes.
     pub(crate) fn class(self) -> ApiResource {
-        let kind = Content::kind(&self).replace("Content", "Class");
+        let kind = SnapshotContent::kind(&self).replace("Content", "Class");
         ApiResource {
             plural: kind.to_lowercase() + "es",
             kind,
-            ..ApiResource::erase::<Content>(&self)
+            ..ApiResource::erase::<SnapshotContent>(&self)
         }
     }
 }
 
-impl Resource for Content {
-    type DynamicType = Kind;
+impl Resource for SnapshotContent {
+    type DynamicType = SnapshotKind;
     type Scope = ClusterResourceScope;
 
-    fn kind(kind: &Kind) -> Cow<'_, str> {
+    fn kind(kind: &SnapshotKind) -> Cow<'_, str> {
         match kind {
-            Kind::Single => "VolumeSnapshotContent".into(),
-            Kind::Group(_) => "VolumeGroupSnapshotContent".into(),
+            SnapshotKind::Single => "VolumeSnapshotContent".into(),
+            SnapshotKind::Group(_) => "VolumeGroupSnapshotContent".into(),
         }
     }
 
-    fn group(kind: &Kind) -> Cow<'_, str> {
+    fn group(kind: &SnapshotKind) -> Cow<'_, str> {
         match kind {
-            Kind::Single => GROUP.into(),
-            Kind::Group(_) => "groupsnapshot.storage.k8s.io".into(),
+            SnapshotKind::Single => SNAPSHOT_API_GROUP.into(),
+            SnapshotKind::Group(_) => "groupsnapshot.storage.k8s.io".into(),
         }
     }
 
-    fn version(kind: &Kind) -> Cow<'_, str> {
+    fn version(kind: &SnapshotKind) -> Cow<'_, str> {
         match *kind {
-            Kind::Single => "v1".into(),
-            Kind::Group(version) => version.into(),
+            SnapshotKind::Single => "v1".into(),
+            SnapshotKind::Group(version) => version.into(),
         }
     }
 
-    fn plural(kind: &Kind) -> Cow<'_, str> {
+    fn plural(kind: &SnapshotKind) -> Cow<'_, str> {
         (Self::kind(kind).to_lowercase() + "s").into()
     }
 
@@ -154,7 +154,7 @@ impl Resource for Content {
 
 impl k8s_openapi::Resource for VolumeSnapshot {
     const API_VERSION: &str = "snapshot.storage.k8s.io/v1";
-    const GROUP: &str = GROUP;
+    const GROUP: &str = SNAPSHOT_API_GROUP;
     const KIND: &str = "VolumeSnapshot";
     const VERSION: &str = "v1";
     const URL_PATH_SEGMENT: &str = "volumesnapshots";

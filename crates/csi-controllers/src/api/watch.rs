@@ -19,11 +19,11 @@ use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::Event;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::event_stream::Changes;
-pub(crate) use self::session::{Pace, Problem, Session, WatchHealth};
-use crate::api::error::Error;
-use crate::api::objects::{Api, Object};
-use crate::api::pagination::Pages;
+pub(crate) use self::event_stream::WatchEventStream;
+pub(crate) use self::session::{WatchFailure, WatchHealth, WatchIntervals, WatchSession};
+use crate::api::error::ReconcileError;
+use crate::api::objects::{Api, ApiObject};
+use crate::api::pagination::PaginatedList;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(5);
@@ -35,11 +35,11 @@ const GRACE: Duration = Duration::from_secs(10);
 const PROOF_SECONDS: u32 = 5;
 
 /// It must not block.
-pub(crate) type Listener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
+pub(crate) type WatchListener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
 
 /// How a watch gets the objects that exist already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum InitialSync {
     /// From a list in pages, between `Init` and `InitDone`. Before Kubernetes 1.34, etcd serves it.
     List,
     /// As `Apply` from the cache of the API server, which is cheap enough for each node of a large
@@ -48,21 +48,21 @@ pub(crate) enum Start {
 }
 
 /// What to watch.
-pub(crate) struct Watch<K> {
+pub(crate) struct WatchSpec<K> {
     pub(crate) objects: Api<K>,
     pub(crate) labels: Option<String>,
-    pub(crate) start: Start,
+    pub(crate) start: InitialSync,
     /// Whether the controller cannot work without this watch.
     pub(crate) is_essential: bool,
 }
 
-impl<K: Object> Watch<K> {
+impl<K: ApiObject> WatchSpec<K> {
     /// Calls the listener with each event. After a break or a resync, the listener also gets objects
     /// that have not changed.
-    pub(crate) async fn run(self, session: Session, listener: Listener<K>) -> Infallible {
+    pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> Infallible {
         let mut rewinds = session.rewinds();
         let vitals = session.register(self.objects.plural(), self.is_essential);
-        let mut watcher = Watcher {
+        let mut watcher = RunningWatch {
             watch: self,
             session,
             vitals,
@@ -84,11 +84,11 @@ impl<K: Object> Watch<K> {
     }
 }
 
-struct Watcher<K> {
-    watch: Watch<K>,
-    session: Session,
+struct RunningWatch<K> {
+    watch: WatchSpec<K>,
+    session: WatchSession,
     vitals: Arc<WatchHealth>,
-    listener: Listener<K>,
+    listener: WatchListener<K>,
     /// Where the next request resumes. None if all objects have to be read.
     version: Option<String>,
     /// When all objects were last read, and how many there were.
@@ -103,7 +103,7 @@ struct Watcher<K> {
     backoff: Duration,
 }
 
-impl<K: Object> Watcher<K> {
+impl<K: ApiObject> RunningWatch<K> {
     /// Makes one watch request, after a list if that is needed, and then waits for the backoff.
     async fn attempt(&mut self) {
         self.heard = Instant::now();
@@ -114,7 +114,7 @@ impl<K: Object> Watcher<K> {
             sleep(LONGEST_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
         }
         // One transient error must not make thousands of nodes list.
-        let needs_list = self.watch.start == Start::List || self.refusals >= 2;
+        let needs_list = self.watch.start == InitialSync::List || self.refusals >= 2;
         if self.version.is_none()
             && needs_list
             && let Err(error) = self.list().await
@@ -130,7 +130,7 @@ impl<K: Object> Watcher<K> {
         match result {
             Ok(()) => {}
             // Without the permission to watch, new lists still show the changes.
-            Err(error @ Error::Forbidden(_)) if self.watch.start == Start::List => {
+            Err(error @ ReconcileError::Forbidden(_)) if self.watch.start == InitialSync::List => {
                 self.set_version(None);
                 let is_new = self.vitals.degrade(self.heard, &error);
                 self.wait(is_new, &error).await;
@@ -140,10 +140,10 @@ impl<K: Object> Watcher<K> {
     }
 
     async fn list(&mut self) -> kube::Result<()> {
-        let Watch { objects, labels, start, .. } = &self.watch;
+        let WatchSpec { objects, labels, start, .. } = &self.watch;
         let query = ListParams { label_selector: labels.clone(), ..ListParams::default() };
-        let (mut pages, mut version) = (Pages::new(objects, query), None);
-        let is_list = *start == Start::List;
+        let (mut pages, mut version) = (PaginatedList::new(objects, query), None);
+        let is_list = *start == InitialSync::List;
         self.objects = 0;
         while let Some(page) = pages.next().await? {
             self.heard = Instant::now();
@@ -171,7 +171,7 @@ impl<K: Object> Watcher<K> {
     }
 
     /// Passes on the events of one request.
-    async fn follow(&mut self, client: &Client) -> Result<(), Error> {
+    async fn follow(&mut self, client: &Client) -> Result<(), ReconcileError> {
         let has_failed = self.vitals.problem().is_some();
         let path = self.watch.objects.narrow_path();
         self.vitals.on_request(path);
@@ -185,7 +185,7 @@ impl<K: Object> Watcher<K> {
         let from = self.version.as_deref().unwrap_or("0");
         let query = WatchParams { label_selector: self.watch.labels.clone(), ..Default::default() };
         let mut changes = match self.watch.objects.watch(client, query, from, seconds).await {
-            Ok(response) => Changes::new(response),
+            Ok(response) => WatchEventStream::new(response),
             Err(error) => return self.on_error(error),
         };
         self.vitals.on_response(changes.is_http2);
@@ -202,7 +202,9 @@ impl<K: Object> Watcher<K> {
                 Err(_) => {
                     // The silence was normal until the watch should have ended.
                     self.heard = Instant::now() - GRACE;
-                    return Err(Error::Unreachable("the watch did not end in time".to_owned()));
+                    return Err(ReconcileError::Unreachable(
+                        "the watch did not end in time".to_owned(),
+                    ));
                 }
             };
             self.succeed();
@@ -220,7 +222,7 @@ impl<K: Object> Watcher<K> {
         if start.elapsed() >= Duration::from_secs(1) {
             self.succeed();
         } else if self.heard <= start {
-            return Err(Error::Unreachable("the watch ended immediately".to_owned()));
+            return Err(ReconcileError::Unreachable("the watch ended immediately".to_owned()));
         }
         // A rolling restart of the API servers ends the watches of all nodes together.
         sleep(FIRST_BACKOFF.mul_f64(fastrand::f64())).await;
@@ -228,7 +230,7 @@ impl<K: Object> Watcher<K> {
     }
 
     /// Returns `Ok` if the next attempt can do better at once.
-    fn on_error(&mut self, error: kube::Error) -> Result<(), Error> {
+    fn on_error(&mut self, error: kube::Error) -> Result<(), ReconcileError> {
         // A quiet watch was fine until now.
         self.heard = Instant::now();
         match &error {
@@ -247,7 +249,11 @@ impl<K: Object> Watcher<K> {
                     && !status.reason.is_empty() =>
             {
                 self.refusals += 1;
-                tracing::debug!("cannot stream {}: {}", self.vitals.subject, Error::from(error));
+                tracing::debug!(
+                    "cannot stream {}: {}",
+                    self.vitals.subject,
+                    ReconcileError::from(error)
+                );
                 return Ok(());
             }
             _ => {}
@@ -269,20 +275,20 @@ impl<K: Object> Watcher<K> {
         self.vitals.succeed();
     }
 
-    async fn fail(&mut self, error: Error) {
-        if matches!(error, Error::Unreachable(_)) {
+    async fn fail(&mut self, error: ReconcileError) {
+        if matches!(error, ReconcileError::Unreachable(_)) {
             self.session.suspect(&self.vitals);
         }
         let is_new = self.vitals.fail(self.heard, &error);
         self.wait(is_new, &error).await;
     }
 
-    async fn wait(&mut self, is_new: bool, error: &Error) {
+    async fn wait(&mut self, is_new: bool, error: &ReconcileError) {
         if is_new {
             tracing::warn!("cannot watch {}, retrying: {error}", self.vitals.subject);
         }
         self.backoff = self.backoff.min(match error {
-            Error::MissingApi(_) => LONGEST_BACKOFF_WITHOUT_API,
+            ReconcileError::MissingApi(_) => LONGEST_BACKOFF_WITHOUT_API,
             _ => LONGEST_BACKOFF,
         });
         // All nodes lose their watches at the same time.

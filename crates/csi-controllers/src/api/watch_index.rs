@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 
 /// Values by the names of objects that have no namespace. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Index<V>(Arc<Mutex<State<V>>>);
+pub(crate) struct WatchIndex<V>(Arc<Mutex<IndexState<V>>>);
 
-struct State<V> {
+struct IndexState<V> {
     values: HashMap<Box<str>, V>,
     is_complete: bool,
 }
 
-impl<V> Default for Index<V> {
+impl<V> Default for WatchIndex<V> {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(State { values: HashMap::new(), is_complete: false })))
+        Self(Arc::new(Mutex::new(IndexState { values: HashMap::new(), is_complete: false })))
     }
 }
 
-impl<V: Clone> Index<V> {
+impl<V: Clone> WatchIndex<V> {
     /// Follows an event. Objects without a value are left out. Returns whether one was added.
     pub(crate) fn update<K: ResourceExt>(
         &self,
@@ -31,7 +31,7 @@ impl<V: Clone> Index<V> {
     ) -> bool {
         let mut state = self.0.lock();
         match event {
-            Event::Init => *state = State { values: HashMap::new(), is_complete: false },
+            Event::Init => *state = IndexState { values: HashMap::new(), is_complete: false },
             Event::InitDone => state.is_complete = true,
             Event::Apply(object) | Event::InitApply(object) => match value(object) {
                 Some(value) => {

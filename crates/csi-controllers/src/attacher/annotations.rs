@@ -10,8 +10,8 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::ResourceExt;
 use sha2::{Digest, Sha256};
 
-use crate::api::error::Error;
-use crate::api::well_known_names::NODE_ID;
+use crate::api::error::ReconcileError;
+use crate::api::well_known_names::NODE_ID_ANNOTATION;
 use crate::volumes::csi_conversion;
 
 pub(super) const HANDLE: &str = "csi-identity/volume-handle";
@@ -24,13 +24,13 @@ const EARLIER_NODE_IDS: &str = "csi-identity/earlier-node-ids";
 
 /// What it takes to detach a disk.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Disk {
+pub(super) struct DiskReference {
     pub(super) handle: Box<str>,
     pub(super) secret: Option<Box<SecretReference>>,
 }
 
-impl Disk {
-    pub(super) fn of(volume: &PersistentVolume) -> Result<Self, Error> {
+impl DiskReference {
+    pub(super) fn of(volume: &PersistentVolume) -> Result<Self, ReconcileError> {
         let csi = csi_conversion::csi_source(volume)?;
         let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
         Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
@@ -50,7 +50,7 @@ impl Disk {
 /// A merge patch for the annotations. It is empty if they record this disk and machine already.
 pub(super) fn changes(
     attachment: &VolumeAttachment,
-    disk: &Disk,
+    disk: &DiskReference,
     node_id: &str,
 ) -> BTreeMap<&'static str, Option<String>> {
     let secret = disk.secret.as_ref().map(|secret| {
@@ -60,7 +60,7 @@ pub(super) fn changes(
         (UID, attachment.uid()),
         (HANDLE, Some(disk.handle.to_string())),
         (SECRET, secret),
-        (NODE_ID, Some(node_id.to_owned())),
+        (NODE_ID_ANNOTATION, Some(node_id.to_owned())),
         (EARLIER_NODE_IDS, None),
     ]);
     wanted.retain(|key, value| attachment.annotations().get(*key) != value.as_ref());
@@ -75,7 +75,8 @@ pub(super) fn why_it_may_be_copy(attachment: &VolumeAttachment) -> Option<&'stat
         return is_copy.then_some("this VolumeAttachment may be a copy from another cluster");
     }
     // external-attacher and older releases record no UID. A copy is created without the status.
-    let is_unconfirmed = annotations.contains_key(NODE_ID) && !super::is_attached(attachment);
+    let is_unconfirmed =
+        annotations.contains_key(NODE_ID_ANNOTATION) && !super::is_attached(attachment);
     is_unconfirmed.then_some(
         "the previous attacher never finished this attach, so the VolumeAttachment may be a copy \
          from another cluster",
@@ -88,7 +89,7 @@ pub(super) fn node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     let earlier =
         annotations.get(EARLIER_NODE_IDS).and_then(|json| serde_json::from_str(json).ok());
     let mut ids: Vec<String> = earlier.unwrap_or_default();
-    ids.extend(annotations.get(NODE_ID).cloned());
+    ids.extend(annotations.get(NODE_ID_ANNOTATION).cloned());
     ids
 }
 

@@ -9,23 +9,23 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
-use super::annotations::{self, Disk};
-use super::{Attachments, finalizer, is_attached};
-use crate::api::error::Error;
+use super::annotations::{self, DiskReference};
+use super::{AttachmentReconciler, finalizer, is_attached};
+use crate::api::error::ReconcileError;
 use crate::api::metadata::{change_finalizer, merge_finalizer};
-use crate::api::object_id::Id;
-use crate::api::well_known_names::NODE_ID;
+use crate::api::object_id::ObjectId;
+use crate::api::well_known_names::NODE_ID_ANNOTATION;
 use crate::runtime::call_tracking;
-use crate::runtime::context::Context;
+use crate::runtime::context::ControllerContext;
 use crate::volumes::{csi_conversion, secrets};
 
-impl Attachments {
+impl AttachmentReconciler {
     /// Returns the VolumeAttachment as it is afterwards, unless it is gone.
     pub(super) async fn detach(
         &self,
         mut attachment: Box<VolumeAttachment>,
-    ) -> Result<Box<VolumeAttachment>, Error> {
-        let Context { client, driver, plugin, .. } = &self.context;
+    ) -> Result<Box<VolumeAttachment>, ReconcileError> {
+        let ControllerContext { client, driver, plugin, .. } = &self.context;
         if driver.can(PublishUnpublishVolume)
             && let Some((disk, node_id)) = self.target(&attachment).await?
         {
@@ -55,7 +55,7 @@ impl Attachments {
             return Ok(attachment);
         }
         let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
-        self.save(&Id::of(&*attachment), status).await
+        self.save(&ObjectId::of(&*attachment), status).await
     }
 
     /// Records whose volume has failed to detach. A detach that works does not read its PV.
@@ -87,7 +87,7 @@ impl Attachments {
     pub(super) fn report_earlier_machines(
         &self,
         attachment: &VolumeAttachment,
-        disk: &Disk,
+        disk: &DiskReference,
         current: &str,
     ) {
         let mut earlier = annotations::node_ids(attachment);
@@ -100,7 +100,7 @@ impl Attachments {
     fn report_leak(
         &self,
         attachment: &VolumeAttachment,
-        disk: Option<&Disk>,
+        disk: Option<&DiskReference>,
         node_ids: &[String],
         reason: &str,
     ) {
@@ -108,7 +108,7 @@ impl Attachments {
             return;
         }
         let name = attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default();
-        let volume = match disk.cloned().or_else(|| Disk::recorded(attachment)) {
+        let volume = match disk.cloned().or_else(|| DiskReference::recorded(attachment)) {
             Some(disk) => format!("volume {}", disk.handle),
             None => format!("the original volume of PV {name}"),
         };
@@ -121,13 +121,16 @@ impl Attachments {
     }
 
     /// The disk and the node ID for the call. Returns None after a warning if the call is not safe.
-    async fn target(&self, attachment: &VolumeAttachment) -> Result<Option<(Disk, String)>, Error> {
+    async fn target(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Result<Option<(DiskReference, String)>, ReconcileError> {
         let node = &attachment.spec.node_name;
         let disk = self.disk_of_pv(attachment).await?;
         let registered = self.node_ids.get(&self.context, node).await?;
-        let recorded = attachment.annotations().get(NODE_ID);
+        let recorded = attachment.annotations().get(NODE_ID_ANNOTATION);
         let doubt = annotations::why_it_may_be_copy(attachment);
-        let (disk, reason) = match (disk, registered, doubt, Disk::recorded(attachment)) {
+        let (disk, reason) = match (disk, registered, doubt, DiskReference::recorded(attachment)) {
             (Some(disk), Some(node_id), ..) => return Ok(Some((disk, node_id))),
             (disk, _, Some(doubt), _) => (disk, doubt),
             (Some(disk), None, None, _) => {
@@ -147,10 +150,13 @@ impl Attachments {
     }
 
     /// None if the PV no longer has the disk that was attached.
-    async fn disk_of_pv(&self, attachment: &VolumeAttachment) -> Result<Option<Disk>, Error> {
-        let recorded = Disk::recorded(attachment);
+    async fn disk_of_pv(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Result<Option<DiskReference>, ReconcileError> {
+        let recorded = DiskReference::recorded(attachment);
         let name = attachment.spec.source.persistent_volume_name.as_deref();
-        let fits = |disk: &Disk| match &recorded {
+        let fits = |disk: &DiskReference| match &recorded {
             Some(recorded) => recorded.handle == disk.handle,
             None => annotations::fits_name(attachment, &disk.handle),
         };
@@ -158,10 +164,10 @@ impl Attachments {
             return Ok(Some(disk));
         }
         match self.volume(attachment, false).await {
-            Err(Error::Blocked(..)) if recorded.is_some() => Ok(None),
+            Err(ReconcileError::Blocked(..)) if recorded.is_some() => Ok(None),
             Err(error) => Err(error),
             Ok(volume) if annotations::is_replaced(attachment, &volume) => Ok(None),
-            Ok(volume) => Disk::of(&volume).map(Some),
+            Ok(volume) => DiskReference::of(&volume).map(Some),
         }
     }
 }

@@ -15,23 +15,23 @@ use kube::ResourceExt;
 use tokio::time::{Instant, sleep};
 
 use super::annotations::HANDLE;
-use super::pv_disks::Disks;
-use super::{Attachments, has_error, is_attached};
+use super::pv_disks::PvDiskIndex;
+use super::{AttachmentReconciler, has_error, is_attached};
 use crate::Controller;
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::watch::{Start, Watch};
-use crate::api::watch_index::Index;
-use crate::api::well_known_names::NODE_ID;
-use crate::runtime::context::Context;
-use crate::runtime::queue::Queue;
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::Driver;
+use crate::api::watch::{InitialSync, WatchSpec};
+use crate::api::watch_index::WatchIndex;
+use crate::api::well_known_names::NODE_ID_ANNOTATION;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::WorkQueue;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::DriverInfo;
 
 /// How ListVolumes disagrees with a VolumeAttachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum AttachmentMismatch {
     /// The volume is attached for Kubernetes, but not for the driver.
     Lost,
     /// The attach or detach has an error, but has worked in the storage.
@@ -39,25 +39,25 @@ pub(super) enum Finding {
 }
 
 /// What the watches show, so that a comparison costs no request.
-struct WatchedObjects {
-    attachments: Index<Arc<Expected>>,
-    disks: Disks,
+struct ComparisonInputs {
+    attachments: WatchIndex<Arc<ExpectedAttachment>>,
+    disks: PvDiskIndex,
     /// By the name of the node.
-    node_ids: Index<Box<str>>,
+    node_ids: WatchIndex<Box<str>>,
 }
 
 /// A VolumeAttachment that is attached, or whose call has failed.
-struct Expected {
+struct ExpectedAttachment {
     uid: Option<String>,
-    state: State,
-    volume: Volume,
+    state: AttachmentState,
+    volume: VolumeReference,
     node: Box<str>,
     /// What the attachment has recorded.
     node_id: Option<Box<str>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum State {
+enum AttachmentState {
     Attached,
     /// The volume was lost, and attaching it again has failed.
     ReattachFailed,
@@ -65,25 +65,29 @@ enum State {
     DetachFailed,
 }
 
-enum Volume {
+enum VolumeReference {
     Handle(Box<str>),
     /// The name of the PV, if the attachment has recorded no handle.
     Pv(Box<str>),
 }
 
 /// Whether the driver knows where its volumes are.
-pub(super) fn is_possible(driver: &Driver) -> bool {
+pub(super) fn is_possible(driver: &DriverInfo) -> bool {
     [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
         .all(|it| driver.can(it))
 }
 
 /// Compares again and again, if that is possible.
-pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue: Queue) {
+pub(super) fn start(
+    watches: &mut SharedWatches,
+    attachments: Arc<AttachmentReconciler>,
+    queue: WorkQueue,
+) {
     if !is_possible(&attachments.context.driver) {
         return;
     }
-    let known = WatchedObjects::watch(&attachments.context, watches, attachments.disks.clone());
+    let known = ComparisonInputs::watch(&attachments.context, watches, attachments.disks.clone());
     watches.spawn(async move {
         let context = &attachments.context;
         loop {
@@ -99,14 +103,18 @@ pub(super) fn start(watches: &mut Watches, attachments: Arc<Attachments>, queue:
     });
 }
 
-fn act_on(findings: HashMap<Id, Finding>, attachments: &Attachments, queue: &Queue) {
+fn act_on(
+    findings: HashMap<ObjectId, AttachmentMismatch>,
+    attachments: &AttachmentReconciler,
+    queue: &WorkQueue,
+) {
     let earlier = std::mem::replace(&mut *attachments.findings.lock(), findings.clone());
     for (id, finding) in findings {
-        if finding == Finding::Lost {
+        if finding == AttachmentMismatch::Lost {
             tracing::warn!(attachment = %id.key, "the driver has lost an attachment");
         }
         // If the calls keep failing although the list shows success, they need their backoff.
-        if finding == Finding::Completed && earlier.get(&id) != Some(&finding) {
+        if finding == AttachmentMismatch::Completed && earlier.get(&id) != Some(&finding) {
             queue.end_backoff(id);
         } else {
             queue.add(id);
@@ -114,17 +122,19 @@ fn act_on(findings: HashMap<Id, Finding>, attachments: &Attachments, queue: &Que
     }
 }
 
-impl WatchedObjects {
-    fn watch(context: &Context, watches: &mut Watches, disks: Disks) -> Self {
-        let (attachments, node_ids) = (Index::default(), Index::default());
+impl ComparisonInputs {
+    fn watch(context: &ControllerContext, watches: &mut SharedWatches, disks: PvDiskIndex) -> Self {
+        let (attachments, node_ids) = (WatchIndex::default(), WatchIndex::default());
         let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
         watches.attachments.push(Box::new(move |event| {
-            index.update(event, |attachment| Expected::of(attachment, &driver).map(Arc::new));
+            index.update(event, |attachment| {
+                ExpectedAttachment::of(attachment, &driver).map(Arc::new)
+            });
         }));
         let (index, driver) = (node_ids.clone(), Arc::clone(&context.driver));
         let objects = Api::<CSINode>::all(context.client.clone());
         watches.add(
-            Watch { objects, labels: None, start: Start::List, is_essential: false },
+            WatchSpec { objects, labels: None, start: InitialSync::List, is_essential: false },
             Box::new(move |event| {
                 index.update(event, |node| Some(driver.entry_in(node)?.node_id.as_str().into()));
             }),
@@ -132,7 +142,10 @@ impl WatchedObjects {
         Self { attachments, disks, node_ids }
     }
 
-    async fn compare(&self, context: &Context) -> Result<HashMap<Id, Finding>, Error> {
+    async fn compare(
+        &self,
+        context: &ControllerContext,
+    ) -> Result<HashMap<ObjectId, AttachmentMismatch>, ReconcileError> {
         // In the other order, volumes that are attached meanwhile would seem to be lost.
         let before = self.attachments.values();
         let published = list_volumes(context).await?;
@@ -145,12 +158,15 @@ impl WatchedObjects {
             }
             let is_published = self.is_published(expected, &context.driver, &published);
             let finding = match (expected.state, is_published) {
-                (State::Attached | State::ReattachFailed, Some(false)) => Finding::Lost,
-                (State::AttachFailed | State::ReattachFailed, Some(true))
-                | (State::DetachFailed, Some(false)) => Finding::Completed,
+                (AttachmentState::Attached | AttachmentState::ReattachFailed, Some(false)) => {
+                    AttachmentMismatch::Lost
+                }
+                (AttachmentState::AttachFailed | AttachmentState::ReattachFailed, Some(true))
+                | (AttachmentState::DetachFailed, Some(false)) => AttachmentMismatch::Completed,
                 _ => return,
             };
-            findings.insert(Id { uid: expected.uid.clone(), ..Id::named(name) }, finding);
+            findings
+                .insert(ObjectId { uid: expected.uid.clone(), ..ObjectId::named(name) }, finding);
         });
         Ok(findings)
     }
@@ -158,18 +174,19 @@ impl WatchedObjects {
     /// None if the disk or the machine is unknown.
     fn is_published(
         &self,
-        expected: &Expected,
-        driver: &Driver,
-        published: &Published,
+        expected: &ExpectedAttachment,
+        driver: &DriverInfo,
+        published: &PublishedNodeIds,
     ) -> Option<bool> {
         // Another machine may have the name of the node by now.
         let node_id = self.node_ids.get(&expected.node);
         // A disk can be detached from a deleted node, but not attached to it.
-        let trusts_record = expected.state == State::DetachFailed || !self.node_ids.is_complete();
+        let trusts_record =
+            expected.state == AttachmentState::DetachFailed || !self.node_ids.is_complete();
         let node_id = if trusts_record { node_id.or(expected.node_id.clone()) } else { node_id }?;
         let handle = String::from(match &expected.volume {
-            Volume::Handle(handle) => handle.clone(),
-            Volume::Pv(name) => self.handle_of(name)?,
+            VolumeReference::Handle(handle) => handle.clone(),
+            VolumeReference::Pv(name) => self.handle_of(name)?,
         });
         // The ID of an in-tree volume may lack what only the ID of its node says.
         let kind = driver.in_tree().filter(|_| !published.contains_key(&handle));
@@ -187,38 +204,38 @@ impl WatchedObjects {
     }
 }
 
-impl Expected {
-    fn of(attachment: &VolumeAttachment, driver: &Driver) -> Option<Self> {
+impl ExpectedAttachment {
+    fn of(attachment: &VolumeAttachment, driver: &DriverInfo) -> Option<Self> {
         if !driver.owns_attachment(attachment) {
             return None;
         }
         let is_deleted = attachment.metadata.deletion_timestamp.is_some();
         // The annotation is written before the first call.
-        let was_called = attachment.annotations().contains_key(NODE_ID);
+        let was_called = attachment.annotations().contains_key(NODE_ID_ANNOTATION);
         let state = match (is_deleted, is_attached(attachment), has_error(attachment)) {
-            (true, _, true) => State::DetachFailed,
-            (false, true, false) => State::Attached,
-            (false, true, true) => State::ReattachFailed,
-            (false, false, true) if was_called => State::AttachFailed,
+            (true, _, true) => AttachmentState::DetachFailed,
+            (false, true, false) => AttachmentState::Attached,
+            (false, true, true) => AttachmentState::ReattachFailed,
+            (false, false, true) if was_called => AttachmentState::AttachFailed,
             _ => return None,
         };
-        let [handle, node_id]: [Option<Box<str>>; 2] =
-            [HANDLE, NODE_ID].map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
+        let [handle, node_id]: [Option<Box<str>>; 2] = [HANDLE, NODE_ID_ANNOTATION]
+            .map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
         let source = &attachment.spec.source;
         let inline = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
         let handle = handle.or_else(|| Some(inline?.volume_handle.as_str().into()));
         let pv = source.persistent_volume_name.as_deref().unwrap_or_default();
-        let volume = handle.map_or_else(|| Volume::Pv(pv.into()), Volume::Handle);
+        let volume = handle.map_or_else(|| VolumeReference::Pv(pv.into()), VolumeReference::Handle);
         let node = attachment.spec.node_name.as_str().into();
         Some(Self { uid: attachment.uid(), state, volume, node, node_id })
     }
 }
 
 /// The node IDs of each volume handle.
-type Published = HashMap<String, Vec<String>>;
+type PublishedNodeIds = HashMap<String, Vec<String>>;
 
 /// The nodes on which the driver has each volume.
-async fn list_volumes(context: &Context) -> Result<Published, Error> {
+async fn list_volumes(context: &ControllerContext) -> Result<PublishedNodeIds, ReconcileError> {
     let plugin = &context.plugin;
     let max_entries = context.config.max_entries;
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };

@@ -9,26 +9,30 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::runtime::context::Context;
+use crate::runtime::context::ControllerContext;
 
 /// Long enough for the volumes of a drained node, and about as late as a watch can be.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The responses of the last moment. A watch would keep all nodes of the cluster.
 #[derive(Default)]
-pub(super) struct NodeIds(Mutex<HashMap<String, (Instant, Lookup)>>);
+pub(super) struct NodeIdCache(Mutex<HashMap<String, (Instant, NodeIdLookup)>>);
 
 /// Workers that ask at the same time share one request.
-type Lookup = Arc<OnceCell<Option<String>>>;
+type NodeIdLookup = Arc<OnceCell<Option<String>>>;
 
-impl NodeIds {
-    pub(super) async fn get(&self, context: &Context, node: &str) -> Result<Option<String>, Error> {
+impl NodeIdCache {
+    pub(super) async fn get(
+        &self,
+        context: &ControllerContext,
+        node: &str,
+    ) -> Result<Option<String>, ReconcileError> {
         let response = {
             let mut all = self.0.lock();
             all.retain(|_, (time, _)| time.elapsed() < MAX_AGE);
-            let new = || (Instant::now(), Lookup::default());
+            let new = || (Instant::now(), NodeIdLookup::default());
             Arc::clone(&all.entry(node.to_owned()).or_insert_with(new).1)
         };
         let read = || async {

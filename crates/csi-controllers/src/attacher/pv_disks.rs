@@ -4,28 +4,32 @@ use std::sync::Arc;
 
 use kube::ResourceExt;
 
-use super::annotations::Disk;
+use super::annotations::DiskReference;
 use super::finalizer;
-use crate::api::watch_index::Index;
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::Driver;
-use crate::volumes::ownership::Owner;
+use crate::api::watch_index::WatchIndex;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::ownership::ObjectOwner;
 
 /// By the name of the PV: its disk, and whether the PV has our finalizer.
 #[derive(Clone)]
-pub(super) struct Disks(Index<(Disk, bool)>);
+pub(super) struct PvDiskIndex(WatchIndex<(DiskReference, bool)>);
 
-impl Disks {
+impl PvDiskIndex {
     /// Keeps a PV without our finalizer only if the attacher `compares` it with the driver's list.
-    pub(super) fn watch(driver: &Arc<Driver>, compares: bool, watches: &mut Watches) -> Self {
-        let disks = Index::default();
+    pub(super) fn watch(
+        driver: &Arc<DriverInfo>,
+        compares: bool,
+        watches: &mut SharedWatches,
+    ) -> Self {
+        let disks = WatchIndex::default();
         let (known, ours, driver) = (disks.clone(), finalizer(driver), Arc::clone(driver));
         watches.volumes.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let is_protected = volume.finalizers().contains(&ours);
                 let is_kept = (is_protected || compares)
-                    && driver.owner_of_volume(volume) != Owner::OtherDriver;
-                let disk = is_kept.then(|| Disk::of(volume).ok())??;
+                    && driver.owner_of_volume(volume) != ObjectOwner::OtherDriver;
+                let disk = is_kept.then(|| DiskReference::of(volume).ok())??;
                 Some((disk, is_protected))
             });
         }));
@@ -36,12 +40,12 @@ impl Disks {
         self.0.is_complete()
     }
 
-    pub(super) fn get(&self, pv: &str) -> Option<Disk> {
+    pub(super) fn get(&self, pv: &str) -> Option<DiskReference> {
         self.0.get(pv).map(|(disk, _)| disk)
     }
 
     /// None unless the PV has our finalizer.
-    pub(super) fn protected(&self, pv: &str) -> Option<Disk> {
+    pub(super) fn protected(&self, pv: &str) -> Option<DiskReference> {
         self.0.get(pv).and_then(|(disk, is_protected)| is_protected.then_some(disk))
     }
 }

@@ -9,47 +9,47 @@ use kube::api::ObjectMeta;
 use kube::runtime::watcher::Event;
 
 use super::finalizer;
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::metadata::merge_finalizer;
-use crate::api::object_id::Id;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::runtime::context::Context;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::attached_pvs::AttachedVolumes;
-use crate::volumes::driver_info::Driver;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::attached_pvs::AttachedPvs;
+use crate::volumes::driver_info::DriverInfo;
 
 /// Usually a change comes first.
 const POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-pub(super) fn start(context: &Context, watches: &mut Watches) {
-    let worker = Release { context: context.clone(), attached: watches.attached() };
-    let queue = Queue::start(context, watches, Arc::new(worker));
+pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+    let worker = PvFinalizerReconciler { context: context.clone(), attached: watches.attached() };
+    let queue = WorkQueue::start(context, watches, Arc::new(worker));
     queue.wake_detached_volumes(watches);
     let driver = Arc::clone(&context.driver);
     watches.volumes.push(Box::new(move |event| match event {
         Event::Apply(volume) | Event::InitApply(volume) => {
             queue.see(volume, is_held(volume, &driver));
         }
-        Event::Delete(volume) => queue.set(Id::of(volume), false),
+        Event::Delete(volume) => queue.set(ObjectId::of(volume), false),
         Event::Init | Event::InitDone => {}
     }));
 }
 
-struct Release {
-    context: Context,
-    attached: AttachedVolumes,
+struct PvFinalizerReconciler {
+    context: ControllerContext,
+    attached: AttachedPvs,
 }
 
-fn is_held(volume: &PersistentVolume, driver: &Driver) -> bool {
+fn is_held(volume: &PersistentVolume, driver: &DriverInfo) -> bool {
     volume.metadata.deletion_timestamp.is_some() && volume.finalizers().contains(&finalizer(driver))
 }
 
-impl Worker for Release {
+impl Reconciler for PvFinalizerReconciler {
     const NAME: &str = "detached_volumes";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, driver, events, .. } = &self.context;
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, events, .. } = &self.context;
         if self.attached.has(client, &id.key.name).await? {
             events.normal(
                 id.reference::<PersistentVolume>(&()),
@@ -73,7 +73,7 @@ impl Worker for Release {
         if current.metadata.uid == id.uid { Err(error) } else { Ok(()) }
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         self.context.events.warning(
             id.reference::<PersistentVolume>(&()),
             "VolumeFailedDelete",

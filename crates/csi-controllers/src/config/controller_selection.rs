@@ -6,7 +6,9 @@ use std::time::Duration;
 use kube::Config;
 
 use crate::Settings;
-use crate::config::tuning_flags::{SNAPSHOT_PREFIX, Topic, VOLUME_PREFIX};
+use crate::config::tuning_flags::{
+    DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX, FlagGroup,
+};
 
 /// Selects the controllers and the API server. It is a part of [`Args`](crate::Args).
 #[derive(Clone, Debug, Default)]
@@ -124,9 +126,9 @@ impl Default for ClusterOptions {
             extra_create_metadata: false,
             extra_modify_metadata: false,
             reconcile_sync: Duration::from_secs(60),
-            volume_name_prefix: VOLUME_PREFIX.to_owned(),
+            volume_name_prefix: DEFAULT_VOLUME_NAME_PREFIX.to_owned(),
             volume_name_digits: None,
-            snapshot_name_prefix: SNAPSHOT_PREFIX.to_owned(),
+            snapshot_name_prefix: DEFAULT_SNAPSHOT_NAME_PREFIX.to_owned(),
             snapshot_name_digits: None,
         }
     }
@@ -156,7 +158,11 @@ impl Controller {
             "extra_modify_metadata" => &[Resizer],
             "default_fstype" => &[Provisioner, Attacher],
             "extra_create_metadata" => &[Provisioner, Snapshotter],
-            id => return Topic::of(id).and_then(Topic::controller).is_none_or(|own| own == self),
+            id => {
+                return FlagGroup::of(id)
+                    .and_then(FlagGroup::controller)
+                    .is_none_or(|own| own == self);
+            }
         };
         controllers.contains(&self)
     }
@@ -182,7 +188,7 @@ impl Controller {
     }
 }
 
-impl Topic {
+impl FlagGroup {
     /// None if the topic concerns all controllers.
     pub(crate) fn controller(self) -> Option<Controller> {
         match self {
@@ -204,7 +210,7 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Args {
+    struct TestArgs {
         #[command(flatten)]
         _plugin: csi_identity::Options,
         #[command(flatten)]
@@ -213,6 +219,6 @@ mod tests {
 
     #[test]
     fn a_program_can_have_them_beside_the_plugins_options() {
-        Args::command().debug_assert();
+        TestArgs::command().debug_assert();
     }
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use csi_identity::AgentOptions;
 use tokio::sync::watch;
 
-pub(crate) use self::feature_gates::Features;
-use crate::config::tuning_flags::{SNAPSHOT_PREFIX, VOLUME_PREFIX};
+pub(crate) use self::feature_gates::FeatureGates;
+use crate::config::tuning_flags::{DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX};
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
 /// As in external-attacher and external-resizer.
@@ -20,11 +20,11 @@ const RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
 
 /// Most fields have the name of their flag, whose help says what they do.
 #[derive(Debug)]
-pub(crate) struct Config {
-    pub(crate) deployment: Deployment,
+pub(crate) struct ResolvedConfig {
+    pub(crate) deployment: DeploymentMode,
     pub(crate) node_deployment: bool,
     pub(crate) controllers: Vec<Controller>,
-    pub(crate) features: Features,
+    pub(crate) features: FeatureGates,
     /// This and the gate can change while the controllers run.
     pub(crate) identity: watch::Sender<IdentityOptions>,
     pub(crate) state_dir: Option<PathBuf>,
@@ -55,7 +55,7 @@ pub(crate) struct Config {
     pub(crate) leader_election_retry_period: Option<Duration>,
     pub(crate) leader_election_labels: Vec<(String, String)>,
 
-    pub(crate) volume_names: Names,
+    pub(crate) volume_names: NameFormat,
     pub(crate) default_fstype: String,
     pub(crate) extra_create_metadata: bool,
     pub(crate) controller_publish_readonly: bool,
@@ -88,13 +88,13 @@ pub(crate) struct Config {
     pub(crate) handle_volume_inuse_error: bool,
     pub(crate) extra_modify_metadata: bool,
 
-    pub(crate) snapshot_names: Names,
-    pub(crate) group_snapshot_names: Names,
+    pub(crate) snapshot_names: NameFormat,
+    pub(crate) group_snapshot_names: NameFormat,
 }
 
 /// How the processes of a driver share the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Deployment {
+pub(crate) enum DeploymentMode {
     /// Each node manages its volumes.
     Node,
     /// One process manages all.
@@ -105,28 +105,28 @@ pub(crate) enum Deployment {
 
 /// How the name for the driver is made from a UID.
 #[derive(Debug)]
-pub(crate) struct Names {
+pub(crate) struct NameFormat {
     pub(crate) prefix: String,
     /// None for all, with dashes.
     pub(crate) digits: Option<usize>,
 }
 
-impl Config {
+impl ResolvedConfig {
     pub(crate) fn new(agent: &AgentOptions, options: Options, mut settings: Settings) -> Self {
         let deployment = match &options.cluster {
-            None => Deployment::Node,
-            Some(_) if settings.node_deployment => Deployment::Node,
-            Some(cluster) if cluster.leader_election => Deployment::Replicas,
-            Some(_) => Deployment::Single,
+            None => DeploymentMode::Node,
+            Some(_) if settings.node_deployment => DeploymentMode::Node,
+            Some(cluster) if cluster.leader_election => DeploymentMode::Replicas,
+            Some(_) => DeploymentMode::Single,
         };
         let flag_warnings = flag_warnings::about(deployment, &options, &settings);
         if let Some(cluster) = &options.cluster {
             cluster.copy_to(&mut settings);
         }
-        let (mut features, mut warnings) = Features::parse(&settings.feature_gates);
+        let (mut features, mut warnings) = FeatureGates::parse(&settings.feature_gates);
         features.group_snapshots &= settings.enable_volume_group_snapshots;
         warnings.extend(flag_warnings);
-        if deployment == Deployment::Node && !features.topology {
+        if deployment == DeploymentMode::Node && !features.topology {
             warnings.push("Topology=false has no effect on a node".to_owned());
         }
 
@@ -163,8 +163,8 @@ impl Config {
                 .retry_interval_max
                 .min(resync_period.unwrap_or(RESYNC_PERIOD)),
             resync_period: resync_period.unwrap_or(match deployment {
-                Deployment::Node => RESYNC_PERIOD_ON_NODE,
-                Deployment::Single | Deployment::Replicas => RESYNC_PERIOD,
+                DeploymentMode::Node => RESYNC_PERIOD_ON_NODE,
+                DeploymentMode::Single | DeploymentMode::Replicas => RESYNC_PERIOD,
             }),
             gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
             probe_interval: settings.probe_interval,
@@ -184,8 +184,10 @@ impl Config {
             leader_election_retry_period: settings.leader_election_retry_period,
             leader_election_labels: settings.leader_election_labels,
 
-            volume_names: Names {
-                prefix: settings.volume_name_prefix.unwrap_or_else(|| VOLUME_PREFIX.to_owned()),
+            volume_names: NameFormat {
+                prefix: settings
+                    .volume_name_prefix
+                    .unwrap_or_else(|| DEFAULT_VOLUME_NAME_PREFIX.to_owned()),
                 digits: settings.volume_name_uuid_length.and_then(digits),
             },
             default_fstype: settings.default_fstype,
@@ -218,11 +220,13 @@ impl Config {
             handle_volume_inuse_error: settings.handle_volume_inuse_error,
             extra_modify_metadata: cluster.extra_modify_metadata,
 
-            snapshot_names: Names {
-                prefix: settings.snapshot_name_prefix.unwrap_or_else(|| SNAPSHOT_PREFIX.to_owned()),
+            snapshot_names: NameFormat {
+                prefix: settings
+                    .snapshot_name_prefix
+                    .unwrap_or_else(|| DEFAULT_SNAPSHOT_NAME_PREFIX.to_owned()),
                 digits: settings.snapshot_name_uuid_length.and_then(digits),
             },
-            group_snapshot_names: Names {
+            group_snapshot_names: NameFormat {
                 prefix: settings.groupsnapshot_name_prefix,
                 digits: digits(settings.groupsnapshot_name_uuid_length),
             },
@@ -297,7 +301,7 @@ impl Config {
 }
 
 #[cfg(test)]
-impl Default for Config {
+impl Default for ResolvedConfig {
     fn default() -> Self {
         Self::new(&AgentOptions::default(), Options::default(), Settings::default())
     }
@@ -311,7 +315,7 @@ mod tests {
 
     #[derive(Parser)]
     #[command(no_binary_name = true)]
-    struct Args {
+    struct TestArgs {
         #[command(flatten)]
         agent: AgentOptions,
         #[command(flatten)]
@@ -322,10 +326,10 @@ mod tests {
         settings: Settings,
     }
 
-    fn config(flags: &str) -> Config {
-        let args = Args::try_parse_from(flags.split_whitespace()).unwrap();
+    fn config(flags: &str) -> ResolvedConfig {
+        let args = TestArgs::try_parse_from(flags.split_whitespace()).unwrap();
         let options = Options { cluster: Some(args.cluster), ..args.options };
-        Config::new(&args.agent, options, args.settings)
+        ResolvedConfig::new(&args.agent, options, args.settings)
     }
 
     #[test]
@@ -386,7 +390,7 @@ mod tests {
         let options = Options { controllers, cluster: Some(cluster), ..Options::default() };
         let settings =
             Settings { volume_name_prefix: Some("new".to_owned()), ..Settings::default() };
-        let config = Config::new(&AgentOptions::default(), options, settings);
+        let config = ResolvedConfig::new(&AgentOptions::default(), options, settings);
         assert!(config.ignore_topology && !config.immediate_topology);
         assert!(config.extra_create_metadata && config.warnings.is_empty());
         assert_eq!((&*config.default_fstype, config.capacity_owner), ("xfs", Some(2)));
@@ -401,7 +405,8 @@ mod tests {
     fn settings_change_the_options() {
         let flags =
             "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
-        let Config { volume_names, ignore_topology, immediate_topology, .. } = config(flags);
+        let ResolvedConfig { volume_names, ignore_topology, immediate_topology, .. } =
+            config(flags);
         assert_eq!((&*volume_names.prefix, volume_names.digits), ("k8s", Some(10)));
         assert!(ignore_topology && immediate_topology);
     }

@@ -6,12 +6,12 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, FromArgMatches, Id, ValueEnum};
 use csi_identity::parse_duration;
 
-use crate::config::tuning_flags::Topic;
+use crate::config::tuning_flags::FlagGroup;
 use crate::{ClusterOptions, Controller, Options, Settings};
 
 /// The kind of binary that parses the flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Binary {
+pub(crate) enum BinaryKind {
     /// A driver with `Args<Local>`.
     Local,
     /// A driver with `Args<Shared>`.
@@ -37,10 +37,10 @@ impl<const IS_SIDECAR: bool> ClusterFlags<IS_SIDECAR> {
 }
 
 /// The flags of [`Options`].
-pub(crate) fn general(binary: Binary) -> Vec<Arg> {
+pub(crate) fn general(binary: BinaryKind) -> Vec<Arg> {
     // A driver with local volumes still parses `attacher`, so that its error can give the reason.
     let controllers = Controller::value_variants().iter().filter_map(|controller| {
-        let is_hidden = binary == Binary::Local && *controller == Controller::Attacher;
+        let is_hidden = binary == BinaryKind::Local && *controller == Controller::Attacher;
         Some(controller.to_possible_value()?.hide(is_hidden))
     });
     let controllers =
@@ -54,7 +54,7 @@ pub(crate) fn general(binary: Binary) -> Vec<Arg> {
         with_value("state_dir", "state-dir", "DIR")
             .help("Record unfinished volumes in this directory, so that a restart leaks no volume")
             .value_parser(clap::value_parser!(PathBuf))
-            .hide(binary == Binary::Shared),
+            .hide(binary == BinaryKind::Shared),
         with_value("node_name", "node-name", "NAME")
             .help("Set the name of the Node object [default: the node ID]")
             .env("NODE_NAME"),
@@ -68,30 +68,30 @@ pub(crate) fn general(binary: Binary) -> Vec<Arg> {
 }
 
 /// The flags of [`ClusterOptions`]. A driver with local volumes gets only the two that it can use.
-pub(crate) fn cluster(binary: Binary) -> Vec<Arg> {
+pub(crate) fn cluster(binary: BinaryKind) -> Vec<Arg> {
     let election = |is_required: bool| is_required.then_some("leader_election");
-    let is_optional = matches!(binary, Binary::Agent | Binary::Custom);
+    let is_optional = matches!(binary, BinaryKind::Agent | BinaryKind::Custom);
     let default_fstype = with_value("default_fstype", "default-fstype", "TYPE")
         .help("Use this filesystem if the StorageClass sets none")
         .default_value("")
         .hide_default_value(true)
-        .requires_all(election(binary == Binary::Custom));
+        .requires_all(election(binary == BinaryKind::Custom));
     let extra_create_metadata = switch("extra_create_metadata", "extra-create-metadata")
         .help("Pass the names of PVCs, PVs and snapshots to the driver")
-        .requires_all(election(binary == Binary::Custom));
-    if binary == Binary::Local {
+        .requires_all(election(binary == BinaryKind::Custom));
+    if binary == BinaryKind::Local {
         return vec![default_fstype, extra_create_metadata];
     }
     vec![
         switch("leader_election", "leader-election")
             .help("Manage the volumes of all nodes, in one elected replica")
-            .help_heading(Topic::Election.heading())
+            .help_heading(FlagGroup::Election.heading())
             // Another replica may long ago have finished what the directory records.
             .conflicts_with_all(is_optional.then_some("state_dir"))
-            .hide(binary == Binary::Shared),
+            .hide(binary == BinaryKind::Shared),
         with_value("leader_election_namespace", "leader-election-namespace", "NAME")
             .help("Keep the Leases in this namespace [default: the pod's namespace]")
-            .help_heading(Topic::Election.heading())
+            .help_heading(FlagGroup::Election.heading())
             .requires_all(election(is_optional)),
         switch("strict_topology", "strict-topology")
             .help("Create a volume only in the topology of the selected node")
@@ -121,7 +121,7 @@ impl clap::Args for Options {
     }
 
     fn augment_args(command: Command) -> Command {
-        add_group(command, Self::group_id(), general(Binary::Custom))
+        add_group(command, Self::group_id(), general(BinaryKind::Custom))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -152,7 +152,7 @@ impl clap::Args for ClusterOptions {
     }
 
     fn augment_args(command: Command) -> Command {
-        add_group(command, Self::group_id(), cluster(Binary::Custom))
+        add_group(command, Self::group_id(), cluster(BinaryKind::Custom))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -187,7 +187,7 @@ impl FromArgMatches for ClusterOptions {
 
 impl<const IS_SIDECAR: bool> clap::Args for ClusterFlags<IS_SIDECAR> {
     fn augment_args(command: Command) -> Command {
-        command.args(cluster(if IS_SIDECAR { Binary::Sidecar } else { Binary::Agent }))
+        command.args(cluster(if IS_SIDECAR { BinaryKind::Sidecar } else { BinaryKind::Agent }))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -243,23 +243,23 @@ mod tests {
 
     #[derive(Debug, Parser)]
     #[command(no_binary_name = true)]
-    struct Custom {
+    struct CustomBinaryArgs {
         #[command(flatten)]
         options: Options,
         #[command(flatten)]
         cluster: Option<ClusterOptions>,
     }
 
-    fn parse(flags: &str) -> Result<Custom, ErrorKind> {
-        Custom::try_parse_from(flags.split_whitespace()).map_err(|error| error.kind())
+    fn parse(flags: &str) -> Result<CustomBinaryArgs, ErrorKind> {
+        CustomBinaryArgs::try_parse_from(flags.split_whitespace()).map_err(|error| error.kind())
     }
 
     #[test]
     fn each_flag_reaches_its_field() {
-        Custom::command().debug_assert();
+        CustomBinaryArgs::command().debug_assert();
         let flags = "--controllers=resizer,attacher --controllers=provisioner --state-dir=/state \
                      --node-name=node --pod-name=pod --pod-uid=uid";
-        let Custom { options, cluster } = parse(flags).unwrap();
+        let CustomBinaryArgs { options, cluster } = parse(flags).unwrap();
         let expected = [Controller::Resizer, Controller::Attacher, Controller::Provisioner];
         assert_eq!(options.controllers, expected);
         assert_eq!(options.state_dir, Some("/state".into()));

@@ -10,10 +10,10 @@ use serde::Serialize;
 
 use crate::node_status::IdentityOptions;
 
-pub(crate) const VOLUME_PREFIX: &str = "pvc";
-pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot";
+pub(crate) const DEFAULT_VOLUME_NAME_PREFIX: &str = "pvc";
+pub(crate) const DEFAULT_SNAPSHOT_NAME_PREFIX: &str = "snapshot";
 
-/// Turns the table of flags into [`Settings`], [`ScopedFlags`] and the [`Topic`] of each flag.
+/// Turns the table of flags into [`Settings`], [`VolumeScopeFlags`] and the [`FlagGroup`] of each flag.
 macro_rules! settings {
     ($($topic:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {
         /// Limits, intervals and feature gates. It is a part of [`Args`](crate::Args), and its fields
@@ -32,7 +32,7 @@ macro_rules! settings {
         pub struct Settings {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = Topic::$topic.heading())]
+                #[arg(help_heading = FlagGroup::$topic.heading())]
                 pub $field: $type,
             )*)*
 
@@ -65,23 +65,23 @@ macro_rules! settings {
         #[derive(Args)]
         #[group(skip)]
         #[allow(dead_code, reason = "the values are read into `Settings`")]
-        pub(crate) struct ScopedFlags<const IS_LOCAL: bool> {
+        pub(crate) struct VolumeScopeFlags<const IS_LOCAL: bool> {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = Topic::$topic.heading(), hide = !Topic::$topic.applies(IS_LOCAL))]
+                #[arg(help_heading = FlagGroup::$topic.heading(), hide = !FlagGroup::$topic.applies(IS_LOCAL))]
                 $field: $type,
             )*)*
         }
 
         /// The name of each field that has a flag, with its topic.
-        const TOPICS: &[(&str, Topic)] = &[$($((stringify!($field), Topic::$topic),)*)*];
+        const FLAG_GROUPS: &[(&str, FlagGroup)] = &[$($((stringify!($field), FlagGroup::$topic),)*)*];
 
         impl Settings {
             /// The name and topic of each flag that does not have its default value.
-            pub(crate) fn changed(&self) -> Vec<(String, Topic)> {
+            pub(crate) fn changed(&self) -> Vec<(String, FlagGroup)> {
                 let default = Self::default();
                 let differences = [$($(self.$field != default.$field,)*)*];
-                let changed = TOPICS.iter().zip(differences).filter(|(_, differs)| *differs);
+                let changed = FLAG_GROUPS.iter().zip(differences).filter(|(_, differs)| *differs);
                 changed.map(|((field, topic), _)| (field.replace('_', "-"), *topic)).collect()
             }
         }
@@ -260,7 +260,7 @@ impl Default for Settings {
 
 /// What a flag is about. This decides what has to run for the flag to have an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Topic {
+pub(crate) enum FlagGroup {
     General,
     NodeDeployment,
     Election,
@@ -275,10 +275,10 @@ pub(crate) enum Topic {
     Snapshotter,
 }
 
-impl Topic {
+impl FlagGroup {
     /// The topic of a field of [`Settings`].
     pub(crate) fn of(field: &str) -> Option<Self> {
-        TOPICS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
+        FLAG_GROUPS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
     }
 
     /// Whether the topic applies to local volumes, or else to shared volumes.

@@ -16,7 +16,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
 /// The key is this and the driver's name, which always fits the rules for the rest of a key.
-pub(crate) const PREFIX: &str = "csi-identity.github.io/";
+pub(crate) const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
 
 /// `kubectl describe` shows 138 bytes of a line.
 const WIDTH: usize = 100;

@@ -10,27 +10,27 @@ use kube::{Client, Resource};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::api::watch::Changes;
+use crate::api::watch::WatchEventStream;
 
 const WATCH_SECONDS: u32 = 290;
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-pub(super) struct NodeObject {
+pub(super) struct NodeObjectClient {
     client: Client,
     objects: Api<DynamicObject>,
     pub(super) name: String,
 }
 
-impl NodeObject {
+impl NodeObjectClient {
     pub(super) fn new<K: Resource<DynamicType = ()>>(client: &Client, name: &str) -> Self {
         let objects = Api::all_with(client.clone(), &ApiResource::erase::<K>(&()));
         Self { client: client.clone(), objects, name: name.to_owned() }
     }
 
-    pub(super) async fn get(&self) -> Result<Option<DynamicObject>, Error> {
+    pub(super) async fn get(&self) -> Result<Option<DynamicObject>, ReconcileError> {
         Ok(self.objects.get_opt(&self.name).await?)
     }
 
@@ -38,17 +38,18 @@ impl NodeObject {
     /// stream after some minutes.
     pub(super) async fn watch(
         &self,
-    ) -> Result<BoxStream<'static, Result<Option<DynamicObject>, Error>>, Error> {
+    ) -> Result<BoxStream<'static, Result<Option<DynamicObject>, ReconcileError>>, ReconcileError>
+    {
         let fields = format!("metadata.name={}", self.name);
         let mut list = self.objects.list(&ListParams::default().fields(&fields)).await?;
         let version = list.metadata.resource_version.unwrap_or_default();
         let query = WatchParams::default().fields(&fields);
         let response = self.objects.watch(&self.client, query, &version, WATCH_SECONDS).await?;
-        let changes = stream::try_unfold(Changes::new(response), |mut changes| async {
+        let changes = stream::try_unfold(WatchEventStream::new(response), |mut changes| async {
             match changes.next().await {
                 Ok(change) => Ok(change.map(|change| (change.event, changes))),
                 // Usually the version is too old, and a new list helps.
-                Err(kube::Error::Api(_)) => Err(Error::Conflict),
+                Err(kube::Error::Api(_)) => Err(ReconcileError::Conflict),
                 Err(error) => Err(error.into()),
             }
         });
@@ -59,21 +60,21 @@ impl NodeObject {
         Ok(stream::iter([Ok(list.items.pop())]).chain(changes).boxed())
     }
 
-    pub(super) async fn patch(&self, patch: Value) -> Result<(), Error> {
+    pub(super) async fn patch(&self, patch: Value) -> Result<(), ReconcileError> {
         self.objects.patch(&self.name, &Patch::Merge(patch)).await?;
         Ok(())
     }
 }
 
 /// Backoff between attempts, with one warning for a whole series of failures.
-pub(super) struct Retry {
+pub(super) struct RetryBackoff {
     /// Completes "cannot ...".
     action: &'static str,
     backoff: Duration,
     has_warned: bool,
 }
 
-impl Retry {
+impl RetryBackoff {
     pub(super) fn new(action: &'static str) -> Self {
         Self { action, backoff: MIN_BACKOFF, has_warned: false }
     }
@@ -90,10 +91,10 @@ impl Retry {
     }
 
     /// Waits after an attempt has ended.
-    pub(super) async fn wait(&mut self, result: Result<(), Error>) {
+    pub(super) async fn wait(&mut self, result: Result<(), ReconcileError>) {
         match result {
             Ok(()) => self.backoff = MIN_BACKOFF,
-            Err(Error::Conflict | Error::Gone) => {}
+            Err(ReconcileError::Conflict | ReconcileError::Gone) => {}
             Err(error) => self.warn(&error.to_string()),
         }
         sleep(self.backoff).await;

@@ -19,14 +19,14 @@ const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CAPABILITIES: usize = 32;
 
 #[derive(Clone, PartialEq)]
-pub(super) struct Observed {
+pub(super) struct ObservedIdentity {
     pub(super) driver: String,
     pub(super) identity: Identity,
 }
 
 /// What stays the same while a driver's process runs.
 #[derive(Clone)]
-struct Answers {
+struct PluginDescription {
     name: PluginName,
     version: String,
     capabilities: Option<Vec<String>>,
@@ -37,7 +37,7 @@ pub(super) async fn observe(
     monitor: &Monitor,
     plugin: &Options,
     pod: Option<&str>,
-    observed: watch::Sender<Option<Observed>>,
+    observed: watch::Sender<Option<ObservedIdentity>>,
 ) -> Infallible {
     let (sender, mut answers) = watch::channel(None);
     let mut asking = Box::pin(keep_asking(monitor, plugin, sender));
@@ -54,10 +54,10 @@ pub(super) async fn observe(
         });
         let faults = latest_faults.borrow_and_update().as_deref().map(clean);
         let known = answers.borrow_and_update().clone().zip(readiness.clone());
-        if let Some((Answers { name, version, capabilities }, readiness)) = known {
+        if let Some((PluginDescription { name, version, capabilities }, readiness)) = known {
             let pod = pod.map(clean);
             let identity = Identity { version, capabilities, readiness, faults, registration, pod };
-            let new = Observed { driver: name.to_string(), identity };
+            let new = ObservedIdentity { driver: name.to_string(), identity };
             observed.send_if_modified(|old| old.replace(new.clone()) != Some(new));
         }
         tokio::select! {
@@ -91,7 +91,7 @@ pub(super) async fn node_id(plugin: &Options) -> String {
 async fn keep_asking(
     monitor: &Monitor,
     plugin: &Options,
-    sender: watch::Sender<Option<Answers>>,
+    sender: watch::Sender<Option<PluginDescription>>,
 ) -> Infallible {
     let mut backoff = Backoff::new(plugin.endpoint.clone());
     loop {
@@ -111,7 +111,7 @@ async fn keep_asking(
 }
 
 /// Registration and health report why a driver does not answer.
-async fn ask(client: &Client) -> Option<Answers> {
+async fn ask(client: &Client) -> Option<PluginDescription> {
     let info = client.plugin_info().await.ok()?;
     let capabilities = client.capabilities().await.ok().map(|answer| {
         let mut names: Vec<_> = answer.capabilities.iter().filter_map(capability_name).collect();
@@ -122,7 +122,7 @@ async fn ask(client: &Client) -> Option<Answers> {
         names
     });
     let (name, version) = (info.name.parse().ok()?, clean(&info.vendor_version));
-    Some(Answers { name, version, capabilities })
+    Some(PluginDescription { name, version, capabilities })
 }
 
 fn capability_name(capability: &PluginCapability) -> Option<String> {

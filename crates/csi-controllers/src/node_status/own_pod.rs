@@ -12,7 +12,7 @@ use kube::Client;
 use kube::api::{ApiResource, DynamicObject};
 use serde_json::Value;
 
-use super::node_object::Retry;
+use super::node_object::RetryBackoff;
 
 use crate::api::objects::Api;
 
@@ -42,7 +42,7 @@ impl OwnPod {
             client.default_namespace(),
             &resource,
         );
-        let mut retry = Retry::new("read the pod to find its node");
+        let mut retry = RetryBackoff::new("read the pod to find its node");
         loop {
             match pods.get(name).await {
                 Ok(pod) => return pod.data["spec"]["nodeName"].as_str().map(str::to_owned),

@@ -13,29 +13,33 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::annotation::{Identity, PREFIX};
-use super::node_object::{NodeObject, Retry};
-use super::observer::Observed;
-use super::write_schedule::Schedule;
-use crate::api::error::Error;
+use super::annotation::{IDENTITY_ANNOTATION_PREFIX, Identity};
+use super::node_object::{NodeObjectClient, RetryBackoff};
+use super::observer::ObservedIdentity;
+use super::write_schedule::WriteSchedule;
+use crate::api::error::ReconcileError;
 
 /// The process waits for the removal before it ends.
 const REMOVE_LIMIT: Duration = Duration::from_secs(1);
 
-pub(super) struct Publisher {
-    csi_node: NodeObject,
-    observed: watch::Receiver<Option<Observed>>,
+pub(super) struct IdentityPublisher {
+    csi_node: NodeObjectClient,
+    observed: watch::Receiver<Option<ObservedIdentity>>,
     /// Empty until the driver has answered.
     driver: String,
-    schedule: Schedule,
+    schedule: WriteSchedule,
     /// The latest patch. It may have been stored even if no answer came.
     sent: Option<String>,
-    retry: Retry,
+    retry: RetryBackoff,
 }
 
-impl Publisher {
-    pub(super) fn new(csi_node: NodeObject, observed: watch::Receiver<Option<Observed>>) -> Self {
-        let (schedule, retry) = (Schedule::new(Instant::now()), Retry::new("publish the identity"));
+impl IdentityPublisher {
+    pub(super) fn new(
+        csi_node: NodeObjectClient,
+        observed: watch::Receiver<Option<ObservedIdentity>>,
+    ) -> Self {
+        let (schedule, retry) =
+            (WriteSchedule::new(Instant::now()), RetryBackoff::new("publish the identity"));
         Self { csi_node, observed, driver: String::new(), schedule, sent: None, retry }
     }
 
@@ -59,7 +63,7 @@ impl Publisher {
             loop {
                 match self.try_remove(&sent).await {
                     // The kubelet takes the driver out of the same object just now.
-                    Err(Error::Conflict) => {}
+                    Err(ReconcileError::Conflict) => {}
                     result => return result.map_err(|error| error.to_string()),
                 }
             }
@@ -70,7 +74,7 @@ impl Publisher {
         }
     }
 
-    async fn try_remove(&self, sent: &str) -> Result<(), Error> {
+    async fn try_remove(&self, sent: &str) -> Result<(), ReconcileError> {
         let Some(object) = self.csi_node.get().await? else { return Ok(()) };
         let stored = object.annotations().get(&self.key());
         if !stored.is_some_and(|it| it == sent || self.schedule.has_written(it)) {
@@ -82,11 +86,12 @@ impl Publisher {
     }
 
     /// Writes what is due, until the watch ends or the driver has another name.
-    async fn follow(&mut self) -> Result<(), Error> {
+    async fn follow(&mut self) -> Result<(), ReconcileError> {
         let mut changes = self.csi_node.watch().await?;
         loop {
             let observed = self.observed.borrow_and_update().clone();
-            let Some(Observed { identity, .. }) = observed.filter(|it| it.driver == self.driver)
+            let Some(ObservedIdentity { identity, .. }) =
+                observed.filter(|it| it.driver == self.driver)
             else {
                 return Ok(());
             };
@@ -115,7 +120,7 @@ impl Publisher {
         }
     }
 
-    async fn write(&mut self, identity: Identity) -> Result<(), Error> {
+    async fn write(&mut self, identity: Identity) -> Result<(), ReconcileError> {
         self.sent = Some(identity.to_string());
         self.csi_node.patch(json!({"metadata": {"annotations": {self.key(): self.sent}}})).await?;
         tracing::info!(
@@ -130,6 +135,6 @@ impl Publisher {
     }
 
     fn key(&self) -> String {
-        format!("{PREFIX}{}", self.driver)
+        format!("{IDENTITY_ANNOTATION_PREFIX}{}", self.driver)
     }
 }

@@ -14,8 +14,8 @@ use kube::api::DynamicObject;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::node_object::{NodeObject, Retry};
-use crate::api::error::Error;
+use super::node_object::{NodeObjectClient, RetryBackoff};
+use crate::api::error::ReconcileError;
 
 /// While only the entry in the CSINode is missing.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,16 +23,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The kubelet writes the CSINode in much less.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-pub(super) struct StartupTaint<'a> {
+pub(super) struct StartupTaintRemover<'a> {
     pub(super) key: &'a str,
-    pub(super) node: NodeObject,
-    pub(super) csi_node: NodeObject,
+    pub(super) node: NodeObjectClient,
+    pub(super) csi_node: NodeObjectClient,
     pub(super) monitor: &'a Monitor,
 }
 
-impl StartupTaint<'_> {
+impl StartupTaintRemover<'_> {
     pub(super) async fn run(self) -> Infallible {
-        let mut retry = Retry::new("remove the startup taint");
+        let mut retry = RetryBackoff::new("remove the startup taint");
         // Since when only the CSINode is in the way, and whether the log says so
         let mut blocked = None;
         loop {
@@ -44,9 +44,9 @@ impl StartupTaint<'_> {
     /// Runs until the watch ends.
     async fn follow(
         &self,
-        retry: &mut Retry,
+        retry: &mut RetryBackoff,
         blocked: &mut Option<(Instant, bool)>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ReconcileError> {
         let (mut probes, mut status) = (self.monitor.readiness(), self.monitor.registration());
         let mut changes = self.node.watch().await?;
         let mut tainted = None;
@@ -89,7 +89,7 @@ impl StartupTaint<'_> {
         &self,
         node: &DynamicObject,
         driver: &str,
-    ) -> Result<Option<&'static str>, Error> {
+    ) -> Result<Option<&'static str>, ReconcileError> {
         let Some(csi_node) = self.csi_node.get().await? else {
             return Ok(Some("the node has no CSINode"));
         };
@@ -110,7 +110,7 @@ impl StartupTaint<'_> {
         status.driver.filter(|_| is_ready && status.state == State::Registered && !status.problem)
     }
 
-    async fn remove(&self, node: &DynamicObject) -> Result<(), Error> {
+    async fn remove(&self, node: &DynamicObject) -> Result<(), ReconcileError> {
         let others: Vec<_> = taints(node).filter(|it| it["key"] != self.key).collect();
         // A patch replaces the whole list. The version protects taints that were added since.
         let metadata = json!({"resourceVersion": node.resource_version()});

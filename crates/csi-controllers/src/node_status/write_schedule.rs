@@ -16,8 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Two processes with the same driver must not overwrite each other as fast as they can.
 const OVERWRITE_DELAY: Duration = Duration::from_secs(60);
 
-pub(super) struct Schedule {
-    stored: Stored,
+pub(super) struct WriteSchedule {
+    stored: StoredAnnotation,
     written: Option<Identity>,
     /// When the bucket is full again.
     full_at: Instant,
@@ -25,33 +25,33 @@ pub(super) struct Schedule {
 
 /// What the API server has.
 #[derive(Clone, Copy)]
-enum Stored {
+enum StoredAnnotation {
     NoObject,
     NoAnnotation,
     Ours,
     Foreign { since: Instant },
 }
 
-impl Schedule {
+impl WriteSchedule {
     pub(super) fn new(now: Instant) -> Self {
-        Self { stored: Stored::NoObject, written: None, full_at: now }
+        Self { stored: StoredAnnotation::NoObject, written: None, full_at: now }
     }
 
     pub(super) fn on_missing_object(&mut self) {
-        self.stored = Stored::NoObject;
+        self.stored = StoredAnnotation::NoObject;
     }
 
     pub(super) fn on_object(&mut self, annotation: Option<&str>, now: Instant) {
         self.stored = match (annotation, self.stored) {
-            (None, _) => Stored::NoAnnotation,
-            (Some(text), _) if self.has_written(text) => Stored::Ours,
-            (_, foreign @ Stored::Foreign { .. }) => foreign,
-            _ => Stored::Foreign { since: now },
+            (None, _) => StoredAnnotation::NoAnnotation,
+            (Some(text), _) if self.has_written(text) => StoredAnnotation::Ours,
+            (_, foreign @ StoredAnnotation::Foreign { .. }) => foreign,
+            _ => StoredAnnotation::Foreign { since: now },
         };
     }
 
     pub(super) fn on_written(&mut self, identity: Identity, now: Instant) {
-        self.stored = Stored::Ours;
+        self.stored = StoredAnnotation::Ours;
         self.written = Some(identity);
         self.full_at = self.full_at.max(now) + INTERVAL;
     }
@@ -67,19 +67,19 @@ impl Schedule {
             until_full.saturating_sub(INTERVAL * (BURST - tokens))
         };
         match (self.stored, &self.written) {
-            (Stored::NoObject, _) => None,
+            (StoredAnnotation::NoObject, _) => None,
             // The process that has the registration socket speaks for the node.
-            (Stored::Foreign { .. }, _) if wanted.registration_is(State::Blocked) => None,
-            (Stored::Foreign { since }, Some(old)) if old == wanted => {
+            (StoredAnnotation::Foreign { .. }, _) if wanted.registration_is(State::Blocked) => None,
+            (StoredAnnotation::Foreign { since }, Some(old)) if old == wanted => {
                 Some((since + OVERWRITE_DELAY).saturating_duration_since(now).max(until_tokens(2)))
             }
-            (Stored::Ours, Some(old)) if old == wanted => None,
+            (StoredAnnotation::Ours, Some(old)) if old == wanted => None,
             // The last token is kept for this, so a driver that flaps rests at "not ready".
-            (Stored::Ours, Some(old)) if old.is_ready() && !wanted.is_ready() => {
+            (StoredAnnotation::Ours, Some(old)) if old.is_ready() && !wanted.is_ready() => {
                 Some(until_tokens(1))
             }
             // A reason with a time or a counter in it must not delay the recovery.
-            (Stored::Ours, Some(old))
+            (StoredAnnotation::Ours, Some(old))
                 if old.clone().without_reasons() == wanted.clone().without_reasons() =>
             {
                 Some(until_tokens(BURST / 2))
@@ -100,9 +100,9 @@ mod tests {
     }
 
     /// Offers an identity in each second of an hour. Returns the number of writes.
-    fn hour(wanted: impl Fn(u64) -> Identity, check: impl Fn(&Schedule, u64, Instant)) -> u32 {
+    fn hour(wanted: impl Fn(u64) -> Identity, check: impl Fn(&WriteSchedule, u64, Instant)) -> u32 {
         let (start, mut writes) = (Instant::now(), 0);
-        let mut schedule = Schedule::new(start);
+        let mut schedule = WriteSchedule::new(start);
         schedule.on_object(None, start);
         for second in 0..3600 {
             let now = start + Duration::from_secs(second);
@@ -143,7 +143,7 @@ mod tests {
     fn a_predecessor_is_overwritten_at_once_and_a_rival_slowly() {
         let (now, ready) = (Instant::now(), identity("ready", ""));
         let blocked = identity("ready", "\nregistration: blocked since 2026-01-02T03:04:05Z");
-        let mut schedule = Schedule::new(now);
+        let mut schedule = WriteSchedule::new(now);
         assert_eq!(schedule.delay(&ready, now), None);
         schedule.on_object(Some("predecessor"), now);
         assert_eq!(schedule.delay(&blocked, now), None);

@@ -18,17 +18,17 @@ use kube::runtime::watcher::Event;
 use kube::{Client, Resource, ResourceExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::published_objects::{Objects, Subject};
-use super::storage_classes::{Classes, is_immediate};
-use crate::api::error::Error;
+use self::published_objects::{CapacityKey, PublishedCapacities};
+use super::storage_classes::{StorageClassCache, is_immediate};
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::api::watch::{Start, Watch};
-use crate::api::watch_index::Index;
-use crate::runtime::context::Context;
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::capacity_changes::Change;
+use crate::api::watch::{InitialSync, WatchSpec};
+use crate::api::watch_index::WatchIndex;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::ownership::selects;
-use crate::volumes::topology::Locations;
+use crate::volumes::topology::NodeLocationCache;
 
 /// Many volumes at once need no more than some updates a second.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,13 +37,13 @@ const SHORTEST_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// They go with their owner. On a node that is the pod of the driver, and so they go with the node.
 pub(super) fn start(
-    context: &Context,
-    watches: &mut Watches,
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
     client: Client,
-    classes: Classes,
-    locations: Arc<Locations>,
+    classes: StorageClassCache,
+    locations: Arc<NodeLocationCache>,
 ) {
-    let Context { driver, config, space, .. } = context;
+    let ControllerContext { driver, config, space, .. } = context;
     if config.enable_capacity == Some(false) {
         return;
     }
@@ -57,24 +57,27 @@ pub(super) fn start(
     }
     let changes = Arc::clone(space);
     watches.classes.push(Box::new(move |event| match event {
-        Event::Apply(class) | Event::Delete(class) => changes.add(Change::Class(class.name_any())),
-        Event::InitDone => changes.add(Change::Everything),
+        Event::Apply(class) | Event::Delete(class) => {
+            changes.add(CapacityChange::Class(class.name_any()));
+        }
+        Event::InitDone => changes.add(CapacityChange::Everything),
         _ => {}
     }));
     let namespace = config.capacity_namespace.as_deref();
     let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
     let (watched, changes) = (Api::namespaced(client.clone(), &namespace), Arc::clone(space));
     // When the driver's pod is replaced, the objects of the old one go with it.
-    let versions = Index::default();
+    let versions = WatchIndex::default();
     let seen = versions.clone();
     let listener = move |event: &Event<CSIStorageCapacity>| {
         seen.update(event, ResourceExt::resource_version);
         if let Event::Delete(_) = event {
-            changes.add(Change::Objects);
+            changes.add(CapacityChange::Objects);
         }
     };
     let labels = Some(driver.selector());
-    let watch = Watch { objects: watched, labels, start: Start::List, is_essential: false };
+    let watch =
+        WatchSpec { objects: watched, labels, start: InitialSync::List, is_essential: false };
     watches.add(watch, Box::new(listener));
     if driver.node().is_none() && driver.has_topology() {
         let (known, driver, changes) =
@@ -82,53 +85,56 @@ pub(super) fn start(
         let listener = move |event: &Event<CSINode>| {
             if !matches!(event, Event::Apply(node) if known.is_current(node, &driver)) {
                 known.forget();
-                changes.add(Change::Objects);
+                changes.add(CapacityChange::Objects);
             }
         };
         let objects = Api::all(context.client.clone());
-        let watch = Watch { objects, labels: None, start: Start::Stream, is_essential: false };
+        let watch =
+            WatchSpec { objects, labels: None, start: InitialSync::Stream, is_essential: false };
         watches.add(watch, Box::new(listener));
     }
     let context = context.clone();
     watches.spawn(async move {
         let owner = owner::find(&context.client, &namespace, &context.config).await;
         let api = Api::namespaced(client, &namespace);
-        Capacity { context, api, classes, locations, owner, versions }.run().await
+        CapacityPublisher { context, api, classes, locations, owner, versions }.run().await
     });
 }
 
-struct Capacity {
-    context: Context,
+struct CapacityPublisher {
+    context: ControllerContext,
     api: Api<CSIStorageCapacity>,
-    classes: Classes,
-    locations: Arc<Locations>,
+    classes: StorageClassCache,
+    locations: Arc<NodeLocationCache>,
     owner: Option<OwnerReference>,
     /// Of the objects, as the watch has shown them.
-    versions: Index<String>,
+    versions: WatchIndex<String>,
 }
 
 /// The objects that exist, and the topology segments. A driver without a topology has an empty one.
-type State<'a> = (Objects<'a>, Vec<Topology>);
+type CapacityState<'a> = (PublishedCapacities<'a>, Vec<Topology>);
 
-impl Capacity {
+impl CapacityPublisher {
     async fn run(&self) -> Infallible {
-        let Context { config, space, mut presence, .. } = self.context.clone();
+        let ControllerContext { config, space, mut presence, .. } = self.context.clone();
         let (first, interval) = (config.retry_interval_start, config.capacity_poll_interval);
         let (mut state, mut backoff, mut next_poll) = (None, first, Instant::now());
         let mut has_api = true;
         loop {
             let changes = tokio::select! {
                 biased;
-                () = sleep_until(next_poll) => vec![Change::Everything],
+                () = sleep_until(next_poll) => vec![CapacityChange::Everything],
                 changes = space.next() => changes,
-                () = presence.health_changed() => vec![Change::Everything],
+                () = presence.health_changed() => vec![CapacityChange::Everything],
             };
-            let is_poll = changes.contains(&Change::Everything);
+            let is_poll = changes.contains(&CapacityChange::Everything);
             // An idle node sends no request. In the whole cluster, labels of nodes may have changed.
-            let is_current = |(objects, _): &State<'_>| {
+            let is_current = |(objects, _): &CapacityState<'_>| {
                 self.context.driver.node().is_some() && objects.have(&self.versions)
             };
-            state.take_if(|it| (is_poll && !is_current(it)) || changes.contains(&Change::Objects));
+            state.take_if(|it| {
+                (is_poll && !is_current(it)) || changes.contains(&CapacityChange::Objects)
+            });
             let result = self.refresh(state.take(), &changes).await;
             if is_poll {
                 next_poll = Instant::now() + interval;
@@ -136,18 +142,20 @@ impl Capacity {
             match result {
                 Ok(new) => (state, backoff, has_api) = (Some(new), first, true),
                 // The next poll is soon enough to notice an upgrade of the cluster.
-                Err(error @ Error::MissingApi(_)) => {
+                Err(error @ ReconcileError::MissingApi(_)) => {
                     if replace(&mut has_api, false) {
                         tracing::warn!("cannot publish the free capacity: {error}");
                     }
                 }
                 Err(error) => {
-                    if !matches!(error, Error::Conflict | Error::Gone) || backoff > first {
+                    if !matches!(error, ReconcileError::Conflict | ReconcileError::Gone)
+                        || backoff > first
+                    {
                         tracing::warn!("cannot publish the free capacity: {error}");
                     }
                     next_poll = next_poll.min(Instant::now() + backoff);
                     // The scheduler needs the objects soon after an outage.
-                    if !matches!(error, Error::Unreachable(_)) || backoff == first {
+                    if !matches!(error, ReconcileError::Unreachable(_)) || backoff == first {
                         backoff = (backoff * 2).min(config.longest_backoff);
                     }
                 }
@@ -158,14 +166,14 @@ impl Capacity {
 
     async fn refresh<'a>(
         &'a self,
-        state: Option<State<'a>>,
-        changes: &[Change],
-    ) -> Result<State<'a>, Error> {
-        let Context { driver, config, stats, .. } = &self.context;
+        state: Option<CapacityState<'a>>,
+        changes: &[CapacityChange],
+    ) -> Result<CapacityState<'a>, ReconcileError> {
+        let ControllerContext { driver, config, stats, .. } = &self.context;
         let (mut objects, segments) = match state {
             Some(state) => state,
             None => (
-                Objects::read(&self.api, driver, self.owner.as_ref()).await?,
+                PublishedCapacities::read(&self.api, driver, self.owner.as_ref()).await?,
                 self.segments().await?,
             ),
         };
@@ -173,7 +181,7 @@ impl Capacity {
         classes.retain(|it| driver.replaces(&it.provisioner).is_none());
         // The scheduler does not look if volumes are created at once.
         classes.retain(|it| !is_immediate(it) || config.capacity_for_immediate_binding);
-        let mut wanted = BTreeMap::<Subject, _>::new();
+        let mut wanted = BTreeMap::<CapacityKey, _>::new();
         for class in &classes {
             for segment in &segments {
                 let labels = segment.segments.clone().into_iter().collect();
@@ -201,8 +209,8 @@ impl Capacity {
         result.map(|()| (objects, segments))
     }
 
-    async fn segments(&self) -> Result<Vec<Topology>, Error> {
-        let Context { client, driver, .. } = &self.context;
+    async fn segments(&self) -> Result<Vec<Topology>, ReconcileError> {
+        let ControllerContext { client, driver, .. } = &self.context;
         match driver.topology() {
             None if driver.has_topology() => self.locations.places(client, driver).await,
             own => Ok(vec![own.cloned().unwrap_or_default()]),
@@ -211,7 +219,7 @@ impl Capacity {
 
     /// None if the capacity is unknown. Then its object stays as it is.
     async fn ask(&self, class: &StorageClass, segment: &Topology) -> Option<GetCapacityResponse> {
-        let Context { plugin, driver, presence, events, .. } = &self.context;
+        let ControllerContext { plugin, driver, presence, events, .. } = &self.context;
         if presence.check_ready().is_err() {
             // So the scheduler avoids this node.
             let nothing =
@@ -222,7 +230,7 @@ impl Capacity {
         let parameters = class.parameters.clone().into_iter().flatten().collect();
         let answer =
             plugin.capacity_for(parameters, Some(segment).filter(|_| driver.has_topology())).await;
-        let report = |error: &Error| {
+        let report = |error: &ReconcileError| {
             tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
             events.warning(class.object_ref(&()), "GetCapacityFailed", error);
         };
@@ -230,11 +238,11 @@ impl Capacity {
     }
 }
 
-fn concerns(change: &Change, class: &StorageClass, segment: &Topology) -> bool {
+fn concerns(change: &CapacityChange, class: &StorageClass, segment: &Topology) -> bool {
     match change {
-        Change::Everything => true,
-        Change::Objects => false,
-        Change::Nodes(nodes) => selects(nodes, segment),
-        Change::Class(name) => class.metadata.name.as_ref() == Some(name),
+        CapacityChange::Everything => true,
+        CapacityChange::Objects => false,
+        CapacityChange::Nodes(nodes) => selects(nodes, segment),
+        CapacityChange::Class(name) => class.metadata.name.as_ref() == Some(name),
     }
 }

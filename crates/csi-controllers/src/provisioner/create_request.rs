@@ -17,19 +17,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt};
 use serde::{Deserialize, Serialize};
 
-use super::data_source::Source;
-use crate::api::object_id::{Id, Key};
+use super::data_source::ResolvedSource;
+use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::quantity;
 use crate::api::well_known_names::{
-    BIND_COMPLETED, DELETION_SECRET, FINALIZER, MODIFY_SECRET, PROVISIONED_BY, SELECTED_NODE,
-    STORAGE_CLASS, generated_name,
+    BIND_COMPLETED_ANNOTATION, DELETION_SECRET_ANNOTATIONS, MODIFY_SECRET_ANNOTATIONS,
+    PROVISIONED_BY_ANNOTATION, PROVISIONER_FINALIZER, SELECTED_NODE_ANNOTATION,
+    STORAGE_CLASS_ANNOTATION, generated_name,
 };
-use crate::config::resolved::Config;
+use crate::config::resolved::ResolvedConfig;
 use crate::volumes::csi_conversion::{access_mode, access_type};
-use crate::volumes::driver_info::Driver;
+use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::parameters::{for_driver, names_for_driver};
-use crate::volumes::secrets::{Secrets, Values};
-use crate::volumes::topology::{Places, allows};
+use crate::volumes::secrets::{PlaceholderValues, VolumeSecretRefs};
+use crate::volumes::topology::{AccessibilityRequirements, allows};
 
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 
@@ -39,26 +40,26 @@ const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 /// happened to the PVC. Its fields are the format of the files in `--state-dir`. Each volume needs
 /// a clone, so clones share the large fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct CreateRequest {
+pub(super) struct ProvisioningRequest {
     pub(super) claim: ObjectReference,
     /// Name of the PersistentVolume, and of the volume in the driver. external-provisioner would choose
     /// the same.
     pub(super) name: String,
     pub(super) spec: Arc<PersistentVolumeClaimSpec>,
     pub(super) class: Arc<StorageClass>,
-    pub(super) source: Option<Source>,
+    pub(super) source: Option<ResolvedSource>,
     /// The node that the scheduler has chosen.
     pub(super) node: Option<String>,
     /// Where the volume may be. Only used if the controllers work for the whole cluster.
-    pub(super) places: Option<Arc<Places>>,
-    pub(super) secrets: Secrets,
+    pub(super) places: Option<Arc<AccessibilityRequirements>>,
+    pub(super) secrets: VolumeSecretRefs,
     /// What the PVC's VolumeAttributesClass means for the driver.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
     pub(super) annotations: Arc<BTreeMap<String, String>>,
     /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) earlier: Vec<CreateRequest>,
+    pub(super) earlier: Vec<ProvisioningRequest>,
     /// Cleared before the PV is written, because a pod may use the volume from then on. The files of
     /// older releases lack this proof.
     #[serde(default)]
@@ -76,15 +77,16 @@ pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
 /// Whether a PVC names its PV. That cannot be undone.
 pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-    claim.annotations().contains_key(BIND_COMPLETED) || volume.is_some_and(|name| !name.is_empty())
+    claim.annotations().contains_key(BIND_COMPLETED_ANNOTATION)
+        || volume.is_some_and(|name| !name.is_empty())
 }
 
 pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
     let field = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
-    claim.annotations().get(STORAGE_CLASS).or(field).cloned().unwrap_or_default()
+    claim.annotations().get(STORAGE_CLASS_ANNOTATION).or(field).cloned().unwrap_or_default()
 }
 
-pub(super) fn volume_name(claim: &PersistentVolumeClaim, config: &Config) -> String {
+pub(super) fn volume_name(claim: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
     generated_name(&config.volume_names.prefix, uid, config.volume_names.digits)
 }
@@ -95,24 +97,25 @@ pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, S
     quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
 }
 
-impl CreateRequest {
+impl ProvisioningRequest {
     /// What PVC and class say. Places, source and attributes are in other objects.
     pub(super) fn new(
         claim: PersistentVolumeClaim,
         class: Arc<StorageClass>,
-        config: &Config,
+        config: &ResolvedConfig,
     ) -> Result<Self, String> {
-        let (key, name) = (Key::of(&claim), volume_name(&claim, config));
+        let (key, name) = (ObjectKey::of(&claim), volume_name(&claim, config));
         let reference =
             ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
         let annotations = claim.metadata.annotations.unwrap_or_default();
-        let values = Values {
+        let values = PlaceholderValues {
             volume: &name,
             namespace: &key.namespace,
             claim: &key.name,
             annotations: &annotations,
         };
-        let secrets = Secrets::of(class.parameters.as_ref().unwrap_or(&BTreeMap::new()), &values)?;
+        let secrets =
+            VolumeSecretRefs::of(class.parameters.as_ref().unwrap_or(&BTreeMap::new()), &values)?;
         let spec = PersistentVolumeClaimSpec {
             storage_class_name: class.metadata.name.clone(),
             ..claim.spec.unwrap_or_default()
@@ -123,7 +126,7 @@ impl CreateRequest {
             spec: Arc::new(spec),
             class,
             source: None,
-            node: annotations.get(SELECTED_NODE).cloned(),
+            node: annotations.get(SELECTED_NODE_ANNOTATION).cloned(),
             places: None,
             secrets,
             attributes: BTreeMap::new(),
@@ -135,15 +138,15 @@ impl CreateRequest {
     }
 
     /// The PVC, which may be gone.
-    pub(super) fn id(&self) -> Id {
-        Id::from(&self.claim)
+    pub(super) fn id(&self) -> ObjectId {
+        ObjectId::from(&self.claim)
     }
 
     /// The call for the driver. Fails if no volume can be what the PVC and its class ask for.
     pub(super) fn to_csi(
         &self,
-        driver: &Driver,
-        config: &Config,
+        driver: &DriverInfo,
+        config: &ResolvedConfig,
     ) -> Result<CreateVolumeRequest, String> {
         let spec = &self.spec;
         if spec.selector.is_some() {
@@ -170,7 +173,7 @@ impl CreateRequest {
             volume_capabilities: capabilities.collect::<Result<_, String>>()?,
             parameters,
             accessibility_requirements: self.place(driver)?,
-            volume_content_source: self.source.as_ref().map(Source::content),
+            volume_content_source: self.source.as_ref().map(ResolvedSource::content),
             mutable_parameters: self.attributes.clone().into_iter().collect(),
             ..CreateVolumeRequest::default()
         })
@@ -179,8 +182,8 @@ impl CreateRequest {
     /// The PersistentVolume for a volume that the driver has created.
     pub(super) fn volume(
         &self,
-        driver: &Driver,
-        config: &Config,
+        driver: &DriverInfo,
+        config: &ResolvedConfig,
         created: Volume,
     ) -> PersistentVolume {
         let spec = &self.spec;
@@ -202,17 +205,18 @@ impl CreateRequest {
             keys.map(str::to_owned).into_iter().zip(values)
         };
         let secrets = self.secrets.clone();
-        let for_deletion = annotate(DELETION_SECRET, &secrets.provisioner.unwrap_or_default());
+        let for_deletion =
+            annotate(DELETION_SECRET_ANNOTATIONS, &secrets.provisioner.unwrap_or_default());
         let for_changes =
-            secrets.controller_modify.iter().flat_map(|it| annotate(MODIFY_SECRET, it));
-        let provisioned_by = (PROVISIONED_BY.to_owned(), self.class.provisioner.clone());
+            secrets.controller_modify.iter().flat_map(|it| annotate(MODIFY_SECRET_ANNOTATIONS, it));
+        let provisioned_by = (PROVISIONED_BY_ANNOTATION.to_owned(), self.class.provisioner.clone());
         let annotations = [provisioned_by].into_iter().chain(for_deletion).chain(for_changes);
         PersistentVolume {
             metadata: ObjectMeta {
                 name: Some(self.name.clone()),
                 labels: driver.node().is_some().then(|| driver.labels()),
                 annotations: Some(annotations.collect()),
-                finalizers: Some(vec![FINALIZER.to_owned()]),
+                finalizers: Some(vec![PROVISIONER_FINALIZER.to_owned()]),
                 ..ObjectMeta::default()
             },
             spec: Some(PersistentVolumeSpec {
@@ -255,7 +259,7 @@ impl CreateRequest {
     }
 
     /// Empty if the driver chooses.
-    fn fs_type(&self, config: &Config) -> Result<String, String> {
+    fn fs_type(&self, config: &ResolvedConfig) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
         let mut found = parameters
             .filter(|(key, _)| *key == FS_TYPE || key.eq_ignore_ascii_case("fstype"))
@@ -271,7 +275,7 @@ impl CreateRequest {
     }
 
     /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
-    fn place(&self, driver: &Driver) -> Result<Option<TopologyRequirement>, String> {
+    fn place(&self, driver: &DriverInfo) -> Result<Option<TopologyRequirement>, String> {
         let Some(here) = driver.topology() else {
             return Ok(self.places.as_deref().map(TopologyRequirement::from));
         };
@@ -307,22 +311,22 @@ mod tests {
     use serde_json::{Value, from_value, json, to_value};
 
     use super::*;
-    use crate::volumes::driver_info::{Node, Scope};
+    use crate::volumes::driver_info::{LocalNode, ManagedScope};
 
     const NODE: &str = "topology.loop.csi.internal/node";
 
-    fn driver() -> Driver {
+    fn driver() -> DriverInfo {
         let topology = Topology { segments: [(NODE.into(), "node-1".into())].into() };
-        Driver {
-            scope: Scope::Node(Node { name: "node-1".into(), topology }),
+        DriverInfo {
+            scope: ManagedScope::Node(LocalNode { name: "node-1".into(), topology }),
             capabilities: vec![ControllerCapability::SingleNodeMultiWriter],
             identity: "1-2-loop.csi.internal-node-1".into(),
-            ..Driver::example()
+            ..DriverInfo::example()
         }
     }
 
     /// A PVC as the API server has it, with changes to its `spec` and its class.
-    fn example(spec: Value, class: Value) -> CreateRequest {
+    fn example(spec: Value, class: Value) -> ProvisioningRequest {
         let mut claim = json!({
             "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
             "spec": {
@@ -344,12 +348,16 @@ mod tests {
         };
         merge(&mut claim["spec"], spec);
         merge(&mut all, class);
-        CreateRequest::new(from_value(claim).unwrap(), from_value(all).unwrap(), &Config::default())
-            .unwrap()
+        ProvisioningRequest::new(
+            from_value(claim).unwrap(),
+            from_value(all).unwrap(),
+            &ResolvedConfig::default(),
+        )
+        .unwrap()
     }
 
     fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
-        example(spec, class).to_csi(&driver(), &Config::default())
+        example(spec, class).to_csi(&driver(), &ResolvedConfig::default())
     }
 
     #[test]
@@ -374,7 +382,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(pending.to_csi(&driver(), &Config::default()), Ok(expected));
+        assert_eq!(pending.to_csi(&driver(), &ResolvedConfig::default()), Ok(expected));
 
         let created = Volume {
             volume_id: "pvc-f0e1.node-1".into(),
@@ -429,7 +437,7 @@ mod tests {
             },
         });
         assert_eq!(
-            to_value(pending.volume(&driver(), &Config::default(), created)).unwrap(),
+            to_value(pending.volume(&driver(), &ResolvedConfig::default(), created)).unwrap(),
             expected
         );
     }
@@ -437,12 +445,13 @@ mod tests {
     #[test]
     fn raw_block_volumes_have_no_file_system() {
         let pending = example(json!({"volumeMode": "Block"}), json!({}));
-        let request = pending.to_csi(&driver(), &Config::default()).unwrap();
+        let request = pending.to_csi(&driver(), &ResolvedConfig::default()).unwrap();
         let access = request.volume_capabilities[0].access_type.clone();
         assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
         // The driver does not know the size, so it is the one of the PVC.
         let volume =
-            to_value(pending.volume(&driver(), &Config::default(), Volume::default())).unwrap();
+            to_value(pending.volume(&driver(), &ResolvedConfig::default(), Volume::default()))
+                .unwrap();
         assert_eq!(volume["spec"]["csi"].get("fsType"), None);
         assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
     }
@@ -462,7 +471,7 @@ mod tests {
             ],
             [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
         ] {
-            let request = pending.to_csi(&driver, &Config::default()).unwrap();
+            let request = pending.to_csi(&driver, &ResolvedConfig::default()).unwrap();
             let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
             assert_eq!(modes.collect::<Vec<_>>(), expected);
             driver.capabilities.clear();
@@ -502,7 +511,7 @@ mod tests {
             (json!({}), "ext3", 0),
             (json!({"csi.storage.k8s.io/fstype": ""}), "ext3", 0),
         ] {
-            let mut config = Config::default();
+            let mut config = ResolvedConfig::default();
             config.default_fstype = "ext3".into();
             let request = example(json!({}), json!({"parameters": parameters}))
                 .to_csi(&driver(), &config)

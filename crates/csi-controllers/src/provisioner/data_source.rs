@@ -9,31 +9,31 @@ use k8s_openapi::api::core::v1::{
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::Error;
-use crate::api::event_cause::Cause;
-use crate::api::object_id::{Id, Key};
+use crate::api::error::ReconcileError;
+use crate::api::event_cause::FailureCause;
+use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::objects::Api;
-use crate::volumes::migration::InTree;
+use crate::volumes::migration::InTreePlugin;
 
 use crate::api::quantity;
-use crate::api::snapshot_types::{self, Content, VolumeSnapshot};
+use crate::api::snapshot_types::{self, SnapshotContent, VolumeSnapshot};
 use crate::api::well_known_names::{
-    ALLOW_MODE_CHANGE, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool,
+    ALLOW_MODE_CHANGE_ANNOTATION, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool,
 };
-use crate::volumes::driver_info::Driver;
-use crate::volumes::ownership::Owner;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::ownership::ObjectOwner;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) enum Kind {
+pub(super) enum SourceKind {
     Snapshot,
     Claim,
 }
 
 /// An object with something to copy. Nobody may delete it meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Source {
-    pub(super) kind: Kind,
-    pub(super) key: Key,
+pub(super) struct ResolvedSource {
+    pub(super) kind: SourceKind,
+    pub(super) key: ObjectKey,
     uid: Option<String>,
     /// What the driver calls it.
     handle: String,
@@ -43,15 +43,15 @@ pub(super) struct Source {
 
 /// What a PVC says about its source.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum DataSource {
+pub(super) enum PvcDataSource {
     /// An empty volume.
     Nothing,
-    Copy(Kind, String),
+    Copy(SourceKind, String),
     /// Something that another program fills the volume with.
     Populator(String),
 }
 
-impl DataSource {
+impl PvcDataSource {
     pub(super) fn of(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
         let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
             (Some(source), _) => (&source.api_group, &source.kind, &source.name),
@@ -64,8 +64,10 @@ impl DataSource {
             (None, None) => return Ok(Self::Nothing),
         };
         Ok(match (group.as_deref().unwrap_or_default(), &**kind) {
-            (snapshot_types::GROUP, "VolumeSnapshot") => Self::Copy(Kind::Snapshot, name.clone()),
-            ("", "PersistentVolumeClaim") => Self::Copy(Kind::Claim, name.clone()),
+            (snapshot_types::SNAPSHOT_API_GROUP, "VolumeSnapshot") => {
+                Self::Copy(SourceKind::Snapshot, name.clone())
+            }
+            ("", "PersistentVolumeClaim") => Self::Copy(SourceKind::Claim, name.clone()),
             _ => Self::Populator(kind.clone()),
         })
     }
@@ -73,8 +75,8 @@ impl DataSource {
 
 /// What is asked for, to compare it with a source.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Target<'a> {
-    pub(super) driver: &'a Driver,
+pub(super) struct RequestedVolume<'a> {
+    pub(super) driver: &'a DriverInfo,
     pub(super) namespace: &'a str,
     pub(super) size: i64,
     pub(super) mode: &'a str,
@@ -82,27 +84,27 @@ pub(super) struct Target<'a> {
     pub(super) may_convert: bool,
 }
 
-impl Source {
+impl ResolvedSource {
     /// Finds the source of a PVC, if it can be copied now.
     pub(super) async fn find(
         client: &Client,
-        kind: Kind,
+        kind: SourceKind,
         name: &str,
-        target: Target<'_>,
-    ) -> Result<Self, Error> {
+        target: RequestedVolume<'_>,
+    ) -> Result<Self, ReconcileError> {
         let driver = target.driver;
         let (uid, handle, is_here) = match kind {
-            Kind::Snapshot => {
+            SourceKind::Snapshot => {
                 let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
                 let Some(snapshot) = snapshots.get_opt(name).await? else {
                     return Err(missing(format!("VolumeSnapshot {name} does not exist")));
                 };
                 let content = content_of(client, &snapshot).await?;
                 let owner = content.as_ref().map(|it| driver.owner_of_content(&it.spec.driver, it));
-                let is_here = owner != Some(Owner::OtherNode);
+                let is_here = owner != Some(ObjectOwner::OtherNode);
                 (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
             }
-            Kind::Claim => {
+            SourceKind::Claim => {
                 let claims =
                     Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
                 let Some(claim) = claims.get_opt(name).await? else {
@@ -110,24 +112,24 @@ impl Source {
                 };
                 let volume = volume_of(client, &claim).await?;
                 let is_here =
-                    volume.as_ref().is_some_and(|it| driver.owner_of_volume(it) == Owner::Us);
+                    volume.as_ref().is_some_and(|it| driver.owner_of_volume(it) == ObjectOwner::Us);
                 (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
             }
         };
-        let key = Key { namespace: target.namespace.to_owned(), name: name.to_owned() };
+        let key = ObjectKey { namespace: target.namespace.to_owned(), name: name.to_owned() };
         Ok(Self { kind, key, uid, handle: handle?, is_here })
     }
 
-    pub(super) fn id(&self) -> Id {
-        Id { key: self.key.clone(), uid: self.uid.clone() }
+    pub(super) fn id(&self) -> ObjectId {
+        ObjectId { key: self.key.clone(), uid: self.uid.clone() }
     }
 
     /// The source as the driver knows it.
     pub(super) fn content(&self) -> VolumeContentSource {
         let handle = self.handle.clone();
         let source = match self.kind {
-            Kind::Snapshot => Type::Snapshot(SnapshotSource { snapshot_id: handle }),
-            Kind::Claim => Type::Volume(VolumeSource { volume_id: handle }),
+            SourceKind::Snapshot => Type::Snapshot(SnapshotSource { snapshot_id: handle }),
+            SourceKind::Claim => Type::Volume(VolumeSource { volume_id: handle }),
         };
         VolumeContentSource { r#type: Some(source) }
     }
@@ -136,7 +138,7 @@ impl Source {
 pub(super) async fn content_of(
     client: &Client,
     snapshot: &VolumeSnapshot,
-) -> Result<Option<Content>, Error> {
+) -> Result<Option<SnapshotContent>, ReconcileError> {
     match snapshot.status.as_ref().and_then(|it| it.bound_volume_snapshot_content_name.as_ref()) {
         Some(name) => Ok(Api::all_with(client.clone(), &Default::default()).get_opt(name).await?),
         None => Ok(None),
@@ -146,7 +148,7 @@ pub(super) async fn content_of(
 pub(super) async fn volume_of(
     client: &Client,
     claim: &PersistentVolumeClaim,
-) -> Result<Option<PersistentVolume>, Error> {
+) -> Result<Option<PersistentVolume>, ReconcileError> {
     match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
         Some(name) => Ok(Api::all(client.clone()).get_opt(name).await?),
         None => Ok(None),
@@ -162,11 +164,11 @@ fn is_leaving(object: &impl ResourceExt, finalizer: &str) -> bool {
 /// The handle of a snapshot, or why it cannot become the wanted volume.
 fn check_snapshot(
     snapshot: &VolumeSnapshot,
-    content: Option<&Content>,
-    target: Target<'_>,
-) -> Result<String, Error> {
+    content: Option<&SnapshotContent>,
+    target: RequestedVolume<'_>,
+) -> Result<String, ReconcileError> {
     let name = snapshot.name_any();
-    let Target { driver, size, mode, .. } = target;
+    let RequestedVolume { driver, size, mode, .. } = target;
     if !driver.can(ControllerCapability::CreateDeleteSnapshot) {
         return Err("the driver does not support snapshots".into());
     }
@@ -177,12 +179,12 @@ fn check_snapshot(
     let status = snapshot.status.clone().unwrap_or_default();
     let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
     let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
-        return Err(Error::Blocked(
-            Cause::SnapshotNotReady,
+        return Err(ReconcileError::Blocked(
+            FailureCause::SnapshotNotReady,
             format!("VolumeSnapshot {name} is not ready"),
         ));
     };
-    if driver.owner_of_content(&content.spec.driver, content) == Owner::OtherDriver {
+    if driver.owner_of_content(&content.spec.driver, content) == ObjectOwner::OtherDriver {
         return Err(
             format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver).into()
         );
@@ -194,10 +196,11 @@ fn check_snapshot(
     }
     let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
     let may_change =
-        content.annotations().get(ALLOW_MODE_CHANGE).and_then(|it| parse_bool(it)) == Some(true);
+        content.annotations().get(ALLOW_MODE_CHANGE_ANNOTATION).and_then(|it| parse_bool(it))
+            == Some(true);
     if has_other_mode && !may_change && !target.may_convert {
         return Err(format!(
-            "VolumeSnapshot {name} has another volume mode, and its VolumeSnapshotContent lacks the annotation {ALLOW_MODE_CHANGE}: \"true\""
+            "VolumeSnapshot {name} has another volume mode, and its VolumeSnapshotContent lacks the annotation {ALLOW_MODE_CHANGE_ANNOTATION}: \"true\""
         ).into());
     }
     Ok(handle)
@@ -207,10 +210,10 @@ fn check_snapshot(
 fn check_claim(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,
-    target: Target<'_>,
-) -> Result<String, Error> {
+    target: RequestedVolume<'_>,
+) -> Result<String, ReconcileError> {
     let name = claim.name_any();
-    let Target { driver, size, mode, .. } = target;
+    let RequestedVolume { driver, size, mode, .. } = target;
     if !driver.can(ControllerCapability::CloneVolume) {
         return Err("the driver cannot clone volumes".into());
     }
@@ -225,10 +228,10 @@ fn check_claim(
     let Some(volume) = volume.filter(|_| is_bound) else {
         return Err(missing(format!("PVC {name} has no volume yet")));
     };
-    if InTree::of_volume(volume).is_some() {
+    if InTreePlugin::of_volume(volume).is_some() {
         return Err(format!("PVC {name} has an in-tree volume, which cannot be cloned").into());
     }
-    let csi = volume.csi.as_ref().filter(|_| owner != Some(Owner::OtherDriver));
+    let csi = volume.csi.as_ref().filter(|_| owner != Some(ObjectOwner::OtherDriver));
     let Some(csi) = csi else {
         return Err(format!("the volume of PVC {name} belongs to another driver").into());
     };
@@ -245,8 +248,8 @@ fn check_claim(
     Ok(csi.volume_handle.clone())
 }
 
-fn missing(reason: String) -> Error {
-    Error::Blocked(Cause::DependencyMissing, reason)
+fn missing(reason: String) -> ReconcileError {
+    ReconcileError::Blocked(FailureCause::DependencyMissing, reason)
 }
 
 #[cfg(test)]
@@ -256,18 +259,18 @@ mod tests {
     use super::*;
 
     /// Size in GiB, volume mode, a change of the objects, and what the error begins with.
-    type Case = (i64, &'static str, fn(&mut Value), &'static str);
+    type RejectionCase = (i64, &'static str, fn(&mut Value), &'static str);
 
     const NOTHING: fn(&mut Value) = |_| {};
 
-    fn driver() -> Driver {
-        Driver {
+    fn driver() -> DriverInfo {
+        DriverInfo {
             name: "disk.acme.io".into(),
             capabilities: vec![
                 ControllerCapability::CreateDeleteSnapshot,
                 ControllerCapability::CloneVolume,
             ],
-            ..Driver::example()
+            ..DriverInfo::example()
         }
     }
 
@@ -275,29 +278,29 @@ mod tests {
     fn data_sources() {
         let group = "snapshot.storage.k8s.io";
         for (spec, expected) in [
-            (json!({}), Ok(DataSource::Nothing)),
+            (json!({}), Ok(PvcDataSource::Nothing)),
             (
                 json!({"dataSource": {"apiGroup": group, "kind": "VolumeSnapshot", "name": "s"}}),
-                Ok(DataSource::Copy(Kind::Snapshot, "s".into())),
+                Ok(PvcDataSource::Copy(SourceKind::Snapshot, "s".into())),
             ),
             (
                 json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}),
-                Ok(DataSource::Copy(Kind::Claim, "c".into())),
+                Ok(PvcDataSource::Copy(SourceKind::Claim, "c".into())),
             ),
             (
                 json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c"}}),
-                Ok(DataSource::Copy(Kind::Claim, "c".into())),
+                Ok(PvcDataSource::Copy(SourceKind::Claim, "c".into())),
             ),
             (
                 json!({"dataSourceRef": {"apiGroup": "acme.io", "kind": "Backup", "name": "b"}}),
-                Ok(DataSource::Populator("Backup".into())),
+                Ok(PvcDataSource::Populator("Backup".into())),
             ),
             (
                 json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c", "namespace": "other"}}),
                 Err("sources in another namespace need the upstream csi-provisioner".into()),
             ),
         ] {
-            assert_eq!(DataSource::of(&from_value(spec).unwrap()), expected);
+            assert_eq!(PvcDataSource::of(&from_value(spec).unwrap()), expected);
         }
     }
 
@@ -321,12 +324,12 @@ mod tests {
             });
             change(&mut objects);
             let snapshot: VolumeSnapshot = from_value(objects["snapshot"].take()).unwrap();
-            let content: Option<Content> = from_value(objects["content"].take()).unwrap();
+            let content: Option<SnapshotContent> = from_value(objects["content"].take()).unwrap();
             let driver = driver();
             check_snapshot(
                 &snapshot,
                 content.as_ref(),
-                Target {
+                RequestedVolume {
                     driver: &driver,
                     namespace: "default",
                     size: size << 30,
@@ -342,12 +345,13 @@ mod tests {
             check(3, "Filesystem", |it| it["snapshot"]["status"]["restoreSize"] = Value::Null),
             ok
         );
-        let may_change: fn(&mut Value) =
-            |it| it["content"]["metadata"]["annotations"][ALLOW_MODE_CHANGE] = json!("true");
+        let may_change: fn(&mut Value) = |it| {
+            it["content"]["metadata"]["annotations"][ALLOW_MODE_CHANGE_ANNOTATION] = json!("true");
+        };
         assert_eq!(check(2, "Block", may_change), ok);
 
         let not_ready = "VolumeSnapshot s is not ready";
-        let cases: [Case; 8] = [
+        let cases: [RejectionCase; 8] = [
             (1, "Filesystem", NOTHING, "VolumeSnapshot s needs a volume of at least 2Gi"),
             (2, "Block", NOTHING, "VolumeSnapshot s has another volume mode, and"),
             (2, "Filesystem", |it| it["content"] = Value::Null, not_ready),
@@ -410,7 +414,7 @@ mod tests {
             check_claim(
                 &claim,
                 volume.as_ref(),
-                Target {
+                RequestedVolume {
                     driver: &driver,
                     namespace: "default",
                     size: size << 30,
@@ -421,7 +425,7 @@ mod tests {
             .map_err(|error| error.to_string())
         };
         assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));
-        let cases: [Case; 7] = [
+        let cases: [RejectionCase; 7] = [
             (1, "Filesystem", NOTHING, "a clone of PVC c needs at least 2Gi"),
             (2, "Block", NOTHING, "PVC c has another volume mode"),
             (2, "Filesystem", |it| it["volume"] = Value::Null, "PVC c has no volume yet"),

@@ -15,21 +15,21 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::Code;
 
-use super::pv_references::{self, References};
-use crate::api::error::Error;
+use super::pv_references::{self, PvReferenceIndex};
+use crate::api::error::ReconcileError;
 use crate::api::metadata::merge_finalizer;
-use crate::api::object_id::Id;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::well_known_names::{DELETION_SECRET, FINALIZER};
+use crate::api::well_known_names::{DELETION_SECRET_ANNOTATIONS, PROVISIONER_FINALIZER};
 use crate::runtime::call_tracking;
-use crate::runtime::context::Context;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::attached_pvs::AttachedVolumes;
-use crate::volumes::capacity_changes::Change;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::attached_pvs::AttachedPvs;
+use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::csi_conversion;
-use crate::volumes::driver_info::{DRIVER_LABEL, Driver};
-use crate::volumes::secrets::{self, Values};
+use crate::volumes::driver_info::{DRIVER_NAME_LABEL, DriverInfo};
+use crate::volumes::secrets::{self, PlaceholderValues};
 
 /// A local volume is released a moment before the kubelet has unmounted it.
 const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
@@ -44,14 +44,14 @@ const LABELLED: &str = "csi-identity/labelled-uid";
 /// The step that changes only the metadata of a PersistentVolume.
 const UPDATE: &str = "update";
 
-pub(super) fn start(context: &Context, watches: &mut Watches) {
+pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let attaches = context.driver.can(ControllerCapability::PublishUnpublishVolume);
-    let worker = Deletion {
+    let worker = DeletionReconciler {
         context: context.clone(),
         attached: attaches.then(|| watches.attached()),
-        references: References::watch(context, watches),
+        references: PvReferenceIndex::watch(context, watches),
     };
-    let queue = Queue::start(context, watches, Arc::new(worker));
+    let queue = WorkQueue::start(context, watches, Arc::new(worker));
     if attaches {
         queue.wake_detached_volumes(watches);
     }
@@ -59,23 +59,23 @@ pub(super) fn start(context: &Context, watches: &mut Watches) {
         (Arc::clone(&context.driver), context.config.features.volume_finalizer);
     watches.volumes.push(Box::new(move |event| match event {
         Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.see(volume, next_step(volume, &driver, protects) != Step::Nothing);
+            queue.see(volume, next_step(volume, &driver, protects) != DeletionStep::Nothing);
         }
-        Event::Delete(volume) => queue.set(Id::of(volume), false),
+        Event::Delete(volume) => queue.set(ObjectId::of(volume), false),
         Event::Init | Event::InitDone => {}
     }));
 }
 
-struct Deletion {
-    context: Context,
+struct DeletionReconciler {
+    context: ControllerContext,
     /// Which volumes are attached, if the driver attaches them.
-    attached: Option<AttachedVolumes>,
-    references: References,
+    attached: Option<AttachedPvs>,
+    references: PvReferenceIndex,
 }
 
 /// What a volume needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum DeletionStep {
     Nothing,
     /// Its PersistentVolume must not go before the volume.
     Protect,
@@ -87,43 +87,47 @@ enum Step {
 }
 
 /// Decides what a volume needs. Nothing, if it is not surely taken care of here.
-fn next_step(volume: &PersistentVolume, driver: &Driver, protects: bool) -> Step {
-    let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else { return Step::Nothing };
+fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> DeletionStep {
+    let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
+        return DeletionStep::Nothing;
+    };
     if !driver.may_delete(volume) {
-        return Step::Nothing;
+        return DeletionStep::Nothing;
     }
-    let is_protected = volume.finalizers().iter().any(|it| it == FINALIZER);
+    let is_protected = volume.finalizers().iter().any(|it| it == PROVISIONER_FINALIZER);
     let is_being_deleted = volume.metadata.deletion_timestamp.is_some();
     match (spec.persistent_volume_reclaim_policy.as_deref(), status.phase.as_deref()) {
-        (Some("Delete"), Some("Released")) if is_protected || !is_being_deleted => Step::Delete,
-        (Some("Delete"), Some("Bound")) if protects && !is_protected && !is_being_deleted => {
-            Step::Protect
+        (Some("Delete"), Some("Released")) if is_protected || !is_being_deleted => {
+            DeletionStep::Delete
         }
-        (Some("Retain" | "Recycle"), _) if is_protected => Step::Release,
+        (Some("Delete"), Some("Bound")) if protects && !is_protected && !is_being_deleted => {
+            DeletionStep::Protect
+        }
+        (Some("Retain" | "Recycle"), _) if is_protected => DeletionStep::Release,
         _ if driver.node().is_some()
             && !driver.has_labelled(volume.labels())
             && !is_labelled_since_creation(volume) =>
         {
-            Step::Label
+            DeletionStep::Label
         }
-        _ => Step::Nothing,
+        _ => DeletionStep::Nothing,
     }
 }
 
 /// A PV that is written again has the labels of the earlier object, but a new UID.
 fn is_labelled_since_creation(volume: &PersistentVolume) -> bool {
-    volume.labels().contains_key(DRIVER_LABEL)
+    volume.labels().contains_key(DRIVER_NAME_LABEL)
         && volume
             .annotations()
             .get(LABELLED)
             .is_some_and(|uid| Some(uid) == volume.meta().uid.as_ref())
 }
 
-impl Worker for Deletion {
+impl Reconciler for DeletionReconciler {
     const NAME: &str = "deletion";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, driver, config, events, .. } = &self.context;
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, config, events, .. } = &self.context;
         let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), &id.key.name);
         if self.references.is_listing() {
             return Err(attempts.wait(LIST_POLL_INTERVAL));
@@ -131,7 +135,7 @@ impl Worker for Deletion {
         // What the watch has seen may be old, and a deleted volume does not come back.
         let volume = volumes.get(name).await?;
         let step = next_step(&volume, driver, config.features.volume_finalizer);
-        if step == Step::Delete && self.is_attached(&volume).await? {
+        if step == DeletionStep::Delete && self.is_attached(&volume).await? {
             attempts.begin("wait", &id.uid)?;
             events.normal(
                 volume.object_ref(&()),
@@ -141,12 +145,18 @@ impl Worker for Deletion {
             return Err(attempts.wait(DETACH_POLL_INTERVAL));
         }
         match step {
-            Step::Nothing => Ok(()),
-            Step::Protect | Step::Release => {
-                attempts.begin(UPDATE, &(&id.uid, step == Step::Protect))?;
-                merge_finalizer(client, &volume, FINALIZER, step == Step::Protect).await
+            DeletionStep::Nothing => Ok(()),
+            DeletionStep::Protect | DeletionStep::Release => {
+                attempts.begin(UPDATE, &(&id.uid, step == DeletionStep::Protect))?;
+                merge_finalizer(
+                    client,
+                    &volume,
+                    PROVISIONER_FINALIZER,
+                    step == DeletionStep::Protect,
+                )
+                .await
             }
-            Step::Label => {
+            DeletionStep::Label => {
                 attempts.begin(UPDATE, &id.uid)?;
                 let patch = json!({"metadata": {
                     "uid": volume.uid(),
@@ -155,29 +165,30 @@ impl Worker for Deletion {
                 }});
                 Ok(volumes.patch(name, &Patch::Merge(patch)).await.map(drop)?)
             }
-            Step::Delete => {
+            DeletionStep::Delete => {
                 attempts.begin("delete", &id.uid)?;
                 call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
                 self.delete(&volume).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });
                 let parameters = DeleteParams { preconditions, ..DeleteParams::default() };
-                volumes.delete(name, &parameters).await.map_err(Error::of_change)?;
-                merge_finalizer(client, &volume, FINALIZER, false).await
+                volumes.delete(name, &parameters).await.map_err(ReconcileError::of_change)?;
+                merge_finalizer(client, &volume, PROVISIONER_FINALIZER, false).await
             }
         }
     }
 
-    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let reason = if step == UPDATE { "VolumeFailedUpdate" } else { "VolumeFailedDelete" };
         self.context.events.warning(id.reference::<PersistentVolume>(&()), reason, error);
     }
 }
 
-impl Deletion {
+impl DeletionReconciler {
     /// Deletes a volume in the driver, unless another PV needs the volume.
-    async fn delete(&self, volume: &PersistentVolume) -> Result<(), Error> {
-        let Context { client, driver, plugin, stats, presence, space, events, .. } = &self.context;
+    async fn delete(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, plugin, stats, presence, space, events, .. } =
+            &self.context;
         presence.check_ready()?;
         let (start, csi) = (Instant::now(), csi_conversion::csi_source(volume)?);
         let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
@@ -186,7 +197,7 @@ impl Deletion {
             .await
         {
             // It may have gone with the PVC's namespace, and not every driver needs it here.
-            Err(error @ (Error::Failed(_) | Error::Forbidden(_))) => {
+            Err(error @ (ReconcileError::Failed(_) | ReconcileError::Forbidden(_))) => {
                 tracing::warn!(volume = volume.name_any(), "deleting without the secret: {error}");
                 (HashMap::new(), format!(" ({error})"))
             }
@@ -194,7 +205,7 @@ impl Deletion {
         };
         if let Some(other) = self.find_user(&csi.volume_handle, &volume.name_any()).await? {
             if other == volume.name_any() {
-                return Err(Error::Conflict);
+                return Err(ReconcileError::Conflict);
             }
             // If this PV stayed, it would delete the volume later, although the other PV says Retain.
             let text = format!(
@@ -211,22 +222,26 @@ impl Deletion {
                 && driver.node().is_some()
                 && is_just_released(volume, Timestamp::now())
             {
-                return Err(Error::Pending("the volume may still be mounted"));
+                return Err(ReconcileError::Pending("the volume may still be mounted"));
             }
             stats.deleted.fail(&labels);
             return Err(format!("{error}{missing}").into());
         }
         stats.deleted.succeed(&labels, start.elapsed());
         tracing::info!(volume = volume.name_any(), "volume deleted");
-        space.add(Change::of(volume));
+        space.add(CapacityChange::of(volume));
         Ok(())
     }
 
     /// The name of a PV that needs a volume, or through which the volume is attached.
-    async fn find_user(&self, volume_id: &str, released_pv: &str) -> Result<Option<String>, Error> {
+    async fn find_user(
+        &self,
+        volume_id: &str,
+        released_pv: &str,
+    ) -> Result<Option<String>, ReconcileError> {
         let may_be_shared =
             self.references.may_be_shared(&self.context.driver, volume_id, released_pv);
-        if !may_be_shared.ok_or(Error::Conflict)? {
+        if !may_be_shared.ok_or(ReconcileError::Conflict)? {
             return Ok(None);
         }
         for volume in &pv_references::find(&self.context, volume_id).await? {
@@ -237,15 +252,18 @@ impl Deletion {
         Ok(None)
     }
 
-    async fn is_attached(&self, volume: &PersistentVolume) -> Result<bool, Error> {
+    async fn is_attached(&self, volume: &PersistentVolume) -> Result<bool, ReconcileError> {
         let Some(attached) = &self.attached else { return Ok(false) };
         attached.has_now(&self.context.client, volume).await
     }
 
     /// The secret with which a volume is deleted.
-    async fn secret(&self, volume: &PersistentVolume) -> Result<Option<SecretReference>, Error> {
-        if volume.annotations().contains_key(DELETION_SECRET[0]) {
-            return Ok(secrets::annotated(volume, DELETION_SECRET));
+    async fn secret(
+        &self,
+        volume: &PersistentVolume,
+    ) -> Result<Option<SecretReference>, ReconcileError> {
+        if volume.annotations().contains_key(DELETION_SECRET_ANNOTATIONS[0]) {
+            return Ok(secrets::annotated(volume, DELETION_SECRET_ANNOTATIONS));
         }
         // Releases of external-provisioner before 3.2 left no annotation.
         let Some(spec) = &volume.spec else { return Ok(None) };
@@ -254,7 +272,7 @@ impl Deletion {
         let classes = Api::<StorageClass>::all(self.context.client.clone());
         let class = classes.get_opt(class).await?.unwrap_or_default();
         let claim = spec.claim_ref.clone().unwrap_or_default();
-        let values = Values {
+        let values = PlaceholderValues {
             volume: &volume.name_any(),
             namespace: claim.namespace.as_deref().unwrap_or_default(),
             claim: claim.name.as_deref().unwrap_or_default(),
@@ -275,15 +293,15 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::api::well_known_names::PROVISIONED_BY;
+    use crate::api::well_known_names::PROVISIONED_BY_ANNOTATION;
 
-    fn step(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> Step {
-        let driver = Driver::example();
+    fn step(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> DeletionStep {
+        let driver = DriverInfo::example();
         let mut volume = json!({
             "metadata": {
-                "finalizers": ["kubernetes.io/pv-protection", FINALIZER],
+                "finalizers": ["kubernetes.io/pv-protection", PROVISIONER_FINALIZER],
                 "labels": driver.labels(),
-                "annotations": {PROVISIONED_BY: "loop.csi.internal"},
+                "annotations": {PROVISIONED_BY_ANNOTATION: "loop.csi.internal"},
             },
             "spec": {
                 "csi": {"driver": "loop.csi.internal", "volumeHandle": "pvc-f0e1"},
@@ -309,9 +327,9 @@ mod tests {
     #[test]
     fn steps() {
         for (phase, policy, change, expected) in [
-            ("Released", "Delete", (|_| {}) as fn(&mut Value), Step::Delete),
-            ("Released", "Delete", being_deleted, Step::Delete),
-            ("Released", "Delete", unprotected, Step::Delete),
+            ("Released", "Delete", (|_| {}) as fn(&mut Value), DeletionStep::Delete),
+            ("Released", "Delete", being_deleted, DeletionStep::Delete),
+            ("Released", "Delete", unprotected, DeletionStep::Delete),
             // The volume is already deleted.
             (
                 "Released",
@@ -320,18 +338,18 @@ mod tests {
                     unprotected(it);
                     being_deleted(it);
                 },
-                Step::Nothing,
+                DeletionStep::Nothing,
             ),
-            ("Released", "Retain", |_| {}, Step::Release),
-            ("Released", "Retain", unprotected, Step::Nothing),
-            ("Bound", "Delete", |_| {}, Step::Nothing),
-            ("Bound", "Delete", being_deleted, Step::Nothing),
-            ("Bound", "Delete", unprotected, Step::Protect),
-            ("Bound", "Retain", |_| {}, Step::Release),
-            ("Bound", "Delete", |it| it["metadata"]["labels"] = Value::Null, Step::Label),
-            ("Available", "Delete", |_| {}, Step::Nothing),
-            ("Pending", "Delete", |_| {}, Step::Nothing),
-            ("Failed", "Delete", |_| {}, Step::Nothing),
+            ("Released", "Retain", |_| {}, DeletionStep::Release),
+            ("Released", "Retain", unprotected, DeletionStep::Nothing),
+            ("Bound", "Delete", |_| {}, DeletionStep::Nothing),
+            ("Bound", "Delete", being_deleted, DeletionStep::Nothing),
+            ("Bound", "Delete", unprotected, DeletionStep::Protect),
+            ("Bound", "Retain", |_| {}, DeletionStep::Release),
+            ("Bound", "Delete", |it| it["metadata"]["labels"] = Value::Null, DeletionStep::Label),
+            ("Available", "Delete", |_| {}, DeletionStep::Nothing),
+            ("Pending", "Delete", |_| {}, DeletionStep::Nothing),
+            ("Failed", "Delete", |_| {}, DeletionStep::Nothing),
         ] {
             assert_eq!(step(phase, policy, change), expected, "{phase} {policy}");
         }
@@ -340,7 +358,10 @@ mod tests {
     #[test]
     fn foreign_volumes_are_left_alone() {
         let changes: [fn(&mut Value); 5] = [
-            |it| it["metadata"]["annotations"][PROVISIONED_BY] = json!("other.csi.internal"),
+            |it| {
+                it["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION] =
+                    json!("other.csi.internal");
+            },
             |it| it["spec"]["csi"]["driver"] = json!("other.csi.internal"),
             |it| it["spec"]["csi"] = Value::Null,
             |it| it["spec"]["nodeAffinity"] = Value::Null,
@@ -351,12 +372,12 @@ mod tests {
         ];
         for (index, change) in changes.into_iter().enumerate() {
             for policy in ["Delete", "Retain"] {
-                assert_eq!(step("Released", policy, change), Step::Nothing, "{index}");
+                assert_eq!(step("Released", policy, change), DeletionStep::Nothing, "{index}");
             }
         }
         // Somebody has written this PersistentVolume, not a provisioner.
         let written = step("Released", "Delete", |it| it["metadata"]["annotations"] = Value::Null);
-        assert_eq!(written, Step::Delete);
+        assert_eq!(written, DeletionStep::Delete);
     }
 
     #[test]

@@ -20,17 +20,17 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::create_request::{class_name, is_pending};
-use super::storage_classes::{Classes, is_immediate};
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use super::storage_classes::{StorageClassCache, is_immediate};
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::quantity::to_bytes;
-use crate::api::well_known_names::SELECTED_NODE;
-use crate::runtime::context::Context;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::DRIVER_LABEL;
+use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::DRIVER_NAME_LABEL;
 
 /// By then most claims have a node, and a new class has its capacities.
 const DELAY: Duration = Duration::from_secs(10);
@@ -40,8 +40,12 @@ const TIME_PER_REPORTER: Duration = Duration::from_secs(2 * 60);
 /// Further claims go without an explanation. They may all be those of other drivers.
 const MAX_CLAIMS: usize = 200;
 
-pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes) {
-    let Context { driver, config, .. } = context;
+pub(super) fn start(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    classes: &StorageClassCache,
+) {
+    let ControllerContext { driver, config, .. } = context;
     let has_capacity =
         driver.can(ControllerCapability::GetCapacity) && config.enable_capacity != Some(false);
     let Some(node) = driver.node().filter(|_| has_capacity).map(|node| node.name.clone()) else {
@@ -49,30 +53,31 @@ pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes)
     };
     let (classes, claims) = (classes.clone(), Mutex::default());
     let ranks = Default::default();
-    let shortage = Arc::new(Shortage { context: context.clone(), node, classes, claims, ranks });
-    let queue = Queue::start(context, watches, Arc::clone(&shortage));
+    let shortage =
+        Arc::new(NoCapacityReporter { context: context.clone(), node, classes, claims, ranks });
+    let queue = WorkQueue::start(context, watches, Arc::clone(&shortage));
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            queue.set(Id::of(claim), shortage.see(claim, matches!(event, Event::Delete(_))));
+            queue.set(ObjectId::of(claim), shortage.see(claim, matches!(event, Event::Delete(_))));
         }
     }));
 }
 
-struct Shortage {
-    context: Context,
+struct NoCapacityReporter {
+    context: ControllerContext,
     node: String,
-    classes: Classes,
+    classes: StorageClassCache,
     /// Those that wait for the scheduler, with their class.
-    claims: Mutex<HashMap<Id, String>>,
+    claims: Mutex<HashMap<ObjectId, String>>,
     /// The latest result of [`Self::rank`] for each class, which all claims of the class share.
     ranks: tokio::sync::Mutex<HashMap<String, (Instant, Option<u32>)>>,
 }
 
-impl Worker for Shortage {
+impl Reconciler for NoCapacityReporter {
     const NAME: &str = "shortage";
     const BY_UID: bool = true;
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
         let Some(class) = self.claims.lock().get(id).cloned() else { return Ok(()) };
         attempts.begin("explain", &class)?;
         attempts.delay(DELAY)?;
@@ -87,22 +92,22 @@ impl Worker for Shortage {
             }
             None => Ok(()),
         };
-        if matches!(result, Ok(()) | Err(Error::Gone)) {
+        if matches!(result, Ok(()) | Err(ReconcileError::Gone)) {
             self.claims.lock().remove(id);
         }
         result
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         let about = id.reference::<PersistentVolumeClaim>(&());
         self.context.events.warning(about, "ProvisioningFailed", error);
     }
 }
 
-impl Shortage {
+impl NoCapacityReporter {
     /// Returns whether the claim may need an explanation.
     fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
-        let (id, mut claims) = (Id::of(claim), self.claims.lock());
+        let (id, mut claims) = (ObjectId::of(claim), self.claims.lock());
         claims.remove(&id);
         if is_deleted || claims.len() >= MAX_CLAIMS || !waits_for_scheduler(claim) {
             return false;
@@ -113,8 +118,8 @@ impl Shortage {
 
     /// Why the class has no free space, and how many nodes report that before this one. None if some node
     /// may have free space, or if only other nodes report.
-    async fn reason(&self, name: &str) -> Result<Option<(u32, String)>, Error> {
-        let Context { driver, plugin, .. } = &self.context;
+    async fn reason(&self, name: &str) -> Result<Option<(u32, String)>, ReconcileError> {
+        let ControllerContext { driver, plugin, .. } = &self.context;
         let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
         let Some(class) = class.filter(|class| !is_immediate(class)) else { return Ok(None) };
         let answer = plugin.capacity(&class, driver.topology()).await;
@@ -139,11 +144,11 @@ impl Shortage {
     }
 
     /// The place of this node among the reporters of a class, unless some node has free space.
-    async fn rank(&self, class: &str) -> Result<Option<u32>, Error> {
-        let Context { client, driver, config, .. } = &self.context;
+    async fn rank(&self, class: &str) -> Result<Option<u32>, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
         let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
         let api = Api::<CSIStorageCapacity>::namespaced(client.clone(), namespace);
-        let query = ListParams::default().labels(&format!("{DRIVER_LABEL}={}", driver.name));
+        let query = ListParams::default().labels(&format!("{DRIVER_NAME_LABEL}={}", driver.name));
         // All nodes but the reporters stop reading after the first objects.
         let (mut count, mut rank) = (0, None);
         let is_not_needed = pagination::any(&api, query, |capacity: CSIStorageCapacity| {
@@ -155,14 +160,14 @@ impl Shortage {
             let largest = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
             (rank.is_none() && count >= REPORTERS) || largest.and_then(to_bytes) > Some(0)
         });
-        match is_not_needed.await.map_err(Error::from) {
+        match is_not_needed.await.map_err(ReconcileError::from) {
             // The scheduler does not wait for capacities then, and the log already names the API.
-            Ok(true) | Err(Error::MissingApi(_)) => Ok(None),
+            Ok(true) | Err(ReconcileError::MissingApi(_)) => Ok(None),
             result => result.map(|_| rank),
         }
     }
 }
 
 fn waits_for_scheduler(claim: &PersistentVolumeClaim) -> bool {
-    is_pending(claim) && !claim.annotations().contains_key(SELECTED_NODE)
+    is_pending(claim) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION)
 }

@@ -15,18 +15,18 @@ use parking_lot::Mutex;
 
 use super::create_request::{class_name, is_pending, requested_bytes};
 use super::selected_node::{self, REPORTER};
-use super::storage_classes::{Classes, is_immediate};
-use crate::api::error::Error;
+use super::storage_classes::{StorageClassCache, is_immediate};
+use crate::api::error::ReconcileError;
 use crate::api::metadata::update;
-use crate::api::object_id::Id;
+use crate::api::object_id::ObjectId;
 use crate::api::quantity::from_bytes;
-use crate::api::well_known_names::SELECTED_NODE;
-use crate::runtime::context::Context;
-use crate::runtime::node_count::Peers;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::Node;
-use crate::volumes::ownership::Owner;
+use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::node_count::NodeCount;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::LocalNode;
+use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::allows;
 
 /// The mean time between the turns of two nodes. A change has to reach all nodes in much less.
@@ -37,9 +37,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes) {
+pub(super) fn start(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    classes: &StorageClassCache,
+) {
     let Some(node) = context.driver.node().cloned() else { return };
-    let placement = Arc::new(Placement {
+    let placement = Arc::new(NodeAssignmentReconciler {
         context: context.clone(),
         node,
         classes: classes.clone(),
@@ -47,26 +51,26 @@ pub(super) fn start(context: &Context, watches: &mut Watches, classes: &Classes)
         claims: Mutex::default(),
         refused: Once::new(),
     });
-    let queue = Queue::start(context, watches, Arc::clone(&placement));
+    let queue = WorkQueue::start(context, watches, Arc::clone(&placement));
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            queue.set(Id::of(claim), placement.see(claim, matches!(event, Event::Delete(_))));
+            queue.set(ObjectId::of(claim), placement.see(claim, matches!(event, Event::Delete(_))));
         }
     }));
 }
 
-struct Placement {
-    context: Context,
-    node: Node,
-    classes: Classes,
-    peers: Peers,
-    claims: Mutex<HashMap<Id, Claim>>,
+struct NodeAssignmentReconciler {
+    context: ControllerContext,
+    node: LocalNode,
+    classes: StorageClassCache,
+    peers: NodeCount,
+    claims: Mutex<HashMap<ObjectId, PendingPvc>>,
     refused: Once,
 }
 
 /// A claim that waits for this driver.
 #[derive(Clone)]
-struct Claim {
+struct PendingPvc {
     class: String,
     size: i64,
     node: Option<String>,
@@ -79,11 +83,11 @@ struct Claim {
     lacks_driver: bool,
 }
 
-impl Worker for Placement {
+impl Reconciler for NodeAssignmentReconciler {
     const NAME: &str = "placement";
     const BY_UID: bool = true;
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
         let Some(claim) = self.claims.lock().get(id).cloned() else { return Ok(()) };
         attempts.begin("place", &(&claim.node, claim.refusals))?;
         match &claim.node {
@@ -93,31 +97,31 @@ impl Worker for Placement {
         }
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         let about = id.reference::<PersistentVolumeClaim>(&());
         self.context.events.warning(about, "ProvisioningFailed", error);
     }
 }
 
-impl Placement {
+impl NodeAssignmentReconciler {
     /// Remembers what is needed of a claim. Returns whether it waits for another node, or for any.
     fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
-        let (id, mut claims) = (Id::of(claim), self.claims.lock());
+        let (id, mut claims) = (ObjectId::of(claim), self.claims.lock());
         let old = claims.remove(&id);
-        let owner = self.context.driver.owner_of_claim(claim).unwrap_or(Owner::OtherDriver);
-        if is_deleted || owner == Owner::OtherDriver || !is_pending(claim) {
+        let owner = self.context.driver.owner_of_claim(claim).unwrap_or(ObjectOwner::OtherDriver);
+        if is_deleted || owner == ObjectOwner::OtherDriver || !is_pending(claim) {
             return false;
         }
         let was_here = old.as_ref().is_some_and(|it| it.node.as_ref() == Some(&self.node.name));
         let (turn, refusals) =
             old.map_or_else(|| (fastrand::f64(), 0), |it| (it.turn, it.refusals));
-        let refusals = refusals + u32::from(was_here && owner != Owner::Us);
+        let refusals = refusals + u32::from(was_here && owner != ObjectOwner::Us);
         let [node, reporter] =
-            [SELECTED_NODE, REPORTER].map(|it| claim.annotations().get(it).cloned());
+            [SELECTED_NODE_ANNOTATION, REPORTER].map(|it| claim.annotations().get(it).cloned());
         let size = claim.spec.as_ref().and_then(|it| requested_bytes(it).ok()).unwrap_or_default();
         claims.insert(
             id,
-            Claim {
+            PendingPvc {
                 class: class_name(claim),
                 size,
                 node,
@@ -127,12 +131,17 @@ impl Placement {
                 lacks_driver: false,
             },
         );
-        owner != Owner::Us
+        owner != ObjectOwner::Us
     }
 
     /// Takes a claim for this node, unless the scheduler will choose one.
-    async fn take(&self, id: &Id, claim: &Claim, attempts: &mut Attempts) -> Result<(), Error> {
-        let (Context { client, config, .. }, node) = (&self.context, &self.node.name);
+    async fn take(
+        &self,
+        id: &ObjectId,
+        claim: &PendingPvc,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let (ControllerContext { client, config, .. }, node) = (&self.context, &self.node.name);
         let round =
             config.node_deployment_base_delay.unwrap_or(self.peers.round(TURN_INTERVAL).await);
         let round = round.min(config.node_deployment_max_delay);
@@ -152,13 +161,13 @@ impl Placement {
         attempts.delay(turn + round)?;
         attempts.retry_within(POLL_INTERVAL);
         if !self.is_reporter(id, claim).await? {
-            return Err(Error::Pending("waiting for free capacity, or for another node"));
+            return Err(ReconcileError::Pending("waiting for free capacity, or for another node"));
         }
         Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
     }
 
     /// Makes this node the one that reports on a claim, unless another does.
-    async fn is_reporter(&self, id: &Id, claim: &Claim) -> Result<bool, Error> {
+    async fn is_reporter(&self, id: &ObjectId, claim: &PendingPvc) -> Result<bool, ReconcileError> {
         let node = &self.node.name;
         let other = claim.reporter.as_ref().filter(|it| *it != node);
         // Now and then, some node checks that the other still exists.
@@ -181,14 +190,14 @@ impl Placement {
         update::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.insert(REPORTER.to_owned(), node.clone()) == claim.reporter
-                && !annotations.contains_key(SELECTED_NODE)
+                && !annotations.contains_key(SELECTED_NODE_ANNOTATION)
         })
         .await
     }
 
     /// False if it is not for the nodes to choose. Fails with the reason why this node cannot.
-    async fn can_take(&self, claim: &Claim) -> Result<bool, Error> {
-        let Context { driver, config, presence, .. } = &self.context;
+    async fn can_take(&self, claim: &PendingPvc) -> Result<bool, ReconcileError> {
+        let ControllerContext { driver, config, presence, .. } = &self.context;
         let mut classes = self.classes.all().await?.into_iter();
         let class = classes.find(|class| class.name_any() == claim.class);
         let class =
@@ -211,11 +220,11 @@ impl Placement {
     /// Gives a claim back to the scheduler if no provisioner will ever work on its node.
     async fn check_other_node(
         &self,
-        id: &Id,
-        claim: &Claim,
+        id: &ObjectId,
+        claim: &PendingPvc,
         node: &str,
-        attempts: &mut Attempts,
-    ) -> Result<(), Error> {
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let round = self.peers.round(CHECK_INTERVAL).await;
         // Most claims have their volume long before.
         attempts.delay(CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
@@ -232,7 +241,7 @@ impl Placement {
             Ok(Some(reason)) => {
                 Err(selected_node::reschedule(&self.context.client, id, node, reason).await)
             }
-            Err(error @ Error::Forbidden(_)) => {
+            Err(error @ ReconcileError::Forbidden(_)) => {
                 self.refused.call_once(|| tracing::warn!("cannot check other nodes: {error}"));
                 Ok(())
             }
@@ -241,9 +250,9 @@ impl Placement {
     }
 
     /// A break of the watch can hide the deletion of a claim.
-    async fn forget_if_gone(&self, id: &Id) -> Result<(), Error> {
+    async fn forget_if_gone(&self, id: &ObjectId) -> Result<(), ReconcileError> {
         let result = id.read::<PersistentVolumeClaim>(&self.context.client).await;
-        if matches!(result, Err(Error::Gone)) {
+        if matches!(result, Err(ReconcileError::Gone)) {
             self.claims.lock().remove(id);
         }
         result.map(drop)

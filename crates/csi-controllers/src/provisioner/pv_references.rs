@@ -11,21 +11,21 @@ use kube::api::ListParams;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
-use crate::runtime::context::Context;
-use crate::runtime::shared_watches::Watches;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::csi_conversion::csi_source;
-use crate::volumes::driver_info::Driver;
-use crate::volumes::migration::InTree;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::migration::InTreePlugin;
 
 /// Follows the watch, so that an ordinary deletion needs no list of all PVs.
 #[derive(Clone, Default)]
-pub(super) struct References(Arc<Mutex<State>>);
+pub(super) struct PvReferenceIndex(Arc<Mutex<PvReferenceState>>);
 
 #[derive(Default)]
-struct State {
+struct PvReferenceState {
     /// By the hash of a PV's name: the hash of its [`disk_key`], and whether it [`needs_volume`].
     volumes: HashMap<u64, (u64, bool)>,
     /// By the hash of a [`disk_key`]: the number of its PVs.
@@ -33,7 +33,7 @@ struct State {
     is_listing: bool,
 }
 
-impl State {
+impl PvReferenceState {
     fn set(&mut self, name: u64, volume: Option<(u64, bool)>) {
         if let Some((id, _)) = self.volumes.remove(&name)
             && let Some(count @ 2..) = self.counts.remove(&id)
@@ -47,14 +47,16 @@ impl State {
     }
 }
 
-impl References {
-    pub(super) fn watch(context: &Context, watches: &mut Watches) -> Self {
+impl PvReferenceIndex {
+    pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let references = Self::default();
         let (state, driver) = (Arc::clone(&references.0), Arc::clone(&context.driver));
         watches.volumes.push(Box::new(move |event| {
             let mut state = state.lock();
             match event {
-                Event::Init => *state = State { is_listing: true, ..State::default() },
+                Event::Init => {
+                    *state = PvReferenceState { is_listing: true, ..PvReferenceState::default() }
+                }
                 Event::InitDone => state.is_listing = false,
                 Event::Apply(volume) | Event::InitApply(volume) | Event::Delete(volume) => {
                     let id = id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_)));
@@ -77,7 +79,7 @@ impl References {
     /// False only if the watch has shown the PV's release, and so every PV that was written before it.
     pub(super) fn may_be_shared(
         &self,
-        driver: &Driver,
+        driver: &DriverInfo,
         volume_id: &str,
         released_pv: &str,
     ) -> Option<bool> {
@@ -90,9 +92,9 @@ impl References {
 
 /// Lists all PVs, and returns those that refer to a volume.
 pub(super) async fn find(
-    context: &Context,
+    context: &ControllerContext,
     volume_id: &str,
-) -> Result<Vec<PersistentVolume>, Error> {
+) -> Result<Vec<PersistentVolume>, ReconcileError> {
     let driver = &context.driver;
     let key = disk_key(driver, volume_id);
     let mut found = Vec::new();
@@ -114,7 +116,7 @@ pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
 }
 
 /// The ID of a PV's volume, unless the volume is surely managed elsewhere.
-fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, str>> {
+fn id_of<'a>(volume: &'a PersistentVolume, driver: &DriverInfo) -> Option<Cow<'a, str>> {
     let spec = volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?;
     // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
     // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
@@ -131,22 +133,22 @@ fn id_of<'a>(volume: &'a PersistentVolume, driver: &Driver) -> Option<Cow<'a, st
 }
 
 /// Whether a PV refers to a volume. A false match would hide a leak.
-pub(super) fn refers_to(driver: &Driver, volume: &PersistentVolume, volume_id: &str) -> bool {
+pub(super) fn refers_to(driver: &DriverInfo, volume: &PersistentVolume, volume_id: &str) -> bool {
     let handle = &csi_source(volume).unwrap_or_default().volume_handle;
     let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     // The key of a GCE disk lacks the zone, but a CSI PV has the zone.
-    if is_csi && driver.in_tree() == Some(InTree::GcePd) {
+    if is_csi && driver.in_tree() == Some(InTreePlugin::GcePd) {
         return handle == volume_id;
     }
     disk_key(driver, handle) == disk_key(driver, volume_id)
 }
 
 /// Equal for all IDs that may mean the same disk. A false match only leaks the disk.
-fn disk_key<'a>(driver: &Driver, volume_id: &'a str) -> Cow<'a, str> {
-    match InTree::of_driver(&driver.name) {
+fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
+    match InTreePlugin::of_driver(&driver.name) {
         // An in-tree PV names no project, and perhaps no zone.
-        Some(InTree::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
-        Some(InTree::AzureDisk) => volume_id.to_lowercase().into(),
+        Some(InTreePlugin::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
+        Some(InTreePlugin::AzureDisk) => volume_id.to_lowercase().into(),
         _ => volume_id.into(),
     }
 }
@@ -163,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_volume_is_shared_unless_only_the_released_pv_refers_to_it() {
-        let references = References::default();
+        let references = PvReferenceIndex::default();
         for (pv, volume, expected) in [
             ("own", Some(("disk", true)), true),
             ("own", Some(("disk", false)), false),
@@ -175,7 +177,7 @@ mod tests {
             ("other", None, true),
         ] {
             references.0.lock().set(hash(pv), volume.map(|(id, is_needed)| (hash(id), is_needed)));
-            let is_shared = references.may_be_shared(&Driver::example(), "disk", "own");
+            let is_shared = references.may_be_shared(&DriverInfo::example(), "disk", "own");
             assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");
         }
         assert!(references.0.lock().counts.is_empty());
@@ -188,7 +190,7 @@ mod tests {
             ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),
             ("csi.vsphere.vmware.com", json!({"vsphereVolume": {"volumePath": "disk"}})),
         ] {
-            let driver = Driver { name: name.into(), ..Driver::example() };
+            let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
             let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
             assert_eq!(id_of(&volume, &driver).as_deref(), Some("disk"), "{spec}");
         }
@@ -207,7 +209,7 @@ mod tests {
             (azure, csi("/resourcegroups/mc/disks/a"), "/resourceGroups/MC/disks/a", true),
             ("disk.acme.io", csi("data"), "DATA", false),
         ] {
-            let driver = Driver { name: name.into(), ..Driver::example() };
+            let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
             let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
             assert_eq!(refers_to(&driver, &volume, id), expected, "{spec}");
         }
@@ -224,7 +226,7 @@ mod tests {
             ("disk.acme.io", ["pool-1/data", "pool-2/data"], false),
             ("disk.acme.io", ["data", "DATA"], false),
         ] {
-            let driver = Driver { name: name.into(), ..Driver::example() };
+            let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
             assert_eq!(disk_key(&driver, ids[0]) == disk_key(&driver, ids[1]), is_same, "{ids:?}");
         }
     }

@@ -15,64 +15,66 @@ use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
 
-use super::create_request::{CreateRequest, class_name, is_pending, requested_bytes, volume_name};
-use super::data_source::{DataSource, Source, Target};
+use super::create_request::{
+    ProvisioningRequest, class_name, is_pending, requested_bytes, volume_name,
+};
+use super::data_source::{PvcDataSource, RequestedVolume, ResolvedSource};
 use super::selected_node;
-use super::source_protection::Protection;
-use super::storage_classes::{Classes, is_immediate};
-use super::unfinished_volumes::{ClaimState, Unfinished};
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use super::source_protection::SourceProtection;
+use super::storage_classes::{StorageClassCache, is_immediate};
+use super::unfinished_volumes::{PvcState, UnfinishedVolumes};
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::watch_index::Index;
-use crate::api::well_known_names::SELECTED_NODE;
-use crate::runtime::context::Context;
-use crate::runtime::object_cache::{Cache, Cached};
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
+use crate::api::watch_index::WatchIndex;
+use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::object_cache::{CacheLookup, ObjectCache};
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::attributes_class;
-use crate::volumes::driver_info::{Driver, Scope};
-use crate::volumes::ownership::Owner;
-use crate::volumes::topology::{Locations, Places, TopologyRequest};
+use crate::volumes::driver_info::{DriverInfo, ManagedScope};
+use crate::volumes::ownership::ObjectOwner;
+use crate::volumes::topology::{AccessibilityRequirements, NodeLocationCache, TopologyRequest};
 
 /// How long a PVC that went back to the scheduler still counts as failing. Its pod may have been deleted.
 const RESCHEDULING_TIME: Duration = Duration::from_secs(10 * 60);
 
 pub(super) fn start(
-    context: &Context,
-    watches: &mut Watches,
-    unfinished: &Unfinished,
-    classes: &Classes,
-    locations: &Arc<Locations>,
-    protection: Arc<Protection>,
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    unfinished: &UnfinishedVolumes,
+    classes: &StorageClassCache,
+    locations: &Arc<NodeLocationCache>,
+    protection: Arc<SourceProtection>,
 ) {
-    let claims = Claims {
+    let claims = PvcReconciler {
         context: context.clone(),
         unfinished: unfinished.clone(),
         classes: classes.clone(),
         locations: Arc::clone(locations),
         protection,
         cache: Arc::default(),
-        unbound: Index::default(),
+        unbound: WatchIndex::default(),
     };
     // With an old version of a PVC, two nodes could both create its volume.
     if context.driver.node().is_none() {
         claims.fill_caches(watches);
     }
-    let queue = Queue::start(context, watches, Arc::new(claims));
+    let queue = WorkQueue::start(context, watches, Arc::new(claims));
     unfinished.claims().into_iter().for_each(|claim| queue.add(claim));
 
     let (driver, unfinished, claims) =
         (Arc::clone(&context.driver), unfinished.clone(), queue.clone());
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            let (id, is_deleted) = (Id::of(claim), matches!(event, Event::Delete(_)));
-            let state = ClaimState::of(claim, is_deleted);
+            let (id, is_deleted) = (ObjectId::of(claim), matches!(event, Event::Delete(_)));
+            let state = PvcState::of(claim, is_deleted);
             unfinished.observe(&id, state);
             let is_needed = !is_deleted && needs_volume(claim, &driver);
             if is_needed || !unfinished.has(&id) {
                 claims.see(claim, is_needed);
-            } else if is_deleted || state == ClaimState::Bound {
+            } else if is_deleted || state == PvcState::Bound {
                 claims.wake(&id);
             }
         }
@@ -90,64 +92,64 @@ pub(super) fn start(
 
 /// Works only on unfinished volumes whose PVC was deleted without ever being bound.
 pub(super) fn finish_orphans(
-    context: &Context,
-    watches: &mut Watches,
-    unfinished: &Unfinished,
-    protection: Arc<Protection>,
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    unfinished: &UnfinishedVolumes,
+    protection: Arc<SourceProtection>,
 ) {
-    let claims = Claims {
+    let claims = PvcReconciler {
         context: context.clone(),
         unfinished: unfinished.clone(),
-        classes: Classes::watch(context, watches),
+        classes: StorageClassCache::watch(context, watches),
         locations: Arc::default(),
         protection,
         cache: Arc::default(),
-        unbound: Index::default(),
+        unbound: WatchIndex::default(),
     };
-    let queue = Queue::start(context, watches, Arc::new(claims));
+    let queue = WorkQueue::start(context, watches, Arc::new(claims));
     unfinished.deleted_claims().into_iter().for_each(|id| queue.add(id));
 }
 
-struct Claims {
-    context: Context,
-    unfinished: Unfinished,
-    classes: Classes,
-    locations: Arc<Locations>,
-    protection: Arc<Protection>,
-    cache: Arc<Mutex<Cache<PersistentVolumeClaim>>>,
+struct PvcReconciler {
+    context: ControllerContext,
+    unfinished: UnfinishedVolumes,
+    classes: StorageClassCache,
+    locations: Arc<NodeLocationCache>,
+    protection: Arc<SourceProtection>,
+    cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
     /// Our PVs that Kubernetes has not bound yet.
-    unbound: Index<()>,
+    unbound: WatchIndex<()>,
 }
 
 /// Whether this process has to create the volume of a PVC. On a node, it has to be the selected one.
-fn needs_volume(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
-    is_pending(claim) && driver.owner_of_claim(claim) == Some(Owner::Us)
+fn needs_volume(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+    is_pending(claim) && driver.owner_of_claim(claim) == Some(ObjectOwner::Us)
 }
 
 /// What a PVC needs that has no volume.
-enum Step {
+enum ProvisioningStep {
     WaitForScheduler,
     /// Another program fills the volume from an object of this kind.
     WaitForPopulator(String),
     Create,
 }
 
-fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> Step {
-    if !is_immediate(class) && !claim.annotations().contains_key(SELECTED_NODE) {
-        return Step::WaitForScheduler;
+fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> ProvisioningStep {
+    if !is_immediate(class) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION) {
+        return ProvisioningStep::WaitForScheduler;
     }
-    match claim.spec.as_ref().map(DataSource::of) {
-        Some(Ok(DataSource::Populator(kind))) => Step::WaitForPopulator(kind),
-        _ => Step::Create,
+    match claim.spec.as_ref().map(PvcDataSource::of) {
+        Some(Ok(PvcDataSource::Populator(kind))) => ProvisioningStep::WaitForPopulator(kind),
+        _ => ProvisioningStep::Create,
     }
 }
 
-impl Worker for Claims {
+impl Reconciler for PvcReconciler {
     const NAME: &str = "claims";
     const BY_UID: bool = true;
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, driver, config, stats, .. } = &self.context;
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, config, stats, .. } = &self.context;
         let (start, cached) = (Instant::now(), self.cache.lock().take(&id.key));
         let (labels, result) = match self.unfinished.get(id) {
             Some(request) => (
@@ -156,7 +158,7 @@ impl Worker for Claims {
             ),
             None => {
                 let (claim, is_cached) = match cached {
-                    Cached::NeedsWork(claim) if claim.metadata.uid == id.uid => (claim, true),
+                    CacheLookup::NeedsWork(claim) if claim.metadata.uid == id.uid => (claim, true),
                     _ => (Box::new(id.read(client).await?), false),
                 };
                 // Kubernetes may not have bound the PV yet. A false negative repeats CreateVolume.
@@ -185,11 +187,11 @@ impl Worker for Claims {
         match result {
             Ok(true) => stats.created.succeed(&labels, start.elapsed()),
             Err(
-                Error::Failed(_)
-                | Error::Blocked(..)
-                | Error::Forbidden(_)
-                | Error::MissingApi(_)
-                | Error::Driver(..),
+                ReconcileError::Failed(_)
+                | ReconcileError::Blocked(..)
+                | ReconcileError::Forbidden(_)
+                | ReconcileError::MissingApi(_)
+                | ReconcileError::Driver(..),
             ) => {
                 stats.created.fail(&labels);
             }
@@ -198,7 +200,7 @@ impl Worker for Claims {
         result.map(drop)
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         let about = id.reference::<PersistentVolumeClaim>(&());
         self.context.events.warning(about, "ProvisioningFailed", error);
     }
@@ -214,8 +216,8 @@ fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static
     [("class", class), ("source", source.to_owned())]
 }
 
-impl Claims {
-    fn fill_caches(&self, watches: &mut Watches) {
+impl PvcReconciler {
+    fn fill_caches(&self, watches: &mut SharedWatches) {
         let (cache, driver) = (Arc::clone(&self.cache), Arc::clone(&self.context.driver));
         watches.claims.push(Box::new(move |event| {
             cache.lock().update(event, |claim| needs_volume(claim, &driver));
@@ -224,7 +226,7 @@ impl Claims {
         watches.volumes.push(Box::new(move |event| {
             unbound.update(event, |volume| {
                 let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-                (phase != Some("Bound") && driver.owner_of_volume(volume) == Owner::Us)
+                (phase != Some("Bound") && driver.owner_of_volume(volume) == ObjectOwner::Us)
                     .then_some(())
             });
         }));
@@ -233,7 +235,7 @@ impl Claims {
     /// Takes a PVC that may have a volume. A late watch can still show it as pending after its PV was
     /// deleted. Another CreateVolume would then create a second volume, or give a retained volume a
     /// new PV that deletes it.
-    fn bypass_cache(&self, id: &Id) {
+    fn bypass_cache(&self, id: &ObjectId) {
         // On a node, no watch fills or clears the cache.
         if self.context.driver.node().is_none() {
             self.cache.lock().bypass(id);
@@ -245,23 +247,26 @@ impl Claims {
         &self,
         claim: Box<PersistentVolumeClaim>,
         class: Arc<StorageClass>,
-        attempts: &mut Attempts,
-    ) -> Result<bool, Error> {
+        attempts: &mut RetryState,
+    ) -> Result<bool, ReconcileError> {
         match next_step(&claim, &class) {
             // The PVC stays in the queue, so that its failures count for an outage.
-            Step::WaitForScheduler if attempts.has_begun() => {
+            ProvisioningStep::WaitForScheduler if attempts.has_begun() => {
                 attempts.begin("schedule", &())?;
                 attempts.delay(RESCHEDULING_TIME).map(|()| false)
             }
-            Step::WaitForScheduler => Ok(false),
-            Step::WaitForPopulator(kind) => {
+            ProvisioningStep::WaitForScheduler => Ok(false),
+            ProvisioningStep::WaitForPopulator(kind) => {
                 let note =
                     format!("Waiting for a volume populator to fill the volume from a {kind}");
                 self.context.events.normal(claim.object_ref(&()), "Provisioning", &note);
                 Ok(false)
             }
-            Step::Create => {
-                attempts.begin("create", &(class.uid(), claim.annotations().get(SELECTED_NODE)))?;
+            ProvisioningStep::Create => {
+                attempts.begin(
+                    "create",
+                    &(class.uid(), claim.annotations().get(SELECTED_NODE_ANNOTATION)),
+                )?;
                 let request = Arc::new(self.collect(claim, class, attempts).await?);
                 self.create(&request).await
             }
@@ -273,9 +278,9 @@ impl Claims {
         &self,
         mut claim: Box<PersistentVolumeClaim>,
         class: Arc<StorageClass>,
-        attempts: &Attempts,
-    ) -> Result<CreateRequest, Error> {
-        let Context { client, driver, config, .. } = &self.context;
+        attempts: &RetryState,
+    ) -> Result<ProvisioningRequest, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
         if !config.features.attributes_classes {
             claim.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
@@ -283,36 +288,36 @@ impl Claims {
             Some(kind) => Arc::new(kind.class_to_csi(Arc::unwrap_or_clone(class))?),
             None => class,
         };
-        let request = CreateRequest::new(*claim, class, config)?;
+        let request = ProvisioningRequest::new(*claim, class, config)?;
         let places = self.places(&request, attempts).await?.map(Arc::new);
         let attributes = match request.attributes_class() {
             Some(class) => attributes_class::parameters(client, driver, class).await?,
             None => Default::default(),
         };
-        let target = Target {
+        let target = RequestedVolume {
             driver,
             namespace: request.claim.namespace.as_deref().unwrap_or_default(),
             size: requested_bytes(&request.spec)?,
             mode: request.mode(),
             may_convert: !config.prevent_volume_mode_conversion,
         };
-        let source = match DataSource::of(&request.spec)? {
-            DataSource::Copy(kind, name) => {
-                Some(Box::pin(Source::find(client, kind, &name, target)).await?)
+        let source = match PvcDataSource::of(&request.spec)? {
+            PvcDataSource::Copy(kind, name) => {
+                Some(Box::pin(ResolvedSource::find(client, kind, &name, target)).await?)
             }
-            DataSource::Nothing | DataSource::Populator(_) => None,
+            PvcDataSource::Nothing | PvcDataSource::Populator(_) => None,
         };
-        Ok(CreateRequest { places, attributes, source, ..request })
+        Ok(ProvisioningRequest { places, attributes, source, ..request })
     }
 
     /// Where a volume may be. A PVC whose node will never have a topology goes back to the scheduler.
     async fn places(
         &self,
-        request: &CreateRequest,
-        attempts: &Attempts,
-    ) -> Result<Option<Places>, Error> {
-        let Context { client, driver, config, .. } = &self.context;
-        if driver.scope != (Scope::Cluster { has_topology: true }) {
+        request: &ProvisioningRequest,
+        attempts: &RetryState,
+    ) -> Result<Option<AccessibilityRequirements>, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
+        if driver.scope != (ManagedScope::Cluster { has_topology: true }) {
             return Ok(None);
         }
         let wanted = TopologyRequest {
@@ -323,7 +328,7 @@ impl Claims {
             is_immediate: config.immediate_topology,
         };
         let places = self.locations.choose(client, driver, wanted).await;
-        if let (Err(Error::Failed(_)), Some(node)) = (&places, &request.node)
+        if let (Err(ReconcileError::Failed(_)), Some(node)) = (&places, &request.node)
             && let Some(reason) =
                 selected_node::problem(&self.context, node, attempts.age()).await?
         {
@@ -332,7 +337,7 @@ impl Claims {
         places
     }
 
-    async fn saved(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, Error> {
+    async fn saved(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
         Ok(Api::all(self.context.client.clone()).get_opt(volume).await?.map(Box::new))
     }
 }

@@ -7,12 +7,12 @@ use k8s_openapi::api::storage::v1::CSINode;
 use kube::Client;
 use kube::core::PartialObjectMeta;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::metadata::update;
-use crate::api::object_id::Id;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::well_known_names::{BIND_COMPLETED, SELECTED_NODE};
-use crate::runtime::context::Context;
+use crate::api::well_known_names::{BIND_COMPLETED_ANNOTATION, SELECTED_NODE_ANNOTATION};
+use crate::runtime::context::ControllerContext;
 
 /// On a PVC that no node takes: the one node that tells the user so.
 pub(super) const REPORTER: &str = "csi-identity/unplaced-reporter";
@@ -21,11 +21,11 @@ pub(super) const REGISTRATION_TIME: Duration = Duration::from_secs(3 * 60);
 
 /// Why a PVC that has `waited` for a node will not get its volume there.
 pub(super) async fn problem(
-    context: &Context,
+    context: &ControllerContext,
     node: &str,
     waited: Duration,
-) -> Result<Option<String>, Error> {
-    let Context { client, driver, .. } = context;
+) -> Result<Option<String>, ReconcileError> {
+    let ControllerContext { client, driver, .. } = context;
     if Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(node).await?.is_none() {
         return Ok(Some(format!("node {node} does not exist")));
     }
@@ -41,22 +41,27 @@ pub(super) async fn problem(
 /// Changes the selected node of a PVC, if it still is `from`. Returns whether it was.
 pub(super) async fn select(
     client: &Client,
-    claim: &Id,
+    claim: &ObjectId,
     from: Option<&str>,
     to: Option<&str>,
-) -> Result<bool, Error> {
+) -> Result<bool, ReconcileError> {
     update::<PersistentVolumeClaim>(client, claim, |claim| {
         let annotations = claim.annotations.get_or_insert_default();
-        let old = annotations.remove(SELECTED_NODE);
+        let old = annotations.remove(SELECTED_NODE_ANNOTATION);
         annotations.remove(REPORTER);
-        annotations.extend(to.map(|node| (SELECTED_NODE.to_owned(), node.to_owned())));
-        old.as_deref() == from && !annotations.contains_key(BIND_COMPLETED)
+        annotations.extend(to.map(|node| (SELECTED_NODE_ANNOTATION.to_owned(), node.to_owned())));
+        old.as_deref() == from && !annotations.contains_key(BIND_COMPLETED_ANNOTATION)
     })
     .await
 }
 
 /// Lets the scheduler choose another node. Returns the error for the user.
-pub(super) async fn reschedule(client: &Client, claim: &Id, node: &str, reason: String) -> Error {
+pub(super) async fn reschedule(
+    client: &Client,
+    claim: &ObjectId,
+    node: &str,
+    reason: String,
+) -> ReconcileError {
     match select(client, claim, Some(node), None).await {
         Ok(true) => format!("{reason} (asking the scheduler for another node)").into(),
         Ok(false) => reason.into(),

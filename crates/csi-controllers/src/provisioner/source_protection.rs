@@ -15,21 +15,21 @@ use kube::runtime::watcher::Event;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use super::create_request::{CreateRequest, is_pending};
-use super::data_source::{DataSource, Kind, content_of};
-use super::unfinished_volumes::Unfinished;
-use crate::api::error::Error;
+use super::create_request::{ProvisioningRequest, is_pending};
+use super::data_source::{PvcDataSource, SourceKind, content_of};
+use super::unfinished_volumes::UnfinishedVolumes;
+use crate::api::error::ReconcileError;
 use crate::api::metadata::{change_finalizer, update};
-use crate::api::object_id::{Id, Key};
+use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::snapshot_types::VolumeSnapshot;
 use crate::api::well_known_names::{CLONE_FINALIZER, RESTORE_FINALIZER};
-use crate::runtime::context::Context;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::Driver;
-use crate::volumes::ownership::Owner;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::ownership::ObjectOwner;
 
 /// How often to look at all VolumeSnapshots, which are not watched.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -37,9 +37,9 @@ const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
 /// Until it is looked at again whether PVCs wait for a copy.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) struct Protection {
-    context: Context,
-    unfinished: Unfinished,
+pub(super) struct SourceProtection {
+    context: ControllerContext,
+    unfinished: UnfinishedVolumes,
     /// Only the leader knows which copies are running, so no other replica changes a finalizer.
     is_leader: bool,
     /// One of them is held from the check whether a source is needed until the write.
@@ -48,27 +48,27 @@ pub(super) struct Protection {
 }
 
 pub(super) fn start(
-    context: &Context,
-    watches: &mut Watches,
-    unfinished: &Unfinished,
-) -> Arc<Protection> {
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    unfinished: &UnfinishedVolumes,
+) -> Arc<SourceProtection> {
     let config = &context.config;
-    let protection = Protection::new(context, unfinished, true);
-    let queue = Queue::start(&protection.context, watches, Arc::clone(&protection));
+    let protection = SourceProtection::new(context, unfinished, true);
+    let queue = WorkQueue::start(&protection.context, watches, Arc::clone(&protection));
     let driver = Arc::clone(&protection.context.driver);
     let default = if driver.node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
     watches.claims.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) = event
             && is_held(claim, &driver)
         {
-            queue.add(Id::of(claim));
+            queue.add(ObjectId::of(claim));
         }
         if let Event::Apply(clone) | Event::Delete(clone) = event
             && (!is_pending(clone) || matches!(event, Event::Delete(_)))
-            && let Some(Ok(DataSource::Copy(Kind::Claim, name))) =
-                clone.spec.as_ref().map(DataSource::of)
+            && let Some(Ok(PvcDataSource::Copy(SourceKind::Claim, name))) =
+                clone.spec.as_ref().map(PvcDataSource::of)
         {
-            queue.wake(&Id { key: Key { name, ..Key::of(clone) }, uid: None });
+            queue.wake(&ObjectId { key: ObjectKey { name, ..ObjectKey::of(clone) }, uid: None });
         }
     }));
     let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default);
@@ -79,8 +79,8 @@ pub(super) fn start(
             loop {
                 match protection.sweep().await {
                     // The cluster has no CRDs of snapshots.
-                    Ok(()) | Err(Error::Gone | Error::MissingApi(_)) => {}
-                    Err(error @ Error::Forbidden(_)) => protection.warn_once(&error),
+                    Ok(()) | Err(ReconcileError::Gone | ReconcileError::MissingApi(_)) => {}
+                    Err(error @ ReconcileError::Forbidden(_)) => protection.warn_once(&error),
                     Err(error) => tracing::warn!("cannot look for unused finalizers: {error}"),
                 }
                 sleep(interval).await;
@@ -91,22 +91,22 @@ pub(super) fn start(
 }
 
 /// Whether the finalizer keeps a PVC of this driver from being deleted.
-fn is_held(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
+fn is_held(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     claim.metadata.deletion_timestamp.is_some()
         && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
         && is_watched(claim, driver)
 }
 
 /// Whether this process removes a finalizer that is still there when the PVC is deleted.
-fn is_watched(claim: &PersistentVolumeClaim, driver: &Driver) -> bool {
-    matches!(driver.owner_of_claim(claim), None | Some(Owner::Us | Owner::SomeNode))
+fn is_watched(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+    matches!(driver.owner_of_claim(claim), None | Some(ObjectOwner::Us | ObjectOwner::SomeNode))
 }
 
-impl Worker for Protection {
+impl Reconciler for SourceProtection {
     const NAME: &str = "cloning_protection";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        if self.release_if_unused(Kind::Claim, id).await? {
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        if self.release_if_unused(SourceKind::Claim, id).await? {
             return Ok(());
         }
         let about = id.reference::<PersistentVolumeClaim>(&());
@@ -118,22 +118,29 @@ impl Worker for Protection {
         Err(attempts.wait(POLL_INTERVAL))
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         let about = id.reference::<PersistentVolumeClaim>(&());
         self.context.events.warning(about, "CloningProtectionFailed", error);
     }
 }
 
-impl Protection {
-    pub(super) fn new(context: &Context, unfinished: &Unfinished, is_leader: bool) -> Arc<Self> {
+impl SourceProtection {
+    pub(super) fn new(
+        context: &ControllerContext,
+        unfinished: &UnfinishedVolumes,
+        is_leader: bool,
+    ) -> Arc<Self> {
         let workers = context.config.cloning_protection_threads.get();
-        let context = Context { workers, ..context.clone() };
+        let context = ControllerContext { workers, ..context.clone() };
         let (unfinished, locks) = (unfinished.clone(), Default::default());
         Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })
     }
 
     /// Records a request as unfinished, and protects its source. Must succeed before the call.
-    pub(super) async fn begin(&self, request: &Arc<CreateRequest>) -> Result<(), Error> {
+    pub(super) async fn begin(
+        &self,
+        request: &Arc<ProvisioningRequest>,
+    ) -> Result<(), ReconcileError> {
         let Some(source) = request.source.as_ref().filter(|it| it.is_here) else {
             return Ok(self.unfinished.add(Arc::clone(request)).await?);
         };
@@ -149,17 +156,23 @@ impl Protection {
     }
 
     /// Forgets a request whose PVC has its volume.
-    pub(super) async fn finish(&self, request: &CreateRequest) -> Result<(), Error> {
+    pub(super) async fn finish(&self, request: &ProvisioningRequest) -> Result<(), ReconcileError> {
         self.end(request, true).await
     }
 
     /// Forgets a request that has surely left no volume.
-    pub(super) async fn abandon(&self, request: &CreateRequest) -> Result<(), Error> {
+    pub(super) async fn abandon(
+        &self,
+        request: &ProvisioningRequest,
+    ) -> Result<(), ReconcileError> {
         self.end(request, false).await
     }
 
     /// Keeps a request, but no longer its source.
-    pub(super) async fn unprotect(&self, mut request: CreateRequest) -> Result<(), Error> {
+    pub(super) async fn unprotect(
+        &self,
+        mut request: ProvisioningRequest,
+    ) -> Result<(), ReconcileError> {
         let Some(source) = request.source.clone() else { return Ok(()) };
         request.source.iter_mut().for_each(|it| it.is_here = false);
         self.unfinished.add(Arc::new(request)).await?;
@@ -167,16 +180,20 @@ impl Protection {
     }
 
     /// Also frees the source, unless another copy needs it.
-    async fn end(&self, request: &CreateRequest, has_volume: bool) -> Result<(), Error> {
+    async fn end(
+        &self,
+        request: &ProvisioningRequest,
+        has_volume: bool,
+    ) -> Result<(), ReconcileError> {
         // Held to the end. Otherwise two copies that end together would each leave it to the other.
         let _lock;
         if let Some(source) = request.source.as_ref().filter(|it| it.is_here) {
             _lock = self.lock(&source.key).await;
             let mut is_needed =
                 self.unfinished.is_copied(|claim, it| it == source && *claim != request.id());
-            if !is_needed && source.kind == Kind::Claim {
+            if !is_needed && source.kind == SourceKind::Claim {
                 // A clone that waits for its next attempt needs it too.
-                let (clones, is_watched) = self.copies(Kind::Claim, &source.key).await?;
+                let (clones, is_watched) = self.copies(SourceKind::Claim, &source.key).await?;
                 is_needed =
                     is_watched && clones.iter().any(|it| !has_volume || *it != request.id());
             }
@@ -191,8 +208,8 @@ impl Protection {
     }
 
     /// Frees the VolumeSnapshots that no restore needs.
-    async fn sweep(&self) -> Result<(), Error> {
-        let Context { client, driver, events, .. } = &self.context;
+    async fn sweep(&self) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, events, .. } = &self.context;
         let mut held = Vec::new();
         let snapshots = Api::<VolumeSnapshot>::all(client.clone());
         pagination::for_each(&snapshots, ListParams::default(), |snapshot| {
@@ -203,9 +220,10 @@ impl Protection {
         .await?;
         for snapshot in held {
             // The content goes first. Without it, there is nothing left to protect.
-            let (id, content) = (Id::of(&snapshot), content_of(client, &snapshot).await?);
-            if content.is_none_or(|it| driver.owner_of_content(&it.spec.driver, &it) == Owner::Us)
-                && let Err(error) = self.release_if_unused(Kind::Snapshot, &id).await
+            let (id, content) = (ObjectId::of(&snapshot), content_of(client, &snapshot).await?);
+            if content
+                .is_none_or(|it| driver.owner_of_content(&it.spec.driver, &it) == ObjectOwner::Us)
+                && let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await
             {
                 events.warning(
                     id.reference::<VolumeSnapshot>(&()),
@@ -218,7 +236,11 @@ impl Protection {
     }
 
     /// False if a PVC waits for a copy, or a copy is being made for one that is gone.
-    async fn release_if_unused(&self, kind: Kind, source: &Id) -> Result<bool, Error> {
+    async fn release_if_unused(
+        &self,
+        kind: SourceKind,
+        source: &ObjectId,
+    ) -> Result<bool, ReconcileError> {
         let _lock = self.lock(&source.key).await;
         let is_needed = self
             .unfinished
@@ -231,15 +253,19 @@ impl Protection {
     }
 
     /// The PVCs that wait for a copy, and whether a PVC with the name of the source [`is_watched`].
-    async fn copies(&self, kind: Kind, source: &Key) -> Result<(Vec<Id>, bool), Error> {
-        let Context { client, driver, .. } = &self.context;
+    async fn copies(
+        &self,
+        kind: SourceKind,
+        source: &ObjectKey,
+    ) -> Result<(Vec<ObjectId>, bool), ReconcileError> {
+        let ControllerContext { client, driver, .. } = &self.context;
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
-        let copy = Some(Ok(DataSource::Copy(kind, source.name.clone())));
+        let copy = Some(Ok(PvcDataSource::Copy(kind, source.name.clone())));
         let (mut copies, mut is_source_watched) = (Vec::new(), false);
         pagination::for_each(&claims, ListParams::default(), |claim| {
             is_source_watched |= claim.name_any() == source.name && is_watched(&claim, driver);
-            if is_pending(&claim) && claim.spec.as_ref().map(DataSource::of) == copy {
-                copies.push(Id::of(&claim));
+            if is_pending(&claim) && claim.spec.as_ref().map(PvcDataSource::of) == copy {
+                copies.push(ObjectId::of(&claim));
             }
         })
         .await?;
@@ -247,36 +273,48 @@ impl Protection {
     }
 
     /// Older charts for external-provisioner may not change VolumeSnapshots. Restores work anyway.
-    async fn set(&self, kind: Kind, source: &Id, is_needed: bool) -> Result<(), Error> {
+    async fn set(
+        &self,
+        kind: SourceKind,
+        source: &ObjectId,
+        is_needed: bool,
+    ) -> Result<(), ReconcileError> {
         if !self.is_leader {
             return Ok(());
         }
         match self.write(kind, source, is_needed).await {
-            Err(error @ Error::Forbidden(_)) if kind == Kind::Snapshot => self.warn_once(&error),
+            Err(error @ ReconcileError::Forbidden(_)) if kind == SourceKind::Snapshot => {
+                self.warn_once(&error);
+            }
             result => result?,
         }
         Ok(())
     }
 
-    async fn write(&self, kind: Kind, source: &Id, is_needed: bool) -> Result<(), Error> {
+    async fn write(
+        &self,
+        kind: SourceKind,
+        source: &ObjectId,
+        is_needed: bool,
+    ) -> Result<(), ReconcileError> {
         let client = &self.context.client;
         let change = |finalizer| move |it: &mut _| change_finalizer(it, finalizer, is_needed);
         match kind {
-            Kind::Claim => {
+            SourceKind::Claim => {
                 update::<PersistentVolumeClaim>(client, source, change(CLONE_FINALIZER)).await?
             }
-            Kind::Snapshot => {
+            SourceKind::Snapshot => {
                 update::<VolumeSnapshot>(client, source, change(RESTORE_FINALIZER)).await?
             }
         };
         Ok(())
     }
 
-    fn warn_once(&self, error: &Error) {
+    fn warn_once(&self, error: &ReconcileError) {
         self.refused.call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
     }
 
-    async fn lock(&self, source: &Key) -> MutexGuard<'_, ()> {
+    async fn lock(&self, source: &ObjectKey) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
         self.locks[hash as usize % self.locks.len()].lock().await
     }

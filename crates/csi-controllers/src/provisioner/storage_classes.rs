@@ -6,25 +6,25 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 use kube::api::{ListParams, ObjectMeta};
 
-use crate::api::error::Error;
-use crate::api::event_cause::Cause;
+use crate::api::error::ReconcileError;
+use crate::api::event_cause::FailureCause;
 use crate::api::objects::Api;
-use crate::api::watch_index::Index;
-use crate::runtime::context::Context;
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::driver_info::Driver;
+use crate::api::watch_index::WatchIndex;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::driver_info::DriverInfo;
 
 #[derive(Clone)]
-pub(super) struct Classes {
-    known: Index<Arc<StorageClass>>,
+pub(super) struct StorageClassCache {
+    known: WatchIndex<Arc<StorageClass>>,
     api: Api<StorageClass>,
-    driver: Arc<Driver>,
+    driver: Arc<DriverInfo>,
 }
 
-impl Classes {
-    pub(super) fn watch(context: &Context, watches: &mut Watches) -> Self {
+impl StorageClassCache {
+    pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let (api, driver) = (Api::all(context.client.clone()), Arc::clone(&context.driver));
-        let classes = Self { known: Index::default(), api, driver };
+        let classes = Self { known: WatchIndex::default(), api, driver };
         let Self { known, driver, .. } = classes.clone();
         watches.classes.push(Box::new(move |event| {
             known.update(event, |class| {
@@ -39,7 +39,7 @@ impl Classes {
     }
 
     /// Fails unless it exists and is ours.
-    pub(super) async fn get(&self, name: &str) -> Result<Arc<StorageClass>, Error> {
+    pub(super) async fn get(&self, name: &str) -> Result<Arc<StorageClass>, ReconcileError> {
         if let Some(class) = self.known.get(name) {
             return Ok(class);
         }
@@ -50,8 +50,8 @@ impl Classes {
                 Err(format!("StorageClass {name} belongs to the provisioner {}", class.provisioner)
                     .into())
             }
-            None => Err(Error::Blocked(
-                Cause::DependencyMissing,
+            None => Err(ReconcileError::Blocked(
+                FailureCause::DependencyMissing,
                 format!("StorageClass {name} does not exist"),
             )),
         }
@@ -63,7 +63,7 @@ impl Classes {
         (is_ours || self.known.is_complete()).then_some(is_ours)
     }
 
-    pub(super) async fn all(&self) -> Result<Vec<StorageClass>, Error> {
+    pub(super) async fn all(&self) -> Result<Vec<StorageClass>, ReconcileError> {
         if self.known.is_complete() {
             return Ok(self.known.values().into_iter().map(Arc::unwrap_or_clone).collect());
         }

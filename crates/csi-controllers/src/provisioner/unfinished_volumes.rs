@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::create_request::{CreateRequest, is_bound};
-use super::data_source::Source;
-use crate::api::object_id::Id;
+use super::create_request::{ProvisioningRequest, is_bound};
+use super::data_source::ResolvedSource;
+use crate::api::object_id::ObjectId;
 
 /// File name extension while it is being written.
 const NEW: &str = "new";
@@ -23,17 +23,17 @@ const DIRECTORY_MODE: u32 = 0o700;
 
 /// The PVC may be gone after a restart, so a file has everything that its volume is made from.
 #[derive(Clone, Default)]
-pub(super) struct Unfinished {
+pub(super) struct UnfinishedVolumes {
     /// None if a restart may leave volumes behind, as with external-provisioner.
     dir: Option<PathBuf>,
-    requests: Arc<Mutex<HashMap<Id, Entry>>>,
+    requests: Arc<Mutex<HashMap<ObjectId, UnfinishedVolume>>>,
 }
 
-type Entry = (Arc<CreateRequest>, ClaimState);
+type UnfinishedVolume = (Arc<ProvisioningRequest>, PvcState);
 
 /// What we know about the PVC of an unfinished call. A later variant replaces an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ClaimState {
+pub(super) enum PvcState {
     /// We have not seen the PVC since a restart or a handover, so it may have been bound and used.
     Unknown,
     Pending,
@@ -43,7 +43,7 @@ pub(super) enum ClaimState {
     Bound,
 }
 
-impl ClaimState {
+impl PvcState {
     pub(super) fn of(claim: &PersistentVolumeClaim, is_gone: bool) -> Self {
         if is_bound(claim) {
             Self::Bound
@@ -55,7 +55,7 @@ impl ClaimState {
     }
 }
 
-impl Unfinished {
+impl UnfinishedVolumes {
     /// Finds what an earlier process has left.
     pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
         let mut requests = HashMap::new();
@@ -70,10 +70,11 @@ impl Unfinished {
                 continue;
             }
             make_private(&path, if path.is_dir() { DIRECTORY_MODE } else { FILE_MODE });
-            let request = fs::read(&path)
-                .and_then(|text| Ok(Arc::new(serde_json::from_slice::<CreateRequest>(&text)?)));
+            let request = fs::read(&path).and_then(|text| {
+                Ok(Arc::new(serde_json::from_slice::<ProvisioningRequest>(&text)?))
+            });
             match request {
-                Ok(request) => drop(requests.insert(request.id(), (request, ClaimState::Unknown))),
+                Ok(request) => drop(requests.insert(request.id(), (request, PvcState::Unknown))),
                 Err(error) => {
                     let file = path.display();
                     tracing::warn!(%file, "cannot read which volume was being created: {error}");
@@ -83,44 +84,44 @@ impl Unfinished {
         Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)) })
     }
 
-    pub(super) fn claims(&self) -> Vec<Id> {
+    pub(super) fn claims(&self) -> Vec<ObjectId> {
         self.requests.lock().keys().cloned().collect()
     }
 
-    pub(super) fn get(&self, claim: &Id) -> Option<CreateRequest> {
-        self.requests.lock().get(claim).map(|(request, _)| CreateRequest::clone(request))
+    pub(super) fn get(&self, claim: &ObjectId) -> Option<ProvisioningRequest> {
+        self.requests.lock().get(claim).map(|(request, _)| ProvisioningRequest::clone(request))
     }
 
-    pub(super) fn has(&self, claim: &Id) -> bool {
+    pub(super) fn has(&self, claim: &ObjectId) -> bool {
         self.requests.lock().contains_key(claim)
     }
 
-    pub(super) fn state(&self, claim: &Id) -> ClaimState {
-        self.requests.lock().get(claim).map_or(ClaimState::Unknown, |(_, state)| *state)
+    pub(super) fn state(&self, claim: &ObjectId) -> PvcState {
+        self.requests.lock().get(claim).map_or(PvcState::Unknown, |(_, state)| *state)
     }
 
     /// Records the state of a PVC, unless a later state is known.
-    pub(super) fn observe(&self, claim: &Id, new: ClaimState) {
+    pub(super) fn observe(&self, claim: &ObjectId, new: PvcState) {
         if let Some((_, state)) = self.requests.lock().get_mut(claim) {
             *state = new.max(*state);
         }
     }
 
-    pub(super) fn deleted_claims(&self) -> Vec<Id> {
+    pub(super) fn deleted_claims(&self) -> Vec<ObjectId> {
         let mut claims = self.claims();
-        claims.retain(|claim| self.state(claim) == ClaimState::Deleted);
+        claims.retain(|claim| self.state(claim) == PvcState::Deleted);
         claims
     }
 
     /// Whether the volume of some PVC is being copied from some source.
-    pub(super) fn is_copied(&self, matches: impl Fn(&Id, &Source) -> bool) -> bool {
+    pub(super) fn is_copied(&self, matches: impl Fn(&ObjectId, &ResolvedSource) -> bool) -> bool {
         self.requests.lock().iter().any(|(claim, (request, _))| {
             request.source.as_ref().is_some_and(|source| matches(claim, source))
         })
     }
 
     /// Must have returned before the driver is called, and again before the PV is written.
-    pub(super) async fn add(&self, request: Arc<CreateRequest>) -> Result<(), String> {
+    pub(super) async fn add(&self, request: Arc<ProvisioningRequest>) -> Result<(), String> {
         if let Some(dir) = self.dir.clone() {
             let (path, text) = (dir.join(file_name(&request)), serde_json::to_vec(&*request));
             let write = move || {
@@ -138,13 +139,13 @@ impl Unfinished {
         }
         let id = request.id();
         let mut requests = self.requests.lock();
-        let state = requests.get(&id).map_or(ClaimState::Pending, |(_, state)| *state);
+        let state = requests.get(&id).map_or(PvcState::Pending, |(_, state)| *state);
         requests.insert(id, (request, state));
         Ok(())
     }
 
     /// The result is certain: the volume is saved in the API server, or was not created.
-    pub(super) fn remove(&self, request: &CreateRequest) -> io::Result<()> {
+    pub(super) fn remove(&self, request: &ProvisioningRequest) -> io::Result<()> {
         self.requests.lock().remove(&request.id());
         match &self.dir {
             Some(dir) => fs::remove_file(dir.join(file_name(request))),
@@ -155,10 +156,10 @@ impl Unfinished {
     /// This replica will not see what happens to the pending PVCs.
     pub(super) fn stop_watching(&self) {
         for (request, state) in self.requests.lock().values_mut() {
-            if *state == ClaimState::Pending {
-                *state = ClaimState::Unknown;
+            if *state == PvcState::Pending {
+                *state = PvcState::Unknown;
             }
-            if *state != ClaimState::Deleted {
+            if *state != PvcState::Deleted {
                 log_unknown_outcome(request);
             }
         }
@@ -172,7 +173,7 @@ impl Unfinished {
     }
 }
 
-fn log_unknown_outcome(request: &CreateRequest) {
+fn log_unknown_outcome(request: &ProvisioningRequest) {
     tracing::warn!(
         volume = request.name,
         claim = %request.id().key,
@@ -191,6 +192,6 @@ fn make_private(path: &Path, mode: u32) {
     }
 }
 
-fn file_name(request: &CreateRequest) -> String {
+fn file_name(request: &ProvisioningRequest) -> String {
     format!("{}.json", request.name)
 }

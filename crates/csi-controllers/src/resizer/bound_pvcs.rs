@@ -8,26 +8,26 @@ use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::watch_index::Index;
-use crate::runtime::context::Context;
-use crate::runtime::queue::Queue;
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::ownership::Owner;
+use crate::api::watch_index::WatchIndex;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::WorkQueue;
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::ownership::ObjectOwner;
 
 /// Adds the claims to a queue that need work, and whose volume may be ours.
 ///
 /// Only the volume says whose it is: a claim that was moved to another one keeps its annotations.
 pub(super) fn watch(
-    context: &Context,
-    watches: &mut Watches,
-    queue: &Queue,
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    queue: &WorkQueue,
     needs_work: fn(&PersistentVolumeClaim) -> bool,
 ) {
     // Not all nodes should read each claim, so each knows the names of its volumes.
-    let own = Index::<()>::default();
+    let own = WatchIndex::<()>::default();
     if context.driver.node().is_some() {
         let (own, queue) = (own.clone(), queue.clone());
         watches.volumes.push(Box::new(move |event| {
@@ -44,16 +44,16 @@ pub(super) fn watch(
     watches.claims.push(Box::new(move |event| match event {
         Event::Apply(claim) | Event::InitApply(claim) => {
             let may_be_ours = driver.node().is_none()
-                || driver.owner_of_claim(claim) == Some(Owner::Us)
+                || driver.owner_of_claim(claim) == Some(ObjectOwner::Us)
                 || own.get(volume_name(claim)).is_some();
             queue.see(claim, may_be_ours && needs_work(claim));
         }
-        Event::Delete(claim) => queue.set(Id::of(claim), false),
+        Event::Delete(claim) => queue.set(ObjectId::of(claim), false),
         Event::Init | Event::InitDone => {}
     }));
 }
 
-fn bound_claim(volume: &PersistentVolume) -> Option<Id> {
+fn bound_claim(volume: &PersistentVolume) -> Option<ObjectId> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     (volume.status.as_ref()?.phase.as_deref() == Some("Bound")).then(|| claim.into())
 }
@@ -64,16 +64,16 @@ fn volume_name(claim: &PersistentVolumeClaim) -> &str {
 
 /// The volume of a claim, if it is ours.
 pub(super) async fn find_volume(
-    context: &Context,
+    context: &ControllerContext,
     claim: &PersistentVolumeClaim,
-) -> Result<Option<PersistentVolume>, Error> {
+) -> Result<Option<PersistentVolume>, ReconcileError> {
     if volume_name(claim).is_empty() {
         return Ok(None);
     }
     let volume =
         Api::<PersistentVolume>::all(context.client.clone()).get(volume_name(claim)).await?;
     let bound_to = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    let is_ours = context.driver.owner_of_volume(&volume) == Owner::Us
+    let is_ours = context.driver.owner_of_volume(&volume) == ObjectOwner::Us
         && bound_to.is_some_and(|it| it.uid == claim.metadata.uid);
     Ok(is_ours.then_some(volume))
 }
@@ -82,11 +82,11 @@ pub(super) async fn patch_volume(
     client: &Client,
     volume: &PersistentVolume,
     mut patch: Value,
-) -> Result<(), Error> {
+) -> Result<(), ReconcileError> {
     patch["metadata"]["uid"] = json!(volume.metadata.uid);
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let saved = volumes.patch(&volume.name_any(), &Patch::Merge(patch)).await;
-    saved.map(drop).map_err(Error::of_change)
+    saved.map(drop).map_err(ReconcileError::of_change)
 }
 
 /// Merges a patch into the status of a claim.
@@ -94,10 +94,10 @@ pub(super) async fn patch_status(
     client: &Client,
     claim: &PersistentVolumeClaim,
     patch: Value,
-) -> Result<PersistentVolumeClaim, Error> {
+) -> Result<PersistentVolumeClaim, ReconcileError> {
     let claims = Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
     let saved = claims.patch_status(&claim.name_any(), &Patch::Merge(patch)).await;
-    saved.map_err(Error::of_change)
+    saved.map_err(ReconcileError::of_change)
 }
 
 /// Saves what the driver has answered, also if the claim has changed during the call. Otherwise the
@@ -106,10 +106,10 @@ pub(super) async fn save_result(
     client: &Client,
     claim: &PersistentVolumeClaim,
     patch: impl Fn(&PersistentVolumeClaim) -> Value,
-) -> Result<(), Error> {
+) -> Result<(), ReconcileError> {
     let mut result = patch_status(client, claim, patch(claim)).await;
-    while let Err(Error::Conflict) = result {
-        let claim = Id::of(claim).read(client).await?;
+    while let Err(ReconcileError::Conflict) = result {
+        let claim = ObjectId::of(claim).read(client).await?;
         result = patch_status(client, &claim, patch(&claim)).await;
     }
     result.map(drop)

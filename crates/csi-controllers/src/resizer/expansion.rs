@@ -16,26 +16,29 @@ use tokio::sync::Mutex;
 use tonic::Code;
 
 use self::pvc_status::{
-    OLD_SIZE, Progress, actual, capacity, has_expanded, is_finished, is_refused_by_node,
+    ExpansionProgress, OLD_SIZE, actual, capacity, has_expanded, is_finished, is_refused_by_node,
     is_used_by, next_size, patch,
 };
 use super::bound_pvcs::{self, find_volume, patch_status, patch_volume, save_result};
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::quantity::{from_bytes, to_bytes};
-use crate::runtime::context::Context;
-use crate::runtime::driver_client::UNCERTAIN;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
-use crate::volumes::capacity_changes::Change;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
+use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::{csi_conversion, secrets};
 
-pub(super) fn start(context: &Context, watches: &mut Watches) {
-    let expansion =
-        Expansion { context: context.clone(), promise: Mutex::default(), refused: Once::new() };
-    let queue = Queue::start(context, watches, Arc::new(expansion));
+pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+    let expansion = ExpansionReconciler {
+        context: context.clone(),
+        promise: Mutex::default(),
+        refused: Once::new(),
+    };
+    let queue = WorkQueue::start(context, watches, Arc::new(expansion));
     bound_pvcs::watch(context, watches, &queue, |claim| !is_finished(claim));
     if context.driver.node().is_some() {
         // There may be more space now.
@@ -43,8 +46,8 @@ pub(super) fn start(context: &Context, watches: &mut Watches) {
     }
 }
 
-struct Expansion {
-    context: Context,
+struct ExpansionReconciler {
+    context: ControllerContext,
     /// Held while a claim is promised space, so that no other one is promised the same.
     promise: Mutex<()>,
     refused: Once,
@@ -52,17 +55,17 @@ struct Expansion {
 
 /// A volume that has to get a size.
 #[derive(Clone, Copy)]
-struct Job<'a> {
+struct ExpansionTarget<'a> {
     claim: &'a PersistentVolumeClaim,
     volume: &'a PersistentVolume,
     size: &'a Quantity,
 }
 
-impl Worker for Expansion {
+impl Reconciler for ExpansionReconciler {
     const NAME: &str = "expansion";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, driver, presence, config, .. } = &self.context;
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, presence, config, .. } = &self.context;
         let claim = &id.read(client).await?;
         if is_finished(claim) {
             return Ok(());
@@ -79,7 +82,7 @@ impl Worker for Expansion {
         csi_conversion::csi_source(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
         let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff);
-        let job = Job { claim, volume, size };
+        let job = ExpansionTarget { claim, volume, size };
         if expands_itself {
             attempts.begin("expand", &(&id.uid, &size.0, delay))?;
             attempts.delay(delay.unwrap_or_default())?;
@@ -94,22 +97,26 @@ impl Worker for Expansion {
         attempts.begin("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
         attempts.delay(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {
-            self.save(job, Progress::Infeasible(&reason)).await?;
+            self.save(job, ExpansionProgress::Infeasible(&reason)).await?;
             attempts.pause_for(config.longest_backoff);
             return Err(reason.into());
         }
-        self.finish(Job { claim: &self.begin(job).await?, ..job }, true).await
+        self.finish(ExpansionTarget { claim: &self.begin(job).await?, ..job }, true).await
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         let about = id.reference::<PersistentVolumeClaim>(&());
         self.context.events.warning(about, "VolumeResizeFailed", error);
     }
 }
 
-impl Expansion {
-    async fn call_driver(&self, job: Job<'_>, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, driver, plugin, config, .. } = &self.context;
+impl ExpansionReconciler {
+    async fn call_driver(
+        &self,
+        job: ExpansionTarget<'_>,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, plugin, config, .. } = &self.context;
         // The code can also mean a passing condition, so the driver is asked again from time to time.
         let refusal = attempts.recent_driver_error(config.longest_backoff);
         if config.handle_volume_inuse_error && refusal == Some(Code::FailedPrecondition) {
@@ -124,7 +131,7 @@ impl Expansion {
             secrets: secrets::read(client, csi.controller_expand_secret_ref.as_ref()).await?,
         };
         let has_secret = !request.secrets.is_empty();
-        let job = Job { claim: &self.begin(job).await?, ..job };
+        let job = ExpansionTarget { claim: &self.begin(job).await?, ..job };
         let error = match plugin.call(plugin.controller().controller_expand_volume(request)).await {
             Ok(answer) if (1..required_bytes).contains(&answer.capacity_bytes) => {
                 return Box::pin(self.fail_as_too_small(job, answer.capacity_bytes)).await;
@@ -132,21 +139,23 @@ impl Expansion {
             Ok(answer) => {
                 // Some drivers report 0.
                 let size = &from_bytes(answer.capacity_bytes.max(required_bytes));
-                return self.finish(Job { size, ..job }, answer.node_expansion_required).await;
+                return self
+                    .finish(ExpansionTarget { size, ..job }, answer.node_expansion_required)
+                    .await;
             }
             Err(error) => error,
         };
         match error.code() {
             // The driver may still be busy with it.
-            Some(code) if UNCERTAIN.contains(&code) => {}
+            Some(code) if UNKNOWN_OUTCOME_CODES.contains(&code) => {}
             Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => {
-                self.save(job, Progress::Infeasible(&error.to_string())).await?;
+                self.save(job, ExpansionProgress::Infeasible(&error.to_string())).await?;
                 // Some drivers return INVALID_ARGUMENT for a wrong key, which may be corrected soon.
                 if !has_secret || error.code() != Some(Code::InvalidArgument) {
                     attempts.pause_for(config.longest_backoff);
                 }
             }
-            _ => self.save(job, Progress::Failed(&error.to_string())).await?,
+            _ => self.save(job, ExpansionProgress::Failed(&error.to_string())).await?,
         }
         Err(error)
     }
@@ -154,7 +163,11 @@ impl Expansion {
     /// Reports that the driver has returned less than the requested size.
     ///
     /// The PV does not grow to that size, because the user could then no longer lower the request to it.
-    async fn fail_as_too_small(&self, job: Job<'_>, reported_bytes: i64) -> Result<(), Error> {
+    async fn fail_as_too_small(
+        &self,
+        job: ExpansionTarget<'_>,
+        reported_bytes: i64,
+    ) -> Result<(), ReconcileError> {
         let reported = from_bytes(reported_bytes);
         if capacity(job.volume).and_then(to_bytes) > Some(reported_bytes) {
             let change = json!({"spec": {"capacity": {"storage": reported}}});
@@ -164,12 +177,12 @@ impl Expansion {
             "expected a volume of {}, but the driver reports {} after the expansion",
             job.size.0, reported.0
         );
-        self.save(job, Progress::Failed(&reason)).await?;
+        self.save(job, ExpansionProgress::Failed(&reason)).await?;
         Err(reason.into())
     }
 
     /// Fails while a pod uses a claim.
-    async fn check_unused(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn check_unused(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
         // The code that reads a whole Pod would make the program much larger.
         let (client, namespace) =
             (self.context.client.clone(), claim.namespace().unwrap_or_default());
@@ -184,9 +197,9 @@ impl Expansion {
                 user = pod.metadata.name;
             }
         });
-        match listed.await.map_err(Error::from) {
+        match listed.await.map_err(ReconcileError::from) {
             // Then the driver has to say it again.
-            Err(error @ Error::Forbidden(_)) => {
+            Err(error @ ReconcileError::Forbidden(_)) => {
                 self.refused.call_once(|| {
                     tracing::warn!("cannot apply --handle-volume-inuse-error: {error}");
                 });
@@ -200,19 +213,27 @@ impl Expansion {
     }
 
     /// Fails if the claim has changed, and so may ask for another size.
-    async fn begin(&self, job: Job<'_>) -> Result<PersistentVolumeClaim, Error> {
-        let Context { client, events, .. } = &self.context;
+    async fn begin(
+        &self,
+        job: ExpansionTarget<'_>,
+    ) -> Result<PersistentVolumeClaim, ReconcileError> {
+        let ControllerContext { client, events, .. } = &self.context;
         let claim =
-            patch_status(client, job.claim, patch(job.claim, job.size, Progress::Begun)).await?;
+            patch_status(client, job.claim, patch(job.claim, job.size, ExpansionProgress::Begun))
+                .await?;
         let note = format!("Expanding volume {}", job.volume.name_any());
         events.normal(claim.object_ref(&()), "Resizing", &note);
         Ok(claim)
     }
 
     /// Saves the new size.
-    async fn finish(&self, job: Job<'_>, needs_node: bool) -> Result<(), Error> {
-        let Context { client, events, config, .. } = &self.context;
-        let Job { claim, volume, size } = job;
+    async fn finish(
+        &self,
+        job: ExpansionTarget<'_>,
+        needs_node: bool,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, events, config, .. } = &self.context;
+        let ExpansionTarget { claim, volume, size } = job;
         let mut change = json!({"spec": {"capacity": {"storage": size}}});
         if needs_node && config.features.annotate_resize {
             change["metadata"]["annotations"] = json!({OLD_SIZE: actual(claim)});
@@ -220,11 +241,11 @@ impl Expansion {
         patch_volume(client, volume, change).await?;
         if needs_node {
             // After a conflict, the kubelet may have done its part already.
-            patch_status(client, claim, patch(claim, size, Progress::NodePending)).await?;
+            patch_status(client, claim, patch(claim, size, ExpansionProgress::NodePending)).await?;
             let note = "The kubelet has to expand the volume on the node";
             events.normal(claim.object_ref(&()), "FileSystemResizeRequired", note);
         } else {
-            self.save(job, Progress::Finished).await?;
+            self.save(job, ExpansionProgress::Finished).await?;
             let note = format!("Expanded volume {} to {}", volume.name_any(), size.0);
             events.normal(claim.object_ref(&()), "VolumeResizeSuccessful", &note);
             self.has_grown(volume, size);
@@ -232,12 +253,16 @@ impl Expansion {
         Ok(())
     }
 
-    async fn save(&self, job: Job<'_>, progress: Progress<'_>) -> Result<(), Error> {
+    async fn save(
+        &self,
+        job: ExpansionTarget<'_>,
+        progress: ExpansionProgress<'_>,
+    ) -> Result<(), ReconcileError> {
         save_result(&self.context.client, job.claim, |claim| patch(claim, job.size, progress)).await
     }
 
     fn has_grown(&self, volume: &PersistentVolume, size: &Quantity) {
         tracing::info!(volume = volume.name_any(), size = size.0, "volume expanded");
-        self.context.space.add(Change::of(volume));
+        self.context.space.add(CapacityChange::of(volume));
     }
 }

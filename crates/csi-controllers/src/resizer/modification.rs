@@ -10,41 +10,47 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use self::pvc_status::{Progress, Step, next_step, patch};
+use self::pvc_status::{ModificationProgress, ModificationStep, next_step, patch};
 use super::bound_pvcs::{self, find_volume, patch_status, patch_volume, save_result};
-use crate::api::error::Error;
-use crate::api::object_id::{Id, Key};
-use crate::api::well_known_names::MODIFY_SECRET;
-use crate::runtime::context::Context;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::{ObjectId, ObjectKey};
+use crate::api::well_known_names::MODIFY_SECRET_ANNOTATIONS;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::parameters::names_for_driver;
 use crate::volumes::{attributes_class, csi_conversion, secrets};
 
-pub(super) fn start(context: &Context, watches: &mut Watches) {
-    let queue = Queue::start(context, watches, Arc::new(Modification { context: context.clone() }));
-    bound_pvcs::watch(context, watches, &queue, |claim| next_step(claim) != Step::Nothing);
+pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+    let queue = WorkQueue::start(
+        context,
+        watches,
+        Arc::new(ModificationReconciler { context: context.clone() }),
+    );
+    bound_pvcs::watch(context, watches, &queue, |claim| {
+        next_step(claim) != ModificationStep::Nothing
+    });
 }
 
-struct Modification {
-    context: Context,
+struct ModificationReconciler {
+    context: ControllerContext,
 }
 
-impl Worker for Modification {
+impl Reconciler for ModificationReconciler {
     const NAME: &str = "modification";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
-        let Context { client, events, config, presence, .. } = &self.context;
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        let ControllerContext { client, events, config, presence, .. } = &self.context;
         let claim = id.read(client).await?;
         let step = next_step(&claim);
-        if step == Step::Nothing {
+        if step == ModificationStep::Nothing {
             return Ok(());
         }
         let Some(volume) = find_volume(&self.context, &claim).await? else { return Ok(()) };
         if !config.features.attributes_classes {
             return Err("the feature gate VolumeAttributesClass of the resizer is off".into());
         }
-        if let Step::Change(class) = step {
+        if let ModificationStep::Change(class) = step {
             if volume.spec.as_ref().is_some_and(|spec| spec.csi.is_none()) {
                 return Err("an in-tree volume cannot have a VolumeAttributesClass".into());
             }
@@ -52,7 +58,7 @@ impl Worker for Modification {
             presence.check_ready()?;
             return self.change(&claim, &volume, class, attempts).await;
         }
-        patch_status(client, &claim, patch(&claim, "", Progress::Cancelled)).await?;
+        patch_status(client, &claim, patch(&claim, "", ModificationProgress::Cancelled)).await?;
         events.normal(
             claim.object_ref(&()),
             "VolumeModifyCancelled",
@@ -61,45 +67,49 @@ impl Worker for Modification {
         Ok(())
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         let about = id.reference::<PersistentVolumeClaim>(&());
         self.context.events.warning(about, "VolumeModifyFailed", error);
     }
 }
 
-impl Modification {
+impl ModificationReconciler {
     async fn change(
         &self,
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
         class: &str,
-        attempts: &mut Attempts,
-    ) -> Result<(), Error> {
-        let Context { client, driver, plugin, events, config, .. } = &self.context;
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, plugin, events, config, .. } = &self.context;
         let (about, name) = (claim.object_ref(&()), volume.name_any());
         let parameters = attributes_class::parameters(client, driver, class).await;
-        if let Err(Error::Failed(_) | Error::MissingApi(_)) = parameters {
-            patch_status(client, claim, patch(claim, class, Progress::Pending)).await?;
+        if let Err(ReconcileError::Failed(_) | ReconcileError::MissingApi(_)) = parameters {
+            patch_status(client, claim, patch(claim, class, ModificationProgress::Pending)).await?;
         }
-        let names = names_for_driver(&Key::of(claim), &name);
+        let names = names_for_driver(&ObjectKey::of(claim), &name);
         let names = names.into_iter().filter(|_| config.extra_modify_metadata);
         let mutable_parameters = parameters?.into_iter().chain(names).collect();
         let csi = csi_conversion::csi_source(volume)?.into_owned();
         // Older PVs lack the annotations, and their drivers expect the secret for expansion.
-        let secret = secrets::annotated(volume, MODIFY_SECRET).or(csi.controller_expand_secret_ref);
+        let secret = secrets::annotated(volume, MODIFY_SECRET_ANNOTATIONS)
+            .or(csi.controller_expand_secret_ref);
         let secrets = secrets::read(client, secret.as_ref()).await?;
         let has_secret = !secrets.is_empty();
         let volume_id = csi.volume_handle;
         let request = ControllerModifyVolumeRequest { volume_id, secrets, mutable_parameters };
 
-        let claim = &patch_status(client, claim, patch(claim, class, Progress::Begun)).await?;
+        let claim =
+            &patch_status(client, claim, patch(claim, class, ModificationProgress::Begun)).await?;
         let note = format!("Changing volume {name} to VolumeAttributesClass {class}");
         events.normal(about.clone(), "VolumeModify", &note);
         let answer = plugin.call(plugin.controller().controller_modify_volume(request)).await;
-        if let Err(Error::Driver(code, message)) = &answer {
+        if let Err(ReconcileError::Driver(code, message)) = &answer {
             let status = Status::new(*code, message);
-            save_result(client, claim, |claim| patch(claim, class, Progress::Failed(&status)))
-                .await?;
+            save_result(client, claim, |claim| {
+                patch(claim, class, ModificationProgress::Failed(&status))
+            })
+            .await?;
             // Some drivers return this code for a wrong key, which may be corrected soon.
             if *code == Code::InvalidArgument && !has_secret {
                 // Until the user names another class
@@ -109,7 +119,8 @@ impl Modification {
         answer?;
         // In the other order, a crash in between would leave the PersistentVolume as it was.
         patch_volume(client, volume, json!({"spec": {"volumeAttributesClassName": class}})).await?;
-        save_result(client, claim, |claim| patch(claim, class, Progress::Finished)).await?;
+        save_result(client, claim, |claim| patch(claim, class, ModificationProgress::Finished))
+            .await?;
         tracing::info!(volume = name, class, "volume changed");
         let note = format!("Volume {name} has VolumeAttributesClass {class} now");
         events.normal(about, "VolumeModifySuccessful", &note);

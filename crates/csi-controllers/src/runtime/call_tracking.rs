@@ -1,6 +1,6 @@
 //! Records the calls that the controllers make for each object, to notice outages of the storage.
 //!
-//! A queue runs the work on an object in the [scope](Subject::scope) of that object, and the functions of
+//! A queue runs the work on an object in the [scope](TrackedObject::scope) of that object, and the functions of
 //! this module refer to it. Calls outside such a scope, such as Probe, are not recorded.
 
 mod history;
@@ -11,61 +11,65 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 
-use self::history::{History, Purpose};
-use crate::api::error::Error;
+use self::history::{CallContext, CallHistory};
+use crate::api::error::ReconcileError;
 
 tokio::task_local! {
     /// The object that this task works on.
-    static SUBJECT: Arc<Subject>;
+    static CURRENT_OBJECT: Arc<TrackedObject>;
 }
 
 /// The history of the calls of all controllers. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Calls(Arc<Mutex<History>>);
+pub(crate) struct CallTracker(Arc<Mutex<CallHistory>>);
 
 /// An object that needs work. Its failed calls count until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Subject {
-    calls: Calls,
+pub(crate) struct TrackedObject {
+    calls: CallTracker,
     number: u64,
-    state: Mutex<SubjectState>,
+    state: Mutex<TrackedObjectState>,
 }
 
 #[derive(Debug, Default)]
-struct SubjectState {
-    purpose: Purpose,
+struct TrackedObjectState {
+    purpose: CallContext,
     /// Whether the current attempt has called the driver.
     was_called: bool,
     /// Whether the calls of the current attempt only clean up after a deleted object.
     is_ignored: bool,
 }
 
-impl Calls {
-    pub(crate) fn subject(&self, namespace: &str) -> Arc<Subject> {
+impl CallTracker {
+    pub(crate) fn subject(&self, namespace: &str) -> Arc<TrackedObject> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let purpose = Purpose { namespace: namespace.to_owned(), ..Purpose::default() };
-        let state = Mutex::new(SubjectState { purpose, ..SubjectState::default() });
-        Arc::new(Subject { calls: self.clone(), number, state })
+        let purpose = CallContext { namespace: namespace.to_owned(), ..CallContext::default() };
+        let state = Mutex::new(TrackedObjectState { purpose, ..TrackedObjectState::default() });
+        Arc::new(TrackedObject { calls: self.clone(), number, state })
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+    pub(crate) fn history(&self) -> MutexGuard<'_, CallHistory> {
         self.0.lock()
     }
 }
 
-impl Subject {
+impl TrackedObject {
     /// Attributes the calls in `work` to this object.
     pub(crate) fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
-        SUBJECT.scope(self, work)
+        CURRENT_OBJECT.scope(self, work)
     }
 
     /// Ends an attempt. If it has failed before it reached the driver, the earlier calls no longer count,
     /// because the object now waits for something else, such as its StorageClass.
-    pub(crate) fn end_attempt(&self, error: Option<&Error>) {
+    pub(crate) fn end_attempt(&self, error: Option<&ReconcileError>) {
         let mut state = self.state.lock();
-        let is_retried_soon =
-            matches!(error, Some(Error::Paused | Error::Conflict | Error::Unreachable(_)));
+        let is_retried_soon = matches!(
+            error,
+            Some(
+                ReconcileError::Paused | ReconcileError::Conflict | ReconcileError::Unreachable(_)
+            )
+        );
         if !state.was_called && !is_retried_soon {
             self.calls.history().forget(self.number);
         }
@@ -74,7 +78,7 @@ impl Subject {
     }
 }
 
-impl Drop for Subject {
+impl Drop for TrackedObject {
     fn drop(&mut self) {
         self.calls.history().forget(self.number);
     }
@@ -82,7 +86,7 @@ impl Drop for Subject {
 
 /// Sets the namespace of the PVC or VolumeSnapshot for which a cluster-scoped object exists.
 pub(crate) fn set_namespace(namespace: &str) {
-    _ = SUBJECT.try_with(|subject| {
+    _ = CURRENT_OBJECT.try_with(|subject| {
         namespace.clone_into(&mut subject.state.lock().purpose.namespace);
         subject.calls.history().set_namespace(subject.number, namespace);
     });
@@ -90,22 +94,25 @@ pub(crate) fn set_namespace(namespace: &str) {
 
 /// Whether the object has a namespace, of its own or from [`set_namespace`].
 pub(crate) fn has_namespace() -> bool {
-    SUBJECT.try_with(|subject| !subject.state.lock().purpose.namespace.is_empty()).unwrap_or(false)
+    CURRENT_OBJECT
+        .try_with(|subject| !subject.state.lock().purpose.namespace.is_empty())
+        .unwrap_or(false)
 }
 
 /// Sets the node that the next calls attach to or detach from.
 pub(crate) fn set_node(node: &str) {
-    _ = SUBJECT.try_with(|subject| subject.state.lock().purpose.node = Some(node.to_owned()));
+    _ = CURRENT_OBJECT
+        .try_with(|subject| subject.state.lock().purpose.node = Some(node.to_owned()));
 }
 
 /// Sets whether the next calls copy data, so that being slow is not a failure.
 pub(crate) fn set_copy(is_copy: bool) {
-    _ = SUBJECT.try_with(|subject| subject.state.lock().purpose.is_copy = is_copy);
+    _ = CURRENT_OBJECT.try_with(|subject| subject.state.lock().purpose.is_copy = is_copy);
 }
 
 /// Forgets the object's failed calls, and does not count the failures of this attempt.
 pub(crate) fn ignore() {
-    _ = SUBJECT.try_with(|subject| {
+    _ = CURRENT_OBJECT.try_with(|subject| {
         subject.state.lock().is_ignored = true;
         subject.calls.history().forget(subject.number);
     });
@@ -113,7 +120,7 @@ pub(crate) fn ignore() {
 
 /// Records the start of a call.
 pub(crate) fn begin(method: &'static str) {
-    _ = SUBJECT.try_with(|subject| {
+    _ = CURRENT_OBJECT.try_with(|subject| {
         let mut state = subject.state.lock();
         state.was_called = true;
         if !state.is_ignored {
@@ -124,22 +131,22 @@ pub(crate) fn begin(method: &'static str) {
 }
 
 pub(crate) fn succeed(method: &'static str) {
-    _ = SUBJECT.try_with(|subject| {
+    _ = CURRENT_OBJECT.try_with(|subject| {
         subject.calls.history().succeed(subject.number, method, Timestamp::now());
     });
 }
 
 /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
-pub(crate) fn fail(error: &Error, has_response: bool) -> Option<String> {
-    let record = |subject: &Arc<Subject>| {
+pub(crate) fn fail(error: &ReconcileError, has_response: bool) -> Option<String> {
+    let record = |subject: &Arc<TrackedObject>| {
         subject.calls.history().fail(subject.number, error, has_response, Timestamp::now())
     };
-    SUBJECT.try_with(record).ok()?
+    CURRENT_OBJECT.try_with(record).ok()?
 }
 
 /// Records a call that cannot be made without its Secret. One Secret often serves all namespaces.
-pub(crate) fn fail_without_secret(method: &'static str, error: &Error) {
-    if matches!(error, Error::Failed(_) | Error::Forbidden(_)) {
+pub(crate) fn fail_without_secret(method: &'static str, error: &ReconcileError) {
+    if matches!(error, ReconcileError::Failed(_) | ReconcileError::Forbidden(_)) {
         begin(method);
         fail(error, false);
     }

@@ -5,36 +5,36 @@ use std::sync::Arc;
 use kube::Client;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
-use crate::api::events::Events;
-use crate::config::resolved::Config;
-use crate::runtime::driver_client::Plugin;
-use crate::runtime::driver_watch::Presence;
-use crate::runtime::metrics::Stats;
-use crate::volumes::capacity_changes::SpaceChanges;
-use crate::volumes::driver_info::Driver;
+use crate::api::events::EventRecorder;
+use crate::config::resolved::ResolvedConfig;
+use crate::runtime::driver_client::DriverClient;
+use crate::runtime::driver_watch::DriverWatch;
+use crate::runtime::metrics::ControllerMetrics;
+use crate::volumes::capacity_changes::CapacityChanges;
+use crate::volumes::driver_info::DriverInfo;
 
 #[derive(Clone)]
-pub(crate) struct Context {
+pub(crate) struct ControllerContext {
     /// The API server.
     pub(crate) client: Client,
     /// With the time limit of this controller.
-    pub(crate) plugin: Plugin,
+    pub(crate) plugin: DriverClient,
     /// On how many objects each queue of this controller works at once.
     pub(crate) workers: usize,
-    pub(crate) driver: Arc<Driver>,
-    pub(crate) presence: Presence,
-    pub(crate) config: Arc<Config>,
-    pub(crate) events: Events,
-    pub(crate) stats: Stats,
-    pub(crate) busy: Busy,
-    pub(crate) space: Arc<SpaceChanges>,
+    pub(crate) driver: Arc<DriverInfo>,
+    pub(crate) presence: DriverWatch,
+    pub(crate) config: Arc<ResolvedConfig>,
+    pub(crate) events: EventRecorder,
+    pub(crate) stats: ControllerMetrics,
+    pub(crate) busy: InFlightWork,
+    pub(crate) space: Arc<CapacityChanges>,
 }
 
 /// The work on objects that is going on, including its calls to the driver.
 #[derive(Clone, Default)]
-pub(crate) struct Busy(Arc<RwLock<()>>);
+pub(crate) struct InFlightWork(Arc<RwLock<()>>);
 
-impl Busy {
+impl InFlightWork {
     /// Work counts until the guard is dropped.
     pub(crate) async fn enter(&self) -> OwnedRwLockReadGuard<()> {
         Arc::clone(&self.0).read_owned().await

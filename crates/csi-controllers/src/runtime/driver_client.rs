@@ -34,14 +34,14 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::{Code, Request, Response, Status};
 
 use crate::Controller;
-use crate::api::error::Error;
-use crate::config::resolved::{Config, Deployment};
+use crate::api::error::ReconcileError;
+use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::runtime::call_tracking;
-use crate::volumes::driver_info::{Driver, Node, Scope};
+use crate::volumes::driver_info::{DriverInfo, LocalNode, ManagedScope};
 use crate::volumes::parameters::for_driver;
 
 /// After these errors, a driver may still be busy with the call, or have done it.
-pub(crate) const UNCERTAIN: [Code; 5] = [
+pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Cancelled,
     Code::DeadlineExceeded,
     Code::Unavailable,
@@ -57,7 +57,7 @@ const SILENCE: Duration = Duration::from_secs(10);
 
 /// A connection to a driver.
 #[derive(Clone, Debug)]
-pub(crate) struct Plugin {
+pub(crate) struct DriverClient {
     /// Replaced when it is dead.
     channel: watch::Sender<Channel>,
     /// Notified while a call has no answer.
@@ -75,12 +75,12 @@ pub(crate) struct Plugin {
 /// Device and inode.
 type FileId = (u64, u64);
 
-type Connection = InterceptedService<Counted<Channel>, Deadline>;
+type DriverChannel = InterceptedService<Counted<Channel>, TimeoutInterceptor>;
 
 /// Sends the time limit as `grpc-timeout`. Some drivers plan their work by it.
-pub(crate) struct Deadline(Duration);
+pub(crate) struct TimeoutInterceptor(Duration);
 
-impl Interceptor for Deadline {
+impl Interceptor for TimeoutInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.set_timeout(self.0);
         Ok(request)
@@ -100,7 +100,7 @@ impl CapacityReport {
     }
 }
 
-impl Plugin {
+impl DriverClient {
     /// Connects at the first call. Each call may take `time_limit`.
     pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
@@ -120,20 +120,23 @@ impl Plugin {
         Backoff::new(self.channel().endpoint().clone())
     }
 
-    pub(crate) fn controller(&self) -> ControllerClient<Connection> {
+    pub(crate) fn controller(&self) -> ControllerClient<DriverChannel> {
         ControllerClient::new(self.connection())
     }
 
-    pub(crate) fn group_controller(&self) -> GroupControllerClient<Connection> {
+    pub(crate) fn group_controller(&self) -> GroupControllerClient<DriverChannel> {
         GroupControllerClient::new(self.connection())
     }
 
-    pub(crate) fn node(&self) -> NodeClient<Connection> {
+    pub(crate) fn node(&self) -> NodeClient<DriverChannel> {
         NodeClient::new(self.connection())
     }
 
-    fn connection(&self) -> Connection {
-        InterceptedService::new(self.metrics.count(self.channel()), Deadline(self.time_limit))
+    fn connection(&self) -> DriverChannel {
+        InterceptedService::new(
+            self.metrics.count(self.channel()),
+            TimeoutInterceptor(self.time_limit),
+        )
     }
 
     fn channel(&self) -> Channel {
@@ -182,19 +185,19 @@ impl Plugin {
         }
     }
 
-    /// Waits for an answer, but not too long. Each error is an [`Error::Driver`].
+    /// Waits for an answer, but not too long. Each error is an [`ReconcileError::Driver`].
     pub(crate) async fn call<T>(
         &self,
         answer: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, Error> {
+    ) -> Result<T, ReconcileError> {
         let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
         let method = response.trim_end_matches("Response");
         call_tracking::begin(method);
         let failed = |code, message: String, has_response| {
-            let error = Error::Driver(code, message.clone());
+            let error = ReconcileError::Driver(code, message.clone());
             Err(match call_tracking::fail(&error, has_response) {
                 Some(earlier) => {
-                    Error::Driver(code, format!("{message}; the last error was {earlier}"))
+                    ReconcileError::Driver(code, format!("{message}; the last error was {earlier}"))
                 }
                 None => error,
             })
@@ -243,7 +246,7 @@ impl Plugin {
         &self,
         class: &StorageClass,
         segment: Option<&Topology>,
-    ) -> Result<CapacityReport, Error> {
+    ) -> Result<CapacityReport, ReconcileError> {
         // A wrong parameter is reported on the claim, which needs a node with capacity for that.
         self.capacity_for(for_driver(class.parameters.iter().flatten()), segment).await
     }
@@ -253,7 +256,7 @@ impl Plugin {
         &self,
         parameters: HashMap<String, String>,
         segment: Option<&Topology>,
-    ) -> Result<CapacityReport, Error> {
+    ) -> Result<CapacityReport, ReconcileError> {
         let request = GetCapacityRequest {
             parameters,
             accessible_topology: segment.cloned(),
@@ -273,7 +276,10 @@ impl Plugin {
     }
 
     /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
-    pub(crate) async fn describe(&self, config: &Config) -> Result<Driver, Error> {
+    pub(crate) async fn describe(
+        &self,
+        config: &ResolvedConfig,
+    ) -> Result<DriverInfo, ReconcileError> {
         let mut identity = IdentityClient::new(self.connection());
         let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
         *self.socket.lock() = self.current_socket();
@@ -281,7 +287,7 @@ impl Plugin {
         let name = self.name.lock().insert(info.name).clone();
         let has_gate = *config.gate_on_readiness.borrow();
         if !has_gate && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false) {
-            return Err(Error::Pending("Probe returned ready=false"));
+            return Err(ReconcileError::Pending("Probe returned ready=false"));
         }
 
         let request = GetPluginCapabilitiesRequest {};
@@ -291,7 +297,7 @@ impl Plugin {
         let request = ControllerGetCapabilitiesRequest {};
         let answer = match self.call(self.controller().controller_get_capabilities(request)).await {
             // It has no Controller service, and volumes that need none.
-            Err(Error::Driver(Code::Unimplemented, _)) => Default::default(),
+            Err(ReconcileError::Driver(Code::Unimplemented, _)) => Default::default(),
             answer => answer?,
         };
         let capabilities = answer.capabilities.into_iter().filter_map(|capability| {
@@ -303,20 +309,20 @@ impl Plugin {
         capabilities.sort();
 
         let mut identity = format!("{}-{name}", config.process_id);
-        let scope = if config.deployment == Deployment::Node {
+        let scope = if config.deployment == DeploymentMode::Node {
             let node = self.describe_node(config, has_topology).await?;
             identity = format!("{identity}-{}", node.name);
-            Scope::Node(node)
+            ManagedScope::Node(node)
         } else {
-            Scope::Cluster { has_topology: has_topology && !config.ignore_topology }
+            ManagedScope::Cluster { has_topology: has_topology && !config.ignore_topology }
         };
         let wants_groups = config.runs(Controller::Snapshotter) && config.features.group_snapshots;
         let has_groups = wants_groups && self.has_groups().await?;
-        Ok(Driver { name, scope, capabilities, has_groups, identity })
+        Ok(DriverInfo { name, scope, capabilities, has_groups, identity })
     }
 
     /// Asks the service itself, as csi-snapshotter does: not each driver that has it declares it.
-    async fn has_groups(&self) -> Result<bool, Error> {
+    async fn has_groups(&self) -> Result<bool, ReconcileError> {
         use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
         let request = GroupControllerGetCapabilitiesRequest {};
         let answer = match self
@@ -324,7 +330,7 @@ impl Plugin {
             .await
         {
             // After another error, the call for a group shows whether it works.
-            Err(Error::Driver(code, _)) if !UNCERTAIN.contains(&code) => {
+            Err(ReconcileError::Driver(code, _)) if !UNKNOWN_OUTCOME_CODES.contains(&code) => {
                 return Ok(code != Code::Unimplemented);
             }
             answer => answer?,
@@ -333,20 +339,24 @@ impl Plugin {
         Ok(all.any(|Type::Rpc(it)| it.r#type() == rpc::Type::CreateDeleteGetVolumeGroupSnapshot))
     }
 
-    async fn describe_node(&self, config: &Config, has_topology: bool) -> Result<Node, Error> {
+    async fn describe_node(
+        &self,
+        config: &ResolvedConfig,
+        has_topology: bool,
+    ) -> Result<LocalNode, ReconcileError> {
         let name = config.node_name.clone();
         // csi-snapshotter finds the snapshots of its node by their label alone.
         if config.node_deployment
             && config.controllers == [Controller::Snapshotter]
             && let Some(name) = name
         {
-            return Ok(Node { name, topology: Default::default() });
+            return Ok(LocalNode { name, topology: Default::default() });
         }
         let hint = "to manage the volumes of all nodes, set --leader-election";
         let info = self.call(self.node().node_get_info(NodeGetInfoRequest::default())).await;
         let info = info.map_err(|error| format!("NodeGetInfo: {error}; {hint}"))?;
         match info.accessible_topology.filter(|it| has_topology && !it.segments.is_empty()) {
-            Some(topology) => Ok(Node { name: name.unwrap_or(info.node_id), topology }),
+            Some(topology) => Ok(LocalNode { name: name.unwrap_or(info.node_id), topology }),
             // Pods could use a volume on other nodes too, and no node would delete it.
             None => Err(format!("volumes on a node need a topology; {hint}").into()),
         }
@@ -361,7 +371,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_that_is_reset_at_the_deadline_reads_as_a_timeout() {
-        let plugin = Plugin::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
+        let plugin =
+            DriverClient::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
         let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
         for (status, expected) in [
             (reset, "DEADLINE_EXCEEDED: no response within 0ns"),
@@ -380,7 +391,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
         let hung = UnixListener::bind(endpoint.path()).unwrap();
-        let plugin = Plugin::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
+        let plugin =
+            DriverClient::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
         *plugin.socket.lock() = plugin.current_socket();
         let probe = async || {
             plugin.call(IdentityClient::new(plugin.connection()).probe(ProbeRequest {})).await

@@ -10,10 +10,10 @@ use csi_identity::{Backoff, Monitor, Readiness};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::api::error::Error;
-use crate::config::resolved::Config;
-use crate::runtime::driver_client::Plugin;
-use crate::volumes::driver_info::Driver;
+use crate::api::error::ReconcileError;
+use crate::config::resolved::ResolvedConfig;
+use crate::runtime::driver_client::DriverClient;
+use crate::volumes::driver_info::DriverInfo;
 
 /// A driver that is back within this time keeps its Leases.
 const GRACE: Duration = Duration::from_secs(10);
@@ -23,9 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What is known about the driver, now and as it changes.
 #[derive(Clone)]
-pub(crate) struct Presence {
+pub(crate) struct DriverWatch {
     /// None before its first answer, and while it stays away.
-    driver: watch::Receiver<Option<Arc<Driver>>>,
+    driver: watch::Receiver<Option<Arc<DriverInfo>>>,
     /// Changes each time that the driver is back, or ready again.
     recoveries: watch::Receiver<()>,
     /// Why the driver has not described itself.
@@ -36,11 +36,11 @@ pub(crate) struct Presence {
     faults: watch::Receiver<Option<String>>,
 }
 
-impl Presence {
+impl DriverWatch {
     /// Also returns the future that keeps it up to date.
     pub(crate) fn follow<'a>(
-        plugin: &'a Plugin,
-        config: &'a Config,
+        plugin: &'a DriverClient,
+        config: &'a ResolvedConfig,
         monitor: &Monitor,
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
         let (current, driver) = watch::channel(None);
@@ -78,7 +78,7 @@ impl Presence {
     }
 
     /// Waits until the driver is there, and is what `accept` wants.
-    pub(crate) async fn driver(&self, accept: impl Fn(&Driver) -> bool) -> Arc<Driver> {
+    pub(crate) async fn driver(&self, accept: impl Fn(&DriverInfo) -> bool) -> Arc<DriverInfo> {
         let mut driver = self.driver.clone();
         let found = driver.wait_for(|it| it.as_deref().is_some_and(&accept));
         let found = found.await.ok().and_then(|it| it.clone());
@@ -107,7 +107,7 @@ impl Presence {
     }
 
     /// Fails while the driver must get no new work.
-    pub(crate) fn check_ready(&self) -> Result<(), Error> {
+    pub(crate) fn check_ready(&self) -> Result<(), ReconcileError> {
         match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
             Some(reason) if *self.gate.borrow() => {
                 Err(format!("the driver is not ready: {reason}").into())
@@ -160,15 +160,16 @@ async fn changed<T>(receiver: &mut watch::Receiver<T>) {
 }
 
 async fn wait_for_driver(
-    plugin: &Plugin,
-    config: &Config,
+    plugin: &DriverClient,
+    config: &ResolvedConfig,
     problems: &watch::Sender<Option<String>>,
-) -> Driver {
+) -> DriverInfo {
     let mut backoff = plugin.backoff();
     problems.send_replace(Some(NO_RESPONSE.to_owned()));
     loop {
         let result = plugin.describe(config).await;
-        let last_problem = problems.send_replace(result.as_ref().err().map(Error::to_string));
+        let last_problem =
+            problems.send_replace(result.as_ref().err().map(ReconcileError::to_string));
         let error = match result {
             Ok(driver) => return driver,
             Err(error) => error,
@@ -176,7 +177,7 @@ async fn wait_for_driver(
         if last_problem != Some(error.to_string()) {
             tracing::info!("controllers wait for the driver: {error}");
         }
-        let is_starting = matches!(error, Error::Pending(_));
+        let is_starting = matches!(error, ReconcileError::Pending(_));
         backoff
             .wait(if is_starting { Backoff::WHILE_STARTING } else { Backoff::AFTER_ERROR })
             .await;

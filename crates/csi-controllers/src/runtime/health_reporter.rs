@@ -14,14 +14,17 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::api::error::Error;
-use crate::api::health_report::{ANNOTATION, HEARTBEAT, NAMESPACE, Outage, Pause, REASON, Report};
+use crate::api::error::ReconcileError;
+use crate::api::health_report::{
+    HEALTH_ANNOTATION, HEALTH_EVENT_NAMESPACE, HEALTH_EVENT_REASON, HEALTH_HEARTBEAT_INTERVAL,
+    HealthReport, Outage, Pause,
+};
 use crate::api::objects::Api;
 use crate::api::single_line::one_line;
-use crate::config::resolved::{Config, Deployment};
-use crate::runtime::driver_client::Plugin;
-use crate::runtime::driver_watch::Presence;
-use crate::runtime::metrics::Stats;
+use crate::config::resolved::{DeploymentMode, ResolvedConfig};
+use crate::runtime::driver_client::DriverClient;
+use crate::runtime::driver_watch::DriverWatch;
+use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::outdated_apis;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -32,18 +35,18 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How long a stop waits for the last write.
 const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
 
-pub(crate) struct Reporter<'a> {
+pub(crate) struct HealthReporter<'a> {
     pub(crate) client: Client,
-    pub(crate) config: &'a Config,
-    pub(crate) plugin: &'a Plugin,
-    pub(crate) presence: &'a Presence,
-    pub(crate) stats: &'a Stats,
+    pub(crate) config: &'a ResolvedConfig,
+    pub(crate) plugin: &'a DriverClient,
+    pub(crate) presence: &'a DriverWatch,
+    pub(crate) stats: &'a ControllerMetrics,
 }
 
-impl Reporter<'_> {
+impl HealthReporter<'_> {
     /// Reports until the controllers have stopped, and then withdraws the report.
     pub(crate) async fn run_during(&self, controllers: impl Future<Output = ()>) {
-        let (sender, reports) = watch::channel(Report::default());
+        let (sender, reports) = watch::channel(HealthReport::default());
         tokio::select! {
             never = self.observe(&sender) => match never {},
             never = self.watch_apis(&sender) => match never {},
@@ -51,11 +54,11 @@ impl Reporter<'_> {
             () = controllers => {}
         }
         if !sender.borrow().is_empty() {
-            _ = timeout(WITHDRAW_LIMIT, self.write(&Report::default())).await;
+            _ = timeout(WITHDRAW_LIMIT, self.write(&HealthReport::default())).await;
         }
     }
 
-    async fn observe(&self, reports: &watch::Sender<Report>) -> Infallible {
+    async fn observe(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
         let mut paused_since = None;
         loop {
             sleep(INTERVAL).await;
@@ -66,7 +69,7 @@ impl Reporter<'_> {
             self.stats.paused.set(since.is_some().into());
             let pause = reason.zip(since).and_then(|(reason, since)| self.pause(&reason, since));
             let warnings = reports.borrow().warnings.clone();
-            let report = Report { outages: self.outages(now), pause, warnings };
+            let report = HealthReport { outages: self.outages(now), pause, warnings };
             // Other numbers and texts wait for the next heartbeat.
             reports.send_if_modified(|old| {
                 let has_changed = subjects(old).ne(subjects(&report));
@@ -83,20 +86,20 @@ impl Reporter<'_> {
 
     /// Warns of each feature whose API is too old. A node only logs its warnings, and only at its start,
     /// because thousands of nodes would repeat them.
-    async fn watch_apis(&self, reports: &watch::Sender<Report>) -> Infallible {
+    async fn watch_apis(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
         loop {
             let driver = self.presence.driver(|_| true).await;
             match outdated_apis::warnings(&self.client, self.config, &driver).await {
                 Ok(warnings) if warnings != reports.borrow().warnings => {
                     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-                    if self.config.deployment != Deployment::Node {
+                    if self.config.deployment != DeploymentMode::Node {
                         reports.send_modify(|report| report.warnings = warnings);
                     }
                 }
                 Ok(_) => {}
                 Err(error) => tracing::debug!("cannot read the API versions: {error}"),
             }
-            if self.config.deployment == Deployment::Node {
+            if self.config.deployment == DeploymentMode::Node {
                 return pending().await;
             }
             sleep(DISCOVERY_INTERVAL).await;
@@ -122,7 +125,7 @@ impl Reporter<'_> {
 
     /// None if the CSINode already shows why the driver on this node is not ready.
     fn pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
-        let is_published = self.config.deployment == Deployment::Node
+        let is_published = self.config.deployment == DeploymentMode::Node
             && self.config.identity.borrow().publish_identity;
         let controllers = self.controllers().map(str::to_owned).collect();
         let since = whole_seconds(since);
@@ -134,10 +137,10 @@ impl Reporter<'_> {
         })
     }
 
-    async fn publish(&self, mut reports: watch::Receiver<Report>) -> Infallible {
+    async fn publish(&self, mut reports: watch::Receiver<HealthReport>) -> Infallible {
         // A killed container may have left a report.
         tokio::select! {
-            _ = self.presence.driver(|_| true) => drop(self.write(&Report::default()).await),
+            _ = self.presence.driver(|_| true) => drop(self.write(&HealthReport::default()).await),
             _ = reports.changed() => reports.mark_changed(),
         }
         let mut needs_write = false;
@@ -146,11 +149,12 @@ impl Reporter<'_> {
             tokio::select! {
                 // It cannot fail while `run_during` has the sender.
                 _ = reports.changed() => {}
-                () = sleep(HEARTBEAT), if needs_write => {}
+                () = sleep(HEALTH_HEARTBEAT_INTERVAL), if needs_write => {}
             }
             let report = reports.borrow_and_update().clone();
-            let result = self.write(&report).await.map_err(Error::from);
-            needs_write = !report.is_empty() || matches!(result, Err(Error::Unreachable(_)));
+            let result = self.write(&report).await.map_err(ReconcileError::from);
+            needs_write =
+                !report.is_empty() || matches!(result, Err(ReconcileError::Unreachable(_)));
             if let Err(error) = &result
                 && !has_warned
             {
@@ -160,7 +164,7 @@ impl Reporter<'_> {
         }
     }
 
-    async fn write(&self, report: &Report) -> kube::Result<()> {
+    async fn write(&self, report: &HealthReport) -> kube::Result<()> {
         let Some(driver) = self.plugin.name() else { return Ok(()) };
         let instance = self.instance();
         // A restarted container continues with the same event.
@@ -171,8 +175,10 @@ impl Reporter<'_> {
         let event = Event {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
-                namespace: Some(NAMESPACE.to_owned()),
-                annotations: Some([(ANNOTATION.to_owned(), json!(report).to_string())].into()),
+                namespace: Some(HEALTH_EVENT_NAMESPACE.to_owned()),
+                annotations: Some(
+                    [(HEALTH_ANNOTATION.to_owned(), json!(report).to_string())].into(),
+                ),
                 ..ObjectMeta::default()
             },
             involved_object: ObjectReference {
@@ -183,12 +189,12 @@ impl Reporter<'_> {
             },
             last_timestamp: now.clone(),
             message: Some(one_line(&report.to_string())),
-            reason: Some(REASON.to_owned()),
+            reason: Some(HEALTH_EVENT_REASON.to_owned()),
             source: Some(EventSource { component: Some(driver), host: Some(instance) }),
             type_: Some(if report.is_empty() { "Normal" } else { "Warning" }.to_owned()),
             ..Event::default()
         };
-        let events = Api::<Event>::namespaced(self.client.clone(), NAMESPACE);
+        let events = Api::<Event>::namespaced(self.client.clone(), HEALTH_EVENT_NAMESPACE);
         match events.patch(&name, &Patch::Merge(json!(event))).await {
             Err(kube::Error::Api(status)) if status.is_not_found() && report.is_empty() => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => {
@@ -204,12 +210,12 @@ impl Reporter<'_> {
 
     fn instance(&self) -> String {
         let node = self.config.node_name.clone().or_else(|| self.presence.node());
-        let node = node.filter(|_| self.config.deployment == Deployment::Node);
+        let node = node.filter(|_| self.config.deployment == DeploymentMode::Node);
         node.unwrap_or_else(|| self.config.replica())
     }
 }
 
-fn subjects(report: &Report) -> impl Iterator<Item = &str> {
+fn subjects(report: &HealthReport) -> impl Iterator<Item = &str> {
     let methods = report.outages.iter().map(|outage| outage.method.as_str());
     methods.chain(report.pause.iter().map(|_| "pause"))
 }

@@ -17,12 +17,12 @@ use kube::{Client, ResourceExt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::election::{Action, Election};
-use crate::api::error::Error;
+use self::election::{ElectionState, LeaseAction};
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::well_known_names::object_name;
-use crate::config::resolved::Config;
-use crate::runtime::driver_watch::Presence;
+use crate::config::resolved::ResolvedConfig;
+use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::stuck_detection::STUCK_AFTER;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
@@ -30,28 +30,28 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const POD_NAMESPACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
 /// A replica that wants to hold a Lease.
-pub(crate) struct Candidate<'a> {
+pub(crate) struct LeaseCandidate<'a> {
     leases: Api<Lease>,
     name: String,
-    config: &'a Config,
-    presence: &'a Presence,
-    election: Election,
+    config: &'a ResolvedConfig,
+    presence: &'a DriverWatch,
+    election: ElectionState,
     /// From before the request, because its answer may be late.
     renewed: Instant,
     holder: Option<String>,
 }
 
 /// A name for this process. Pods with `hostNetwork` can have the same host name.
-pub(crate) fn unique_identity(config: &Config) -> String {
+pub(crate) fn unique_identity(config: &ResolvedConfig) -> String {
     format!("{}_{:08x}", object_name(&config.replica()), fastrand::u32(..))
 }
 
-impl<'a> Candidate<'a> {
+impl<'a> LeaseCandidate<'a> {
     pub(crate) fn new(
         client: Client,
         identity: &str,
-        config: &'a Config,
-        presence: &'a Presence,
+        config: &'a ResolvedConfig,
+        presence: &'a DriverWatch,
     ) -> Self {
         // In the order of the sidecars. Otherwise an old and a new replica would both lead.
         let namespaces = [
@@ -62,7 +62,8 @@ impl<'a> Candidate<'a> {
         let namespace = namespaces.iter().flatten().map(|it| it.trim()).find(|it| !it.is_empty());
         let leases =
             Api::namespaced(client.clone(), namespace.unwrap_or(client.default_namespace()));
-        let election = Election::new(identity.to_owned(), config.leader_election_lease_duration);
+        let election =
+            ElectionState::new(identity.to_owned(), config.leader_election_lease_duration);
         let (name, renewed) = (String::new(), Instant::now());
         Self { leases, name, config, presence, election, renewed, holder: None }
     }
@@ -78,9 +79,9 @@ impl<'a> Candidate<'a> {
         loop {
             let start = Instant::now();
             let result = timeout(self.config.leader_election_renew_deadline, self.update()).await;
-            let is_holding = matches!(result, Ok(Ok(Action::Hold | Action::HandOver)));
+            let is_holding = matches!(result, Ok(Ok(LeaseAction::Hold | LeaseAction::HandOver)));
             let state = match result {
-                Ok(Ok(_) | Err(Error::Conflict)) => Ok(self.holder.clone()),
+                Ok(Ok(_) | Err(ReconcileError::Conflict)) => Ok(self.holder.clone()),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err("no response in time".to_owned()),
             };
@@ -129,9 +130,9 @@ impl<'a> Candidate<'a> {
             let (lease, holder) = (&self.name, &self.holder);
             match result {
                 // Only another holder ends the work. A new label is a conflict too.
-                Ok(Ok(Action::Hold) | Err(Error::Conflict)) => {}
-                Ok(Ok(Action::HandOver)) => successor.notify_one(),
-                Ok(Ok(Action::Wait | Action::Apply)) => {
+                Ok(Ok(LeaseAction::Hold) | Err(ReconcileError::Conflict)) => {}
+                Ok(Ok(LeaseAction::HandOver)) => successor.notify_one(),
+                Ok(Ok(LeaseAction::Wait | LeaseAction::Apply)) => {
                     return tracing::warn!(lease, holder, "lost a Lease");
                 }
                 Ok(Err(error)) => tracing::warn!(lease, "cannot renew a Lease: {error}"),
@@ -155,8 +156,8 @@ impl<'a> Candidate<'a> {
         let release = async {
             loop {
                 match self.try_release().await {
-                    Err(Error::Conflict) => {}
-                    Err(Error::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
+                    Err(ReconcileError::Conflict) => {}
+                    Err(ReconcileError::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
                     result => return result,
                 }
             }
@@ -167,21 +168,21 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    async fn try_release(&self) -> Result<(), Error> {
+    async fn try_release(&self) -> Result<(), ReconcileError> {
         let mut lease = self.leases.get(&self.name).await?;
         if self.election.release(&mut lease) { self.write(&lease).await.map(drop) } else { Ok(()) }
     }
 
-    async fn update(&mut self) -> Result<Action, Error> {
+    async fn update(&mut self) -> Result<LeaseAction, ReconcileError> {
         let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
         self.holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         let now = Instant::now();
         let action = self.election.step(&mut lease, self.presence.check_ready().is_ok(), now);
         match action {
-            Action::Wait => {}
-            Action::Apply => _ = self.write(&lease).await?,
-            Action::Hold | Action::HandOver => {
+            LeaseAction::Wait => {}
+            LeaseAction::Apply => _ = self.write(&lease).await?,
+            LeaseAction::Hold | LeaseAction::HandOver => {
                 lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
                 self.write(&lease).await?;
                 self.renewed = now;
@@ -190,13 +191,15 @@ impl<'a> Candidate<'a> {
         Ok(action)
     }
 
-    async fn write(&self, lease: &Lease) -> Result<Lease, Error> {
+    async fn write(&self, lease: &Lease) -> Result<Lease, ReconcileError> {
         let result = match lease.metadata.resource_version {
             None => self.leases.create(lease).await,
             Some(_) => self.leases.replace(&self.name, lease).await,
         };
         match result {
-            Err(kube::Error::Api(status)) if status.is_already_exists() => Err(Error::Conflict),
+            Err(kube::Error::Api(status)) if status.is_already_exists() => {
+                Err(ReconcileError::Conflict)
+            }
             // Such as a namespace that does not exist
             Err(kube::Error::Api(status)) if status.is_not_found() => Err(status.message.into()),
             result => Ok(result?),

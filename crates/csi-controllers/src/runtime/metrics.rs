@@ -15,56 +15,56 @@ use prometheus_client::registry::Registry;
 
 use crate::Controller;
 use crate::api::health_report::Outage;
-use crate::api::object_id::Key;
-use crate::api::watch::Problem;
-use crate::runtime::call_tracking::Calls;
+use crate::api::object_id::ObjectKey;
+use crate::api::watch::WatchFailure;
+use crate::runtime::call_tracking::CallTracker;
 
 /// Upper bounds in seconds. These are the ones of external-provisioner.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-type Labels<const N: usize> = [(&'static str, String); N];
+type MetricLabels<const N: usize> = [(&'static str, String); N];
 
 /// What the controllers have done, and what waits. Clones share the numbers.
 #[derive(Clone)]
-pub(crate) struct Stats {
+pub(crate) struct ControllerMetrics {
     /// Volumes for claims, by StorageClass and kind of source.
-    pub(crate) created: Outcomes<2>,
+    pub(crate) created: OperationMetrics<2>,
     /// Volumes by StorageClass.
-    pub(crate) deleted: Outcomes<1>,
+    pub(crate) deleted: OperationMetrics<1>,
     /// CSIStorageCapacities that there should be.
     pub(crate) capacities: Gauge,
-    pub(crate) calls: Calls,
+    pub(crate) calls: CallTracker,
     pub(crate) paused: Gauge,
-    outage_seconds: Family<Labels<1>, Gauge>,
-    outage_objects: Family<Labels<1>, Gauge>,
-    last_success: Family<Labels<1>, Gauge>,
-    waiting: Family<Labels<3>, Gauge>,
-    stuck: Family<Labels<1>, Gauge>,
-    leader: Family<Labels<1>, Gauge>,
-    queues: Family<Labels<1>, Gauge>,
-    watches: Family<Labels<2>, Gauge>,
+    outage_seconds: Family<MetricLabels<1>, Gauge>,
+    outage_objects: Family<MetricLabels<1>, Gauge>,
+    last_success: Family<MetricLabels<1>, Gauge>,
+    waiting: Family<MetricLabels<3>, Gauge>,
+    stuck: Family<MetricLabels<1>, Gauge>,
+    leader: Family<MetricLabels<1>, Gauge>,
+    queues: Family<MetricLabels<1>, Gauge>,
+    watches: Family<MetricLabels<2>, Gauge>,
 }
 
 /// Shows how long the watches of some controllers have been failing, until it is dropped.
 pub(crate) struct WatchGauges<'a> {
-    family: &'a Family<Labels<2>, Gauge>,
+    family: &'a Family<MetricLabels<2>, Gauge>,
     controllers: &'a [Controller],
     /// Seconds by resource.
     shown: HashMap<String, u64>,
 }
 
 #[derive(Clone)]
-pub(crate) struct Outcomes<const N: usize> {
-    succeeded: Family<Labels<N>, Counter>,
-    failed: Family<Labels<N>, Counter>,
-    seconds: Family<Labels<N>, Histogram>,
+pub(crate) struct OperationMetrics<const N: usize> {
+    succeeded: Family<MetricLabels<N>, Counter>,
+    failed: Family<MetricLabels<N>, Counter>,
+    seconds: Family<MetricLabels<N>, Histogram>,
 }
 
-impl Stats {
+impl ControllerMetrics {
     /// Shows the numbers of all controllers at `/metrics`.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         let mut registry = Registry::default();
-        let waiting = Family::<Labels<3>, Gauge>::default();
+        let waiting = Family::<MetricLabels<3>, Gauge>::default();
         let text = "Objects whose last attempt failed; their events say why";
         registry.register("csi_controller_waiting", text, waiting.clone());
         let capacities = Gauge::default();
@@ -84,12 +84,12 @@ impl Stats {
         let text = "1 while the controllers wait for a driver that is not ready";
         registry.register("csi_controller_paused", text, paused.clone());
         let mut by_method = |name, text| {
-            let family = Family::<Labels<1>, Gauge>::default();
+            let family = Family::<MetricLabels<1>, Gauge>::default();
             registry.register(format!("csi_controller_{name}"), text, family.clone());
             family
         };
         let stats = Self {
-            calls: Calls::default(),
+            calls: CallTracker::default(),
             paused,
             outage_seconds: by_method(
                 "outage_seconds",
@@ -97,8 +97,12 @@ impl Stats {
             ),
             outage_objects: by_method("outage_objects", "Objects that the outage affects"),
             last_success: by_method("last_success_timestamp_seconds", "When a call last succeeded"),
-            created: Outcomes::new(&mut registry, "persistentvolumeclaim_provision", "provisioned"),
-            deleted: Outcomes::new(&mut registry, "persistentvolume_delete", "deleted"),
+            created: OperationMetrics::new(
+                &mut registry,
+                "persistentvolumeclaim_provision",
+                "provisioned",
+            ),
+            deleted: OperationMetrics::new(&mut registry, "persistentvolume_delete", "deleted"),
             capacities,
             waiting,
             stuck,
@@ -148,7 +152,12 @@ impl Stats {
     }
 
     /// Sets whether an object waits for its next attempt.
-    pub(crate) fn set_waiting(&self, controller: &'static str, object: &Key, is_waiting: bool) {
+    pub(crate) fn set_waiting(
+        &self,
+        controller: &'static str,
+        object: &ObjectKey,
+        is_waiting: bool,
+    ) {
         let labels = [
             ("controller", controller.to_owned()),
             ("namespace", object.namespace.clone()),
@@ -164,7 +173,10 @@ impl Stats {
 
 impl WatchGauges<'_> {
     /// Of several watches for one resource, the worst counts.
-    pub(crate) fn set<'a>(&mut self, watches: impl Iterator<Item = (&'a str, Option<Problem>)>) {
+    pub(crate) fn set<'a>(
+        &mut self,
+        watches: impl Iterator<Item = (&'a str, Option<WatchFailure>)>,
+    ) {
         self.shown.values_mut().for_each(|seconds| *seconds = 0);
         for (resource, problem) in watches {
             let worst = self.shown.entry(resource.to_owned()).or_default();
@@ -175,7 +187,7 @@ impl WatchGauges<'_> {
         }
     }
 
-    fn series(&self) -> impl Iterator<Item = (Labels<2>, u64)> {
+    fn series(&self) -> impl Iterator<Item = (MetricLabels<2>, u64)> {
         self.controllers.iter().flat_map(|controller| {
             self.shown.iter().map(|(resource, seconds)| {
                 let controller = ("controller", controller.name().to_owned());
@@ -191,9 +203,9 @@ impl Drop for WatchGauges<'_> {
     }
 }
 
-impl<const N: usize> Outcomes<N>
+impl<const N: usize> OperationMetrics<N>
 where
-    Labels<N>: prometheus_client::encoding::EncodeLabelSet,
+    MetricLabels<N>: prometheus_client::encoding::EncodeLabelSet,
 {
     fn new(registry: &mut Registry, name: &str, done: &str) -> Self {
         let seconds = Family::<_, Histogram>::new_with_constructor(|| Histogram::new(BUCKETS));
@@ -207,12 +219,12 @@ where
         Self { succeeded, failed, seconds }
     }
 
-    pub(crate) fn succeed(&self, labels: &Labels<N>, took: Duration) {
+    pub(crate) fn succeed(&self, labels: &MetricLabels<N>, took: Duration) {
         self.succeeded.get_or_create(labels).inc();
         self.seconds.get_or_create(labels).observe(took.as_secs_f64());
     }
 
-    pub(crate) fn fail(&self, labels: &Labels<N>) {
+    pub(crate) fn fail(&self, labels: &MetricLabels<N>) {
         self.failed.get_or_create(labels).inc();
     }
 }

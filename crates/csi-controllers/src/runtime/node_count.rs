@@ -11,10 +11,10 @@ use kube::api::ListParams;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
-use crate::volumes::driver_info::Driver;
+use crate::volumes::driver_info::DriverInfo;
 
 /// The number changes quickly while the driver is rolled out, and seldom after that.
 const INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
@@ -24,13 +24,13 @@ const GUESS: u32 = 3;
 
 /// The number is 0 until the API server was asked.
 #[derive(Clone)]
-pub(crate) struct Peers(watch::Receiver<u32>);
+pub(crate) struct NodeCount(watch::Receiver<u32>);
 
-impl Peers {
+impl NodeCount {
     /// Also returns the future that counts them.
     pub(crate) fn follow(
         client: Client,
-        driver: Arc<Driver>,
+        driver: Arc<DriverInfo>,
     ) -> (Self, impl Future<Output = Infallible>) {
         let (sender, receiver) = watch::channel(0);
         (Self(receiver), async move {
@@ -64,7 +64,7 @@ impl Peers {
 }
 
 /// Takes one request. All nodes after the first page count, with or without the driver.
-async fn count(client: &Client, driver: &Driver) -> Result<u32, Error> {
+async fn count(client: &Client, driver: &DriverInfo) -> Result<u32, ReconcileError> {
     let page =
         Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;
     let first = page.items.iter().filter(|node| driver.entry_in(node).is_some()).count();

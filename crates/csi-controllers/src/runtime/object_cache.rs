@@ -9,27 +9,27 @@ use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::object_id::{Id, Key};
+use crate::api::object_id::{ObjectId, ObjectKey};
 
 /// In bytes. Each compression reads the whole dictionary.
 const MAX_DICTIONARY: usize = 2048;
 
 #[derive(Default)]
-pub(crate) struct Cache<K> {
+pub(crate) struct ObjectCache<K> {
     /// By namespace and name, with the latest version that the watch or a write has shown.
-    entries: HashMap<Box<str>, (Option<u64>, State)>,
+    entries: HashMap<Box<str>, (Option<u64>, CacheEntryState)>,
     /// The JSON of the first entry. The objects of a burst differ in little more than their names.
     dictionary: Vec<u8>,
     /// Whether each object that needs work has an entry.
     is_complete: bool,
     /// Deleted objects whose cleanup is done. False until the current list shows the object.
-    finalized: HashMap<Id, bool>,
+    finalized: HashMap<ObjectId, bool>,
     /// The UIDs of objects that each attempt has to read. False until the current list shows the object.
     bypassed: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
 }
 
-enum State {
+enum CacheEntryState {
     /// The object as compressed JSON, because thousands of objects can wait.
     Waiting(Box<[u8]>),
     /// An attempt has begun, so only the API server has the current object.
@@ -38,14 +38,14 @@ enum State {
     Done,
 }
 
-pub(crate) enum Cached<K> {
+pub(crate) enum CacheLookup<K> {
     NeedsNothing,
     NeedsWork(Box<K>),
     /// The caller has to read the object.
     Unknown,
 }
 
-impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
+impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     /// Follows the watch. Returns false for a version from before our last write.
     pub(crate) fn update(&mut self, event: &Event<K>, needs_work: impl FnOnce(&K) -> bool) -> bool {
         match event {
@@ -53,7 +53,7 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
                 return self.apply(object, needs_work(object));
             }
             Event::Delete(object) => {
-                let id = Id::of(object);
+                let id = ObjectId::of(object);
                 self.entries.remove(&*id.key.to_string());
                 self.finalized.remove(&id);
                 self.bypassed.remove(uid(object));
@@ -73,36 +73,36 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
     }
 
     /// Returns each version only once, so that a retry reads the object.
-    pub(crate) fn take(&mut self, key: &Key) -> Cached<K> {
+    pub(crate) fn take(&mut self, key: &ObjectKey) -> CacheLookup<K> {
         let state = match self.entries.get_mut(&*key.to_string()) {
-            None if !self.is_complete => return Cached::Unknown,
-            None | Some((_, State::Done)) => return Cached::NeedsNothing,
-            Some((_, state)) => std::mem::replace(state, State::Taken),
+            None if !self.is_complete => return CacheLookup::Unknown,
+            None | Some((_, CacheEntryState::Done)) => return CacheLookup::NeedsNothing,
+            Some((_, state)) => std::mem::replace(state, CacheEntryState::Taken),
         };
-        let State::Waiting(compressed) = state else { return Cached::Unknown };
+        let CacheEntryState::Waiting(compressed) = state else { return CacheLookup::Unknown };
         let json = decompress_size_prepended_with_dict(&compressed, &self.dictionary);
         match serde_json::from_slice(&json.unwrap_or_default()) {
             Ok(object)
                 if !self.is_finalized(&object) && !self.bypassed.contains_key(uid(&object)) =>
             {
-                Cached::NeedsWork(Box::new(object))
+                CacheLookup::NeedsWork(Box::new(object))
             }
-            _ => Cached::Unknown,
+            _ => CacheLookup::Unknown,
         }
     }
 
     /// Makes all later attempts read the object, until the watch shows that it needs no more work.
     /// This outlasts a new list, whose pages can be as late as a watch.
-    pub(crate) fn bypass(&mut self, id: &Id) {
+    pub(crate) fn bypass(&mut self, id: &ObjectId) {
         self.bypassed.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
 
     /// Takes the result of a write or read after which nothing is left to do.
     pub(crate) fn finish(&mut self, object: &K) {
-        let key = Key::of(object).to_string();
+        let key = ObjectKey::of(object).to_string();
         let Some((seen, state)) = self.entries.get_mut(&*key) else { return };
         match seen.zip(version(object)) {
-            Some((old, new)) if old < new => (*seen, *state) = (Some(new), State::Done),
+            Some((old, new)) if old < new => (*seen, *state) = (Some(new), CacheEntryState::Done),
             Some((old, new)) if old == new => drop(self.entries.remove(&*key)),
             // The object has changed again.
             _ => {}
@@ -111,21 +111,21 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
 
     /// Never returns this object again, because a late version would repeat a destructive call.
     pub(crate) fn mark_finalized(&mut self, object: &K) {
-        self.finalized.insert(Id::of(object), true);
+        self.finalized.insert(ObjectId::of(object), true);
     }
 
     pub(crate) fn is_finalized(&self, object: &K) -> bool {
-        self.finalized.contains_key(&Id::of(object))
+        self.finalized.contains_key(&ObjectId::of(object))
     }
 
     fn apply(&mut self, object: &K, needs_work: bool) -> bool {
-        let (id, seen) = (Id::of(object), version(object));
+        let (id, seen) = (ObjectId::of(object), version(object));
         let key = id.key.to_string();
         self.finalized.entry(id).and_modify(|exists| *exists = true);
         if let Some(exists) = self.bypassed.get_mut(uid(object)) {
             *exists = true;
         }
-        if let Some((Some(done), State::Done)) = self.entries.get(&*key)
+        if let Some((Some(done), CacheEntryState::Done)) = self.entries.get(&*key)
             && seen.is_some_and(|seen| seen < *done)
         {
             return false;
@@ -135,7 +135,9 @@ impl<K: Resource + Serialize + DeserializeOwned> Cache<K> {
             self.bypassed.remove(uid(object));
         } else {
             let json = serde_json::to_vec(object).ok().filter(|_| seen.is_some());
-            let state = json.map_or(State::Taken, |json| State::Waiting(self.compress(&json)));
+            let state = json.map_or(CacheEntryState::Taken, |json| {
+                CacheEntryState::Waiting(self.compress(&json))
+            });
             self.entries.insert(key.into(), (seen, state));
         }
         true
@@ -179,13 +181,13 @@ mod tests {
             object.spec.node_name = "node-1".chars().cycle().take(size).collect();
             object
         });
-        let mut cache = Cache::default();
+        let mut cache = ObjectCache::default();
         for object in &objects {
             cache.update(&Event::Apply(object.clone()), |_| true);
         }
         for object in objects {
-            let cached = cache.take(&Key::of(&object));
-            assert!(matches!(cached, Cached::NeedsWork(cached) if *cached == object));
+            let cached = cache.take(&ObjectKey::of(&object));
+            assert!(matches!(cached, CacheLookup::NeedsWork(cached) if *cached == object));
             cache.update(&Event::Delete(object), |_| true);
             cache.update(&Event::Apply(at(2)), |_| true);
         }
@@ -194,14 +196,14 @@ mod tests {
     /// Version 1 is the deletion, and 2 has the error of a first attempt.
     #[test]
     fn a_late_version_does_not_detach_again() {
-        let (mut cache, key) = (Cache::default(), Key::of(&at(1)));
+        let (mut cache, key) = (ObjectCache::default(), ObjectKey::of(&at(1)));
         cache.update(&Event::Apply(at(1)), |_| true);
-        assert!(matches!(cache.take(&key), Cached::NeedsWork(_)));
+        assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(_)));
         cache.mark_finalized(&at(1));
         cache.finish(&at(1));
         for event in [Event::Init, Event::InitApply(at(1)), Event::InitDone, Event::Apply(at(2))] {
             cache.update(&event, |_| true);
-            assert!(matches!(cache.take(&key), Cached::Unknown));
+            assert!(matches!(cache.take(&key), CacheLookup::Unknown));
         }
         cache.update(&Event::Delete(at(2)), |_| true);
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
@@ -218,14 +220,14 @@ mod tests {
             Event::Apply(at(2)),
         ];
         for call_after in 0..events.len() {
-            let (mut cache, id) = (Cache::default(), Id::of(&at(1)));
+            let (mut cache, id) = (ObjectCache::default(), ObjectId::of(&at(1)));
             for (number, event) in events.iter().enumerate() {
                 cache.update(event, |_| true);
                 if number == call_after {
                     cache.bypass(&id);
                 }
                 if number >= call_after {
-                    assert!(matches!(cache.take(&id.key), Cached::Unknown), "{call_after}");
+                    assert!(matches!(cache.take(&id.key), CacheLookup::Unknown), "{call_after}");
                 }
             }
             cache.update(&Event::Apply(at(3)), |_| false);
@@ -236,8 +238,8 @@ mod tests {
     #[test]
     fn a_bypassed_object_is_forgotten_after_its_deletion() {
         for events in [vec![Event::Delete(at(2))], vec![Event::Init, Event::InitDone]] {
-            let mut cache = Cache::default();
-            cache.bypass(&Id::of(&at(1)));
+            let mut cache = ObjectCache::default();
+            cache.bypass(&ObjectId::of(&at(1)));
             for event in &events {
                 cache.update(event, |_| true);
             }
@@ -249,22 +251,25 @@ mod tests {
     #[test]
     fn a_deletion_is_seen_whenever_our_write_returns() {
         for returns_after in 1..=4 {
-            let (mut cache, key) = (Cache::default(), Key::of(&at(1)));
+            let (mut cache, key) = (ObjectCache::default(), ObjectKey::of(&at(1)));
             cache.update(&Event::InitDone, |_| true);
             for version in 1..=4 {
                 cache.update(&Event::Apply(at(version)), |_| version != 3);
                 if version == 1 {
-                    assert!(matches!(cache.take(&key), Cached::NeedsWork(_)));
-                    assert!(matches!(cache.take(&key), Cached::Unknown));
+                    assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(_)));
+                    assert!(matches!(cache.take(&key), CacheLookup::Unknown));
                 }
                 if version == returns_after {
                     cache.finish(&at(3));
                 }
                 if (returns_after..4).contains(&version) {
-                    assert!(matches!(cache.take(&key), Cached::NeedsNothing), "{returns_after}");
+                    assert!(
+                        matches!(cache.take(&key), CacheLookup::NeedsNothing),
+                        "{returns_after}"
+                    );
                 }
             }
-            assert!(matches!(cache.take(&key), Cached::NeedsWork(object) if *object == at(4)));
+            assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(object) if *object == at(4)));
         }
     }
 }

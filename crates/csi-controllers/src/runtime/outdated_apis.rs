@@ -4,11 +4,11 @@ use csi_identity::ControllerCapability;
 use kube::Client;
 
 use crate::Controller;
-use crate::config::resolved::Config;
-use crate::volumes::driver_info::Driver;
+use crate::config::resolved::ResolvedConfig;
+use crate::volumes::driver_info::DriverInfo;
 
 /// A resource that one feature needs.
-struct Resource {
+struct RequiredApi {
     feature: &'static str,
     group: &'static str,
     plural: &'static str,
@@ -18,28 +18,28 @@ struct Resource {
     older: &'static [&'static str],
 }
 
-const SNAPSHOTS: Resource = Resource {
+const SNAPSHOTS: RequiredApi = RequiredApi {
     feature: "snapshots",
     group: "snapshot.storage.k8s.io",
     plural: "volumesnapshotcontents",
     supported: &["v1"],
     older: &["v1beta1"],
 };
-const GROUP_SNAPSHOTS: Resource = Resource {
+const GROUP_SNAPSHOTS: RequiredApi = RequiredApi {
     feature: "group snapshots",
     group: "groupsnapshot.storage.k8s.io",
     plural: "volumegroupsnapshotcontents",
     supported: &["v1", "v1beta2"],
     older: &["v1beta1", "v1alpha1"],
 };
-const ATTRIBUTES_CLASSES: Resource = Resource {
+const ATTRIBUTES_CLASSES: RequiredApi = RequiredApi {
     feature: "VolumeAttributesClasses",
     group: "storage.k8s.io",
     plural: "volumeattributesclasses",
     supported: &["v1"],
     older: &["v1beta1", "v1alpha1"],
 };
-const CAPACITIES: Resource = Resource {
+const CAPACITIES: RequiredApi = RequiredApi {
     feature: "CSIStorageCapacities",
     group: "storage.k8s.io",
     plural: "csistoragecapacities",
@@ -54,8 +54,8 @@ const CAPACITIES: Resource = Resource {
 /// Fails if the API server's discovery fails. Discovery needs no RBAC permission.
 pub(super) async fn warnings(
     client: &Client,
-    config: &Config,
-    driver: &Driver,
+    config: &ResolvedConfig,
+    driver: &DriverInfo,
 ) -> kube::Result<Vec<String>> {
     let snapshots = config.runs(Controller::Snapshotter);
     let provisions = config.runs(Controller::Provisioner);
@@ -74,7 +74,7 @@ pub(super) async fn warnings(
             continue;
         }
         if let Some(version) = resource.first_served(client, resource.older).await? {
-            let Resource { feature, group, supported, .. } = resource;
+            let RequiredApi { feature, group, supported, .. } = resource;
             warnings.push(format!(
                 "{feature} do not work: the cluster has only {group}/{version}, and csi-identity needs {}; \
                  upgrade that API, or use the upstream sidecar",
@@ -85,7 +85,7 @@ pub(super) async fn warnings(
     Ok(warnings)
 }
 
-impl Resource {
+impl RequiredApi {
     /// Returns the first of some versions in which the API server has this resource.
     async fn first_served(
         &self,

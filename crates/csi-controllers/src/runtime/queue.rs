@@ -21,18 +21,18 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-pub(crate) use self::attempts::Attempts;
-use self::attempts::Backoff;
-use self::schedule::Schedule;
+use self::attempts::BackoffRange;
+pub(crate) use self::attempts::RetryState;
+use self::schedule::QueueSchedule;
 use crate::api::client::mark_retry;
-use crate::api::error::Error;
-use crate::api::object_id::Id;
-use crate::runtime::context::Context;
-use crate::runtime::metrics::Stats;
-use crate::runtime::shared_watches::Watches;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::metrics::ControllerMetrics;
+use crate::runtime::shared_watches::SharedWatches;
 
 /// What a controller does with one object.
-pub(crate) trait Worker: Send + Sync + 'static {
+pub(crate) trait Reconciler: Send + Sync + 'static {
     /// What it is called in metrics.
     const NAME: &str;
     /// Whether the work on a deleted object goes on while a new one has its name.
@@ -41,53 +41,61 @@ pub(crate) trait Worker: Send + Sync + 'static {
     /// Reads the object and does what is missing.
     ///
     /// Called after each change, and again after a failure. A change can come during the backoff, so
-    /// [`Attempts::begin`] has to stand before everything that must not be repeated too often.
+    /// [`RetryState::begin`] has to stand before everything that must not be repeated too often.
     ///
     /// The future is copied several times, and each worker has one. So box a PV or a
     /// VolumeAttachment, which takes over 3 kB, if it lives across an `await` in the usual case.
     fn work(
         &self,
-        id: &Id,
-        attempts: &mut Attempts,
-    ) -> impl Future<Output = Result<(), Error>> + Send;
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
     /// Tells the user why `work` has failed. The `step` is the last one that was begun, or empty.
-    fn report(&self, id: &Id, step: &'static str, error: &Error)
-    -> impl Future<Output = ()> + Send;
+    fn report(
+        &self,
+        id: &ObjectId,
+        step: &'static str,
+        error: &ReconcileError,
+    ) -> impl Future<Output = ()> + Send;
 }
 
-/// The objects that a [`Worker`] has to look at. Clones share them.
+/// The objects that a [`Reconciler`] has to look at. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Queue(Arc<Shared>);
+pub(crate) struct WorkQueue(Arc<WorkQueueState>);
 
-struct Shared {
+struct WorkQueueState {
     name: &'static str,
-    stats: Stats,
-    schedule: Mutex<Schedule>,
+    stats: ControllerMetrics,
+    schedule: Mutex<QueueSchedule>,
     changed: Notify,
 }
 
-impl Queue {
+impl WorkQueue {
     /// Lets a worker work as long as the watches run.
-    pub(crate) fn start<W: Worker>(
-        context: &Context,
-        watches: &mut Watches,
+    pub(crate) fn start<W: Reconciler>(
+        context: &ControllerContext,
+        watches: &mut SharedWatches,
         worker: Arc<W>,
     ) -> Self {
-        let (schedule, stats) = (Mutex::new(Schedule::new(W::BY_UID)), context.stats.clone());
-        let queue =
-            Self(Arc::new(Shared { name: W::NAME, stats, schedule, changed: Notify::new() }));
+        let (schedule, stats) = (Mutex::new(QueueSchedule::new(W::BY_UID)), context.stats.clone());
+        let queue = Self(Arc::new(WorkQueueState {
+            name: W::NAME,
+            stats,
+            schedule,
+            changed: Notify::new(),
+        }));
         watches.spawn(queue.clone().run(context.clone(), worker));
         queue
     }
 
     /// Looks at an object that has changed.
-    pub(crate) fn add(&self, id: Id) {
+    pub(crate) fn add(&self, id: ObjectId) {
         self.change(|schedule| schedule.add(id, Instant::now()));
     }
 
     /// Looks at an object if its latest version needs work, and otherwise saves that request.
-    pub(crate) fn set(&self, id: Id, needs_work: bool) {
+    pub(crate) fn set(&self, id: ObjectId, needs_work: bool) {
         if needs_work {
             self.add(id);
         } else if self.0.schedule.lock().cancel(&id) {
@@ -99,7 +107,7 @@ impl Queue {
     /// Like `set`, for an object from a watch. If somebody has edited its labels or annotations, its
     /// backoff ends: that is how operators ask for another attempt.
     pub(crate) fn see(&self, object: &impl Resource, needs_work: bool) {
-        let id = Id::of(object);
+        let id = ObjectId::of(object);
         if needs_work {
             let fingerprint = user_edits::fingerprint(object);
             self.change(|schedule| schedule.see(id, fingerprint, Instant::now()));
@@ -109,22 +117,22 @@ impl Queue {
     }
 
     /// Looks again at an object, if there is still something to do.
-    pub(crate) fn wake(&self, id: &Id) {
+    pub(crate) fn wake(&self, id: &ObjectId) {
         self.change(|schedule| schedule.wake(id, Instant::now()));
     }
 
     /// Looks at an object at once, because the cause of its failures may be gone.
-    pub(crate) fn end_backoff(&self, id: Id) {
+    pub(crate) fn end_backoff(&self, id: ObjectId) {
         self.change(|schedule| schedule.end_backoff(id, Instant::now()));
     }
 
     /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
-    pub(crate) fn wake_detached_volumes(&self, watches: &mut Watches) {
+    pub(crate) fn wake_detached_volumes(&self, watches: &mut SharedWatches) {
         let queue = self.clone();
         watches.attachments.push(Box::new(move |event| match event {
             Event::Delete(attachment) => {
                 if let Some(volume) = &attachment.spec.source.persistent_volume_name {
-                    queue.wake(&Id::named(volume));
+                    queue.wake(&ObjectId::named(volume));
                 }
             }
             Event::InitDone => queue.wake_all(),
@@ -137,20 +145,20 @@ impl Queue {
         self.change(|schedule| schedule.wake_all(Instant::now()));
     }
 
-    fn change(&self, change: impl FnOnce(&mut Schedule)) {
+    fn change(&self, change: impl FnOnce(&mut QueueSchedule)) {
         change(&mut self.0.schedule.lock());
         self.0.changed.notify_one();
     }
 
-    async fn run<W: Worker>(self, context: Context, worker: Arc<W>) -> Infallible {
-        let Context { config, busy, workers, mut presence, .. } = context;
+    async fn run<W: Reconciler>(self, context: ControllerContext, worker: Arc<W>) -> Infallible {
+        let ControllerContext { config, busy, workers, mut presence, .. } = context;
         let first = config.retry_interval_start;
-        let backoff = Backoff { first, longest: config.longest_backoff };
+        let backoff = BackoffRange { first, longest: config.longest_backoff };
         let mut running = JoinSet::new();
         // Retries can be slow, so some workers stay free for objects that have not failed.
         let max_retries = workers - workers / 4;
         let mut retries = 0;
-        let mut length = Length { gauge: self.0.stats.queue_length(W::NAME), own: 0 };
+        let mut length = QueueLengthGauge { gauge: self.0.stats.queue_length(W::NAME), own: 0 };
         loop {
             length.set(self.0.schedule.lock().len());
             while running.len() < workers {
@@ -177,12 +185,12 @@ impl Queue {
         }
     }
 
-    async fn attempt<W: Worker>(
+    async fn attempt<W: Reconciler>(
         self,
         worker: Arc<W>,
-        id: Arc<Id>,
-        mut attempts: Attempts,
-        backoff: Backoff,
+        id: Arc<ObjectId>,
+        mut attempts: RetryState,
+        backoff: BackoffRange,
     ) {
         let subject = attempts.subject.take();
         let subject = subject.unwrap_or_else(|| self.0.stats.calls.subject(&id.key.namespace));
@@ -192,10 +200,10 @@ impl Queue {
             .catch_unwind()
             .await;
         let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
-        let error = result.err().filter(|error| !matches!(error, Error::Gone));
+        let error = result.err().filter(|error| !matches!(error, ReconcileError::Gone));
         subject.end_attempt(error.as_ref());
         attempts.subject = Some(subject);
-        if !matches!(error, Some(Error::Conflict | Error::Paused)) {
+        if !matches!(error, Some(ReconcileError::Conflict | ReconcileError::Paused)) {
             self.0.stats.set_waiting(W::NAME, &id.key, error.is_some());
         }
         if let Some(error) = &error {
@@ -216,25 +224,25 @@ impl Queue {
 }
 
 /// One queue's share of a gauge.
-struct Length {
+struct QueueLengthGauge {
     gauge: Gauge,
     own: i64,
 }
 
-impl Length {
+impl QueueLengthGauge {
     fn set(&mut self, length: usize) {
         let length = length.try_into().unwrap_or(i64::MAX);
         self.gauge.inc_by(length - std::mem::replace(&mut self.own, length));
     }
 }
 
-impl Drop for Length {
+impl Drop for QueueLengthGauge {
     fn drop(&mut self) {
         self.set(0);
     }
 }
 
-impl Drop for Shared {
+impl Drop for WorkQueueState {
     fn drop(&mut self) {
         // They wait for the next leader now.
         for id in self.schedule.get_mut().ids() {

@@ -16,14 +16,14 @@ use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::api::objects::{Api, Object};
-use crate::api::watch::{Listener, Session, Start, Watch};
-use crate::api::watch_index::Index;
-use crate::runtime::node_count::Peers;
-use crate::volumes::attached_pvs::AttachedVolumes;
+use crate::api::objects::{Api, ApiObject};
+use crate::api::watch::{InitialSync, WatchListener, WatchSession, WatchSpec};
+use crate::api::watch_index::WatchIndex;
+use crate::runtime::node_count::NodeCount;
+use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::csi_conversion::csi_source;
-use crate::volumes::driver_info::Driver;
-use crate::volumes::ownership::Owner;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::ownership::ObjectOwner;
 
 /// The longest time that claims wait for other lists, which may be long or forbidden.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -32,28 +32,28 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
 
 /// Who wants to know of which changes, and what else the controllers do all the time.
-pub(crate) struct Watches {
+pub(crate) struct SharedWatches {
     /// All claims in the cluster.
-    pub(crate) claims: Listeners<PersistentVolumeClaim>,
+    pub(crate) claims: WatchListeners<PersistentVolumeClaim>,
     /// The volumes of this driver on this node, or all volumes in the cluster.
-    pub(crate) volumes: Listeners<PersistentVolume>,
-    pub(crate) classes: Listeners<StorageClass>,
-    pub(crate) attachments: Listeners<VolumeAttachment>,
+    pub(crate) volumes: WatchListeners<PersistentVolume>,
+    pub(crate) classes: WatchListeners<StorageClass>,
+    pub(crate) attachments: WatchListeners<VolumeAttachment>,
     /// Whether the attachments are the work itself, and not only a condition for deletions.
     pub(crate) needs_attachments: bool,
-    pub(crate) session: Session,
+    pub(crate) session: WatchSession,
     client: Client,
-    driver: Arc<Driver>,
+    driver: Arc<DriverInfo>,
     tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
-    attached: Option<AttachedVolumes>,
-    peers: Option<Peers>,
+    attached: Option<AttachedPvs>,
+    peers: Option<NodeCount>,
 }
 
 /// They get each event in this order.
-pub(crate) type Listeners<K> = Vec<Listener<K>>;
+pub(crate) type WatchListeners<K> = Vec<WatchListener<K>>;
 
-impl Watches {
-    pub(crate) fn new(client: Client, session: Session, driver: Arc<Driver>) -> Self {
+impl SharedWatches {
+    pub(crate) fn new(client: Client, session: WatchSession, driver: Arc<DriverInfo>) -> Self {
         let (claims, volumes, classes, attachments, tasks) = Default::default();
         Self {
             claims,
@@ -76,14 +76,14 @@ impl Watches {
     }
 
     /// Runs a watch that only one controller needs.
-    pub(crate) fn add<K: Object>(&mut self, watch: Watch<K>, listener: Listener<K>) {
+    pub(crate) fn add<K: ApiObject>(&mut self, watch: WatchSpec<K>, listener: WatchListener<K>) {
         self.spawn(watch.run(self.session.clone(), listener));
     }
 
     /// Which volumes are attached. Each change is known here before the listeners that are added later.
-    pub(crate) fn attached(&mut self) -> AttachedVolumes {
+    pub(crate) fn attached(&mut self) -> AttachedPvs {
         let attached = self.attached.get_or_insert_with(|| {
-            let attached = AttachedVolumes::default();
+            let attached = AttachedPvs::default();
             let listener = attached.clone();
             self.attachments.push(Box::new(move |event| listener.update(event)));
             attached
@@ -92,21 +92,22 @@ impl Watches {
     }
 
     /// What the driver calls our volumes, by the name of their PersistentVolume.
-    pub(crate) fn handles(&mut self) -> Index<String> {
-        let handles = Index::default();
+    pub(crate) fn handles(&mut self) -> WatchIndex<String> {
+        let handles = WatchIndex::default();
         let (known, driver) = (handles.clone(), Arc::clone(&self.driver));
         self.volumes.push(Box::new(move |event| {
             known.update(event, |volume| {
-                let own = Some(volume).filter(|it| driver.owner_of_volume(it) == Owner::Us)?;
+                let own =
+                    Some(volume).filter(|it| driver.owner_of_volume(it) == ObjectOwner::Us)?;
                 Some(csi_source(own).ok()?.volume_handle.clone())
             });
         }));
         handles
     }
 
-    pub(crate) fn peers(&mut self) -> Peers {
+    pub(crate) fn peers(&mut self) -> NodeCount {
         let peers = self.peers.get_or_insert_with(|| {
-            let (peers, task) = Peers::follow(self.client.clone(), Arc::clone(&self.driver));
+            let (peers, task) = NodeCount::follow(self.client.clone(), Arc::clone(&self.driver));
             self.tasks.push(Box::pin(task));
             peers
         });
@@ -121,22 +122,22 @@ impl Watches {
         let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
         self.spawn(async move { session.keep_checking().await });
         // A class that the watch has not shown is read.
-        self.share(Start::List, false, classes, |_| true);
-        self.share(Start::List, self.needs_attachments, attachments, |_| true);
+        self.share(InitialSync::List, false, classes, |_| true);
+        self.share(InitialSync::List, self.needs_attachments, attachments, |_| true);
         if driver.node().is_none() {
-            self.share(Start::List, true, volumes, |_| true);
+            self.share(InitialSync::List, true, volumes, |_| true);
             // A claim that comes before these lists costs three more requests.
             tokio::select! {
                 _ = timeout(HEAD_START, lists) => {}
                 Some(never) = self.tasks.next() => return never,
             }
-            self.share(Start::List, true, claims, |_| true);
+            self.share(InitialSync::List, true, claims, |_| true);
         } else {
             self.spread_resyncs();
-            self.share(Start::Stream, true, claims, |_| true);
+            self.share(InitialSync::Stream, true, claims, |_| true);
             // Only the affinity says where a volume is. A selector would hide a PV that was written
             // again for this node with the labels of another.
-            self.share(Start::Stream, true, volumes, move |volume: &PersistentVolume| {
+            self.share(InitialSync::Stream, true, volumes, move |volume: &PersistentVolume| {
                 driver.may_be_here(volume) || driver.has_labelled(volume.labels())
             });
         }
@@ -157,11 +158,11 @@ impl Watches {
         });
     }
 
-    fn share<K: Object<DynamicType = ()>>(
+    fn share<K: ApiObject<DynamicType = ()>>(
         &mut self,
-        start: Start,
+        start: InitialSync,
         is_essential: bool,
-        listeners: Listeners<K>,
+        listeners: WatchListeners<K>,
         is_wanted: impl Fn(&K) -> bool + Send + Sync + 'static,
     ) {
         if listeners.is_empty() {
@@ -172,12 +173,12 @@ impl Watches {
             _ => listeners.iter().for_each(|listener| listener(event)),
         };
         let objects = Api::all(self.client.clone());
-        self.add(Watch { objects, labels: None, start, is_essential }, Box::new(tell));
+        self.add(WatchSpec { objects, labels: None, start, is_essential }, Box::new(tell));
     }
 }
 
 /// Waits until these listeners, if there are any, have had their first list.
-fn listed<K>(listeners: &mut Listeners<K>) -> impl Future<Output = ()> + use<K> {
+fn listed<K>(listeners: &mut WatchListeners<K>) -> impl Future<Output = ()> + use<K> {
     let (sender, mut done) = mpsc::channel(1);
     if !listeners.is_empty() {
         listeners.push(Box::new(move |event| {

@@ -14,9 +14,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::Controller;
-use crate::api::client::Server;
-use crate::api::watch::Session;
-use crate::runtime::metrics::Stats;
+use crate::api::client::ApiServer;
+use crate::api::watch::WatchSession;
+use crate::runtime::metrics::ControllerMetrics;
 
 /// A controller that cannot use the API server for so long is stuck. A restart of a server is shorter.
 pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
@@ -26,16 +26,16 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Clones share the state.
 #[derive(Clone)]
-pub(crate) struct Health {
+pub(crate) struct StuckDetector {
     monitor: Monitor,
-    stats: Stats,
-    server: Arc<Server>,
+    stats: ControllerMetrics,
+    server: Arc<ApiServer>,
     /// Why each controller is stuck, by its name.
     reasons: Arc<Mutex<BTreeMap<&'static str, String>>>,
 }
 
-impl Health {
-    pub(crate) fn new(monitor: Monitor, stats: Stats, server: Arc<Server>) -> Self {
+impl StuckDetector {
+    pub(crate) fn new(monitor: Monitor, stats: ControllerMetrics, server: Arc<ApiServer>) -> Self {
         Self { monitor, stats, server, reasons: Arc::default() }
     }
 
@@ -68,7 +68,7 @@ impl Health {
     pub(crate) async fn follow(
         &self,
         controllers: &[Controller],
-        session: &Session,
+        session: &WatchSession,
         is_stuck: &Notify,
     ) -> Infallible {
         let (start, mut gauges) = (Instant::now(), self.stats.watch_gauges(controllers));

@@ -10,46 +10,46 @@ use csi_proto::csi::v1::{
 };
 use tonic::Code;
 
-use crate::api::error::Error;
-use crate::runtime::context::Context;
+use crate::api::error::ReconcileError;
+use crate::runtime::context::ControllerContext;
 
-type Map = HashMap<String, String>;
+type StringMap = HashMap<String, String>;
 
 /// What a snapshot is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Volumes<'a> {
+pub(super) enum SourceVolumes<'a> {
     Single(&'a String),
     Group(&'a [String]),
 }
 
 /// What the driver calls a snapshot, or a group and its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Handle<'a> {
+pub(super) enum SnapshotHandle<'a> {
     Single(&'a str),
     Group(&'a str, Vec<String>),
 }
 
 /// What the driver says about a snapshot. A group is one with members.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Response {
+pub(super) struct SnapshotResponse {
     pub(super) snapshot: Snapshot,
     pub(super) members: Vec<Snapshot>,
 }
 
-impl Handle<'_> {
+impl SnapshotHandle<'_> {
     pub(super) fn id(&self) -> &str {
         let (Self::Single(id) | Self::Group(id, _)) = self;
         id
     }
 }
 
-impl From<Snapshot> for Response {
+impl From<Snapshot> for SnapshotResponse {
     fn from(snapshot: Snapshot) -> Self {
         Self { snapshot, members: Vec::new() }
     }
 }
 
-impl From<VolumeGroupSnapshot> for Response {
+impl From<VolumeGroupSnapshot> for SnapshotResponse {
     fn from(group: VolumeGroupSnapshot) -> Self {
         let VolumeGroupSnapshot {
             group_snapshot_id: snapshot_id,
@@ -63,15 +63,15 @@ impl From<VolumeGroupSnapshot> for Response {
 }
 
 pub(super) async fn create(
-    context: &Context,
-    volumes: Volumes<'_>,
+    context: &ControllerContext,
+    volumes: SourceVolumes<'_>,
     name: String,
-    parameters: Map,
-    secrets: Map,
-) -> Result<Response, Error> {
+    parameters: StringMap,
+    secrets: StringMap,
+) -> Result<SnapshotResponse, ReconcileError> {
     let plugin = &context.plugin;
-    let response: Option<Response> = match volumes {
-        Volumes::Single(id) => {
+    let response: Option<SnapshotResponse> = match volumes {
+        SourceVolumes::Single(id) => {
             let source_volume_id = id.clone();
             let request = CreateSnapshotRequest {
                 source_volume_id,
@@ -86,7 +86,7 @@ pub(super) async fn create(
                 .snapshot
                 .map(Into::into)
         }
-        Volumes::Group(ids) => {
+        SourceVolumes::Group(ids) => {
             let source_volume_ids = ids.to_vec();
             let request =
                 CreateVolumeGroupSnapshotRequest { source_volume_ids, name, parameters, secrets };
@@ -97,23 +97,24 @@ pub(super) async fn create(
         }
     };
     let response = response.filter(|it| !it.snapshot.snapshot_id.is_empty());
-    response
-        .ok_or_else(|| Error::Driver(Code::Internal, "the driver's response has no ID".to_owned()))
+    response.ok_or_else(|| {
+        ReconcileError::Driver(Code::Internal, "the driver's response has no ID".to_owned())
+    })
 }
 
 /// Looks for something that exists already. The response may spell its ID in another way.
 pub(super) async fn find(
-    context: &Context,
-    handle: Handle<'_>,
-    secrets: Map,
-) -> Result<Option<Response>, Error> {
-    let Context { plugin, driver, .. } = context;
+    context: &ControllerContext,
+    handle: SnapshotHandle<'_>,
+    secrets: StringMap,
+) -> Result<Option<SnapshotResponse>, ReconcileError> {
+    let ControllerContext { plugin, driver, .. } = context;
     match handle {
         // There is no way to ask, so it has to be ready.
-        Handle::Single(_) if !driver.can(ControllerCapability::ListSnapshots) => {
+        SnapshotHandle::Single(_) if !driver.can(ControllerCapability::ListSnapshots) => {
             Ok(Some(Snapshot { ready_to_use: true, ..Snapshot::default() }.into()))
         }
-        Handle::Single(id) => {
+        SnapshotHandle::Single(id) => {
             let request =
                 ListSnapshotsRequest { snapshot_id: id.to_owned(), secrets, ..Default::default() };
             let entries = plugin.call(plugin.controller().list_snapshots(request)).await?.entries;
@@ -122,35 +123,35 @@ pub(super) async fn find(
             let mut snapshots = entries.into_iter().filter_map(|entry| entry.snapshot);
             Ok(snapshots.find(|it| is_only || it.snapshot_id == id).map(Into::into))
         }
-        Handle::Group(id, snapshot_ids) => {
+        SnapshotHandle::Group(id, snapshot_ids) => {
             let request = GetVolumeGroupSnapshotRequest {
                 group_snapshot_id: id.to_owned(),
                 snapshot_ids,
                 secrets,
             };
             match plugin.call(plugin.group_controller().get_volume_group_snapshot(request)).await {
-                Err(Error::Driver(Code::NotFound, _)) => Ok(None),
+                Err(ReconcileError::Driver(Code::NotFound, _)) => Ok(None),
                 // The user imports the members one by one.
-                response => {
-                    Ok(response?.group_snapshot.map(|it| Response::from(it).snapshot.into()))
-                }
+                response => Ok(response?
+                    .group_snapshot
+                    .map(|it| SnapshotResponse::from(it).snapshot.into())),
             }
         }
     }
 }
 
 pub(super) async fn delete(
-    context: &Context,
-    handle: Handle<'_>,
-    secrets: Map,
-) -> Result<(), Error> {
+    context: &ControllerContext,
+    handle: SnapshotHandle<'_>,
+    secrets: StringMap,
+) -> Result<(), ReconcileError> {
     let plugin = &context.plugin;
     match handle {
-        Handle::Single(id) => {
+        SnapshotHandle::Single(id) => {
             let request = DeleteSnapshotRequest { snapshot_id: id.to_owned(), secrets };
             plugin.call(plugin.controller().delete_snapshot(request)).await.map(drop)
         }
-        Handle::Group(id, snapshot_ids) => {
+        SnapshotHandle::Group(id, snapshot_ids) => {
             let request = DeleteVolumeGroupSnapshotRequest {
                 group_snapshot_id: id.to_owned(),
                 snapshot_ids,

@@ -8,34 +8,35 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::kind_names::MEMBER;
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
-use crate::api::snapshot_types::{Content, ContentStatus, Kind};
-use crate::runtime::context::Context;
+use crate::api::snapshot_types::{SnapshotContent, SnapshotContentStatus, SnapshotKind};
+use crate::runtime::context::ControllerContext;
 
 /// The versions of the API for groups, the newest first.
-pub(super) const VERSIONS: [Kind; 2] = [Kind::Group("v1"), Kind::Group("v1beta2")];
+pub(super) const VERSIONS: [SnapshotKind; 2] =
+    [SnapshotKind::Group("v1"), SnapshotKind::Group("v1beta2")];
 
 /// The members of a group ask at about the same time, and share one list.
 const MAX_AGE: Duration = Duration::from_secs(8);
 
 /// The driver's groups that were not ready at the last list, and the time of that list.
 #[derive(Default)]
-pub(super) struct Groups(Mutex<Option<(Instant, Vec<ContentStatus>)>>);
+pub(super) struct UnreadyGroupCache(Mutex<Option<(Instant, Vec<SnapshotContentStatus>)>>);
 
-impl Groups {
+impl UnreadyGroupCache {
     /// Whether a member has to wait for its group. False if that cannot be found.
     pub(super) async fn is_waiting(
         &self,
-        context: &Context,
-        member: &Content,
-    ) -> Result<bool, Error> {
+        context: &ControllerContext,
+        member: &SnapshotContent,
+    ) -> Result<bool, ReconcileError> {
         let status = member.status.as_ref();
         let group = status.and_then(|it| it.volume_group_snapshot_handle.as_ref());
         let Some(group) = group.or(member.annotations().get(MEMBER)) else { return Ok(false) };
         let handle = status.and_then(|it| it.snapshot_handle.as_ref());
-        let waits_for = |status: &ContentStatus| {
+        let waits_for = |status: &SnapshotContentStatus| {
             let mut members = status.volume_snapshot_info_list.iter();
             status.volume_group_snapshot_handle.as_ref() == Some(group)
                 && !members.any(|it| Some(&it.snapshot_handle) == handle && it.ready_to_use)
@@ -53,15 +54,18 @@ impl Groups {
     }
 }
 
-async fn unready_groups(context: &Context) -> Result<Vec<ContentStatus>, Error> {
+async fn unready_groups(
+    context: &ControllerContext,
+) -> Result<Vec<SnapshotContentStatus>, ReconcileError> {
     for kind in VERSIONS {
         let (contents, mut groups) = (Api::all_with(context.client.clone(), &kind), Vec::new());
-        let listed = pagination::for_each(&contents, ListParams::default(), |content: Content| {
-            let status = content.status.filter(|_| content.spec.driver == context.driver.name);
-            groups.extend(status.filter(|status| status.ready_to_use != Some(true)));
-        });
-        match listed.await.map_err(Error::from) {
-            Err(Error::MissingApi(_) | Error::Forbidden(_)) => {}
+        let listed =
+            pagination::for_each(&contents, ListParams::default(), |content: SnapshotContent| {
+                let status = content.status.filter(|_| content.spec.driver == context.driver.name);
+                groups.extend(status.filter(|status| status.ready_to_use != Some(true)));
+            });
+        match listed.await.map_err(ReconcileError::from) {
+            Err(ReconcileError::MissingApi(_) | ReconcileError::Forbidden(_)) => {}
             listed => return listed.map(|()| groups),
         }
     }

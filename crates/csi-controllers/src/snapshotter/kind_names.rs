@@ -1,6 +1,6 @@
 //! The names that differ between single snapshots and groups.
 
-pub(super) struct Names {
+pub(super) struct SnapshotKindNames {
     /// The kind that users create, as in parameters and placeholders.
     pub(super) object: &'static str,
     pub(super) finalizer: &'static str,
@@ -21,7 +21,7 @@ pub(super) struct Names {
     pub(super) deletion_failed: &'static str,
 }
 
-pub(super) const SINGLE: Names = Names {
+pub(super) const SINGLE: SnapshotKindNames = SnapshotKindNames {
     object: "volumesnapshot",
     finalizer: "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection",
     being_created: "snapshot.storage.kubernetes.io/volumesnapshot-being-created",
@@ -37,7 +37,7 @@ pub(super) const SINGLE: Names = Names {
     deletion_failed: "SnapshotDeleteError",
 };
 
-pub(super) const GROUP: Names = Names {
+pub(super) const GROUP: SnapshotKindNames = SnapshotKindNames {
     object: "volumegroupsnapshot",
     finalizer: "groupsnapshot.storage.kubernetes.io/volumegroupsnapshotcontent-bound-protection",
     being_created: "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-created",

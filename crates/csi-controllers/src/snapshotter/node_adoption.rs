@@ -13,64 +13,69 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::driver_calls::Volumes;
-use super::reconciler::Snapshots;
-use super::snapshot_content::{Source, Step};
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use super::driver_calls::SourceVolumes;
+use super::reconciler::SnapshotReconciler;
+use super::snapshot_content::{SnapshotOrigin, SnapshotStep};
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::snapshot_types::Content;
-use crate::api::watch_index::Index;
-use crate::api::well_known_names::MANAGED_BY;
-use crate::runtime::node_count::Peers;
-use crate::runtime::queue::{Attempts, Queue, Worker};
-use crate::runtime::shared_watches::Watches;
+use crate::api::snapshot_types::SnapshotContent;
+use crate::api::watch_index::WatchIndex;
+use crate::api::well_known_names::MANAGED_BY_LABEL;
+use crate::runtime::node_count::NodeCount;
+use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
+use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::csi_conversion::csi_source;
-use crate::volumes::ownership::Owner;
+use crate::volumes::ownership::ObjectOwner;
 
 /// How often some node says that none has taken a content.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the listener for contents without the label.
 pub(super) fn start(
-    watches: &mut Watches,
-    snapshots: Arc<Snapshots>,
-) -> impl Fn(&Event<Content>) + use<> {
+    watches: &mut SharedWatches,
+    snapshots: Arc<SnapshotReconciler>,
+) -> impl Fn(&Event<SnapshotContent>) + use<> {
     let (handles, peers) = (watches.handles(), watches.peers());
-    let adoption = Arc::new(Adoption { snapshots, handles, peers, contents: Mutex::default() });
-    let queue = Queue::start(&adoption.snapshots.context, watches, Arc::clone(&adoption));
+    let adoption =
+        Arc::new(AdoptionReconciler { snapshots, handles, peers, contents: Mutex::default() });
+    let queue = WorkQueue::start(&adoption.snapshots.context, watches, Arc::clone(&adoption));
     let waiting = queue.clone();
     watches.volumes.push(Box::new(move |_| waiting.wake_all()));
     move |event| {
         let (Event::Apply(content) | Event::Delete(content)) = event else { return };
-        let (id, mut contents) = (Id::of(content), adoption.contents.lock());
+        let (id, mut contents) = (ObjectId::of(content), adoption.contents.lock());
         let is_open = matches!(event, Event::Apply(_))
-            && content.next_step(&adoption.snapshots.context.driver) == Step::Adopt;
+            && content.next_step(&adoption.snapshots.context.driver) == SnapshotStep::Adopt;
         contents.remove(&id);
         contents.extend(is_open.then(|| (id.clone(), content.clone())));
         queue.set(id, is_open);
     }
 }
 
-struct Adoption {
-    snapshots: Arc<Snapshots>,
+struct AdoptionReconciler {
+    snapshots: Arc<SnapshotReconciler>,
     /// The volumes of this node.
-    handles: Index<String>,
-    peers: Peers,
+    handles: WatchIndex<String>,
+    peers: NodeCount,
     /// From the watch, so that not all nodes have to read each of them.
-    contents: Mutex<HashMap<Id, Content>>,
+    contents: Mutex<HashMap<ObjectId, SnapshotContent>>,
 }
 
-impl Worker for Adoption {
+impl Reconciler for AdoptionReconciler {
     const NAME: &str = "snapshot_adoption";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
         let Some(content) = self.contents.lock().get(id).cloned() else { return Ok(()) };
         let is_here = match content.source() {
-            Some(Source::New(Volumes::Single(volume))) => self.has_all(from_ref(volume)).await?,
-            Some(Source::New(Volumes::Group(volumes))) => self.has_all(volumes).await?,
+            Some(SnapshotOrigin::New(SourceVolumes::Single(volume))) => {
+                self.has_all(from_ref(volume)).await?
+            }
+            Some(SnapshotOrigin::New(SourceVolumes::Group(volumes))) => {
+                self.has_all(volumes).await?
+            }
             // CSI wants IDs to be unique among all snapshots of a driver.
-            Some(Source::Existing(handle)) => {
+            Some(SnapshotOrigin::Existing(handle)) => {
                 attempts.begin("adopt", &id.uid)?;
                 let found = self.snapshots.find(&content, handle.clone()).await?;
                 found.is_some_and(|it| it.snapshot.snapshot_id == handle.id())
@@ -81,36 +86,36 @@ impl Worker for Adoption {
             // With the version, another node that was faster stays the owner.
             let node = self.snapshots.context.driver.node().map(|node| &node.name);
             let version = &content.metadata.resource_version;
-            let metadata = json!({"resourceVersion": version, "labels": {MANAGED_BY: node}});
+            let metadata = json!({"resourceVersion": version, "labels": {MANAGED_BY_LABEL: node}});
             match self.snapshots.patch(id, json!({"metadata": metadata})).await {
                 // The watch brings the new version.
-                Err(Error::Conflict) => Ok(()),
+                Err(ReconcileError::Conflict) => Ok(()),
                 result => result,
             }
         } else {
             self.wait_for_other_node(id, attempts).await
         };
-        if let Err(Error::Gone) = result {
+        if let Err(ReconcileError::Gone) = result {
             self.contents.lock().remove(id);
         }
         result
     }
 
-    async fn report(&self, id: &Id, _: &'static str, error: &Error) {
+    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
         self.snapshots.report(id, "", error).await;
     }
 }
 
-impl Adoption {
+impl AdoptionReconciler {
     /// Reads the volumes again, because a break of the watch can hide that one was deleted or replaced.
-    async fn has_all(&self, handles: &[String]) -> Result<bool, Error> {
+    async fn has_all(&self, handles: &[String]) -> Result<bool, ReconcileError> {
         let volumes = Api::<PersistentVolume>::all(self.snapshots.context.client.clone());
         let driver = &self.snapshots.context.driver;
         for handle in handles {
             loop {
                 let Some(name) = self.handles.find(|it| it == handle) else { return Ok(false) };
                 let is_same = |volume: PersistentVolume| {
-                    driver.owner_of_volume(&volume) == Owner::Us
+                    driver.owner_of_volume(&volume) == ObjectOwner::Us
                         && csi_source(&volume).is_ok_and(|csi| csi.volume_handle == *handle)
                 };
                 if volumes.get_opt(&name).await?.is_some_and(is_same) {
@@ -122,7 +127,11 @@ impl Adoption {
         Ok(true)
     }
 
-    async fn wait_for_other_node(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn wait_for_other_node(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         attempts.begin("adopt", &id.uid)?;
         let pause = attempts.wait(REPORT_INTERVAL / 4 + self.peers.turn(REPORT_INTERVAL).await);
         if attempts.age() < REPORT_INTERVAL / 4 {
@@ -135,10 +144,10 @@ impl Adoption {
             .get(&id.key.name)
             .await?
             .next_step(&self.snapshots.context.driver)
-            != Step::Adopt
+            != SnapshotStep::Adopt
         {
-            return Err(Error::Gone);
+            return Err(ReconcileError::Gone);
         }
-        Err(format!("no node has the source of the snapshot; if you know the node, put its name in the label {MANAGED_BY}").into())
+        Err(format!("no node has the source of the snapshot; if you know the node, put its name in the label {MANAGED_BY_LABEL}").into())
     }
 }

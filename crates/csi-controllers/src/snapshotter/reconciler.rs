@@ -11,47 +11,47 @@ use kube::api::{DynamicObject, Patch};
 use serde_json::{Value, from_value, json};
 use tonic::Code;
 
-use super::driver_calls::{self, Handle, Response, Volumes};
-use super::group_readiness::Groups;
+use super::driver_calls::{self, SnapshotHandle, SnapshotResponse, SourceVolumes};
+use super::group_readiness::UnreadyGroupCache;
 use super::kind_names::{GROUP, IMPORTED_MEMBER, SINGLE};
-use super::snapshot_content::{Source, Step};
-use crate::api::error::Error;
+use super::snapshot_content::{SnapshotOrigin, SnapshotStep};
+use crate::api::error::ReconcileError;
 use crate::api::metadata::set_finalizer;
-use crate::api::object_id::Id;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::single_line::one_line;
-use crate::api::snapshot_types::{Content, Kind};
+use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
 use crate::runtime::call_tracking::{set_copy, set_namespace};
-use crate::runtime::context::Context;
-use crate::runtime::driver_client::UNCERTAIN;
-use crate::runtime::queue::{Attempts, Worker};
-use crate::volumes::capacity_changes::Change;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
+use crate::runtime::queue::{Reconciler, RetryState};
+use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::secrets;
 
-pub(super) struct Snapshots {
-    pub(super) context: Context,
+pub(super) struct SnapshotReconciler {
+    pub(super) context: ControllerContext,
     /// Known before there is any work.
-    kind: OnceLock<Kind>,
-    groups: Groups,
+    kind: OnceLock<SnapshotKind>,
+    groups: UnreadyGroupCache,
 }
 
-impl Worker for Snapshots {
+impl Reconciler for SnapshotReconciler {
     const NAME: &str = "snapshots";
 
-    async fn work(&self, id: &Id, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
         let content = &self.contents().get(&id.key.name).await?;
-        let id = &Id::of(content);
+        let id = &ObjectId::of(content);
         let step = content.next_step(&self.context.driver);
         set_namespace(content.spec.user.namespace.as_deref().unwrap_or_default());
-        set_copy(matches!(step, Step::Make(Source::New(_))));
+        set_copy(matches!(step, SnapshotStep::Make(SnapshotOrigin::New(_))));
         match step {
-            Step::Nothing | Step::Adopt => Ok(()),
-            Step::Make(source) => {
-                let is_creation = matches!(source, Source::New(_));
+            SnapshotStep::Nothing | SnapshotStep::Adopt => Ok(()),
+            SnapshotStep::Make(source) => {
+                let is_creation = matches!(source, SnapshotOrigin::New(_));
                 attempts.begin(if is_creation { "create" } else { "check" }, &id.uid)?;
                 let response = match source {
-                    Source::New(volumes) => self.create(content, volumes).await?,
-                    Source::Existing(handle) => self.check(content, handle).await?,
+                    SnapshotOrigin::New(volumes) => self.create(content, volumes).await?,
+                    SnapshotOrigin::Existing(handle) => self.check(content, handle).await?,
                 };
                 if let Err(reason) = content.check_ids(&response) {
                     self.unmark(content).await?;
@@ -62,13 +62,13 @@ impl Worker for Snapshots {
                     return Err(reason.into());
                 }
                 let saved = self.patch_status(id, content.status_for(&response)).await;
-                if let Err(Error::Gone) = saved {
+                if let Err(ReconcileError::Gone) = saved {
                     let text = format!(
                         "the content of snapshot {} was removed during the call; if nobody needs the \
                          snapshot, delete it in the storage system",
                         response.snapshot.snapshot_id
                     );
-                    self.context.events.leak(id.reference::<Content>(&self.kind()), &text);
+                    self.context.events.leak(id.reference::<SnapshotContent>(&self.kind()), &text);
                 }
                 saved?;
                 let is_ready = response.snapshot.ready_to_use;
@@ -79,13 +79,17 @@ impl Worker for Snapshots {
                     self.has_changed_space();
                 }
                 self.unmark(content).await?;
-                if is_ready { Ok(()) } else { Err(Error::Pending("the snapshot is not ready yet")) }
+                if is_ready {
+                    Ok(())
+                } else {
+                    Err(ReconcileError::Pending("the snapshot is not ready yet"))
+                }
             }
-            Step::Unmark => {
+            SnapshotStep::Unmark => {
                 attempts.begin("unmark", &id.uid)?;
                 self.unmark(content).await
             }
-            Step::Delete(handle) => {
+            SnapshotStep::Delete(handle) => {
                 attempts.begin("delete", &id.uid)?;
                 if let Some(handle) = handle {
                     self.delete(content, handle).await?;
@@ -96,14 +100,14 @@ impl Worker for Snapshots {
     }
 
     /// The snapshot-controller copies the error in the status to where users look.
-    async fn report(&self, id: &Id, step: &'static str, error: &Error) {
-        let names = if self.kind() == Kind::Single { SINGLE } else { GROUP };
+    async fn report(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
+        let names = if self.kind() == SnapshotKind::Single { SINGLE } else { GROUP };
         let reason = match step {
             "create" => names.creation_failed,
             "delete" => names.deletion_failed,
             _ => names.check_failed,
         };
-        self.context.events.warning(id.reference::<Content>(&self.kind()), reason, error);
+        self.context.events.warning(id.reference::<SnapshotContent>(&self.kind()), reason, error);
         if ["create", "check"].contains(&step) {
             let error =
                 json!({"message": one_line(&error.to_string()), "time": Time(Timestamp::now())});
@@ -113,25 +117,25 @@ impl Worker for Snapshots {
     }
 }
 
-impl Snapshots {
-    pub(super) fn new(context: Context) -> Self {
-        Self { context, kind: OnceLock::new(), groups: Groups::default() }
+impl SnapshotReconciler {
+    pub(super) fn new(context: ControllerContext) -> Self {
+        Self { context, kind: OnceLock::new(), groups: UnreadyGroupCache::default() }
     }
 
-    pub(super) fn set_kind(&self, kind: Kind) {
+    pub(super) fn set_kind(&self, kind: SnapshotKind) {
         self.kind.get_or_init(|| kind);
     }
 
-    pub(super) fn contents(&self) -> Api<Content> {
+    pub(super) fn contents(&self) -> Api<SnapshotContent> {
         Api::all_with(self.context.client.clone(), &self.kind())
     }
 
     /// Asks the driver for something that exists already.
     pub(super) async fn find(
         &self,
-        content: &Content,
-        handle: Handle<'_>,
-    ) -> Result<Option<Response>, Error> {
+        content: &SnapshotContent,
+        handle: SnapshotHandle<'_>,
+    ) -> Result<Option<SnapshotResponse>, ReconcileError> {
         self.check_driver()?;
         let (names, name) = (content.names(), content.name_any());
         let secret = if content.is_made_with_group() {
@@ -149,15 +153,20 @@ impl Snapshots {
         .await
     }
 
-    pub(super) async fn patch(&self, id: &Id, patch: Value) -> Result<(), Error> {
+    pub(super) async fn patch(&self, id: &ObjectId, patch: Value) -> Result<(), ReconcileError> {
         let (name, patch) = (&id.key.name, Patch::Merge(patch));
-        self.contents().patch(name, &patch).await.map_err(Error::of_change)?;
+        self.contents().patch(name, &patch).await.map_err(ReconcileError::of_change)?;
         Ok(())
     }
 
     /// Creates it, or asks with the same call whether it is ready now.
-    async fn create(&self, content: &Content, volumes: Volumes<'_>) -> Result<Response, Error> {
-        let (Context { client, config, .. }, id) = (&self.context, &Id::of(content));
+    async fn create(
+        &self,
+        content: &SnapshotContent,
+        volumes: SourceVolumes<'_>,
+    ) -> Result<SnapshotResponse, ReconcileError> {
+        let (ControllerContext { client, config, .. }, id) =
+            (&self.context, &ObjectId::of(content));
         self.check_driver()?;
         let Some(class) = self.class_parameters(content).await? else {
             let (kind, name) =
@@ -174,7 +183,7 @@ impl Snapshots {
         }
         let response =
             driver_calls::create(&self.context, volumes, name, parameters, secrets).await;
-        if let Err(Error::Driver(code, _)) = response
+        if let Err(ReconcileError::Driver(code, _)) = response
             && !may_exist(code, content.is_unfinished(), self.context.driver.node().is_some())
         {
             self.unmark(content).await?;
@@ -183,15 +192,19 @@ impl Snapshots {
     }
 
     /// Removes the mark that the content had before this attempt, or that `create` has added.
-    async fn unmark(&self, content: &Content) -> Result<(), Error> {
+    async fn unmark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
         if content.is_unfinished() || content.handle().is_none() {
-            self.patch(&Id::of(content), content.mark(false)).await?;
+            self.patch(&ObjectId::of(content), content.mark(false)).await?;
         }
         Ok(())
     }
 
     /// Asks whether something is ready that was not created for this object.
-    async fn check(&self, content: &Content, handle: Handle<'_>) -> Result<Response, Error> {
+    async fn check(
+        &self,
+        content: &SnapshotContent,
+        handle: SnapshotHandle<'_>,
+    ) -> Result<SnapshotResponse, ReconcileError> {
         let id = handle.id().to_owned();
         let mut response =
             self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
@@ -202,23 +215,28 @@ impl Snapshots {
             && !self.context.driver.can(ControllerCapability::ListSnapshots)
             && self.groups.is_waiting(&self.context, content).await?
         {
-            return Err(Error::Pending("its group is not ready yet"));
+            return Err(ReconcileError::Pending("its group is not ready yet"));
         }
         if !response.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
             let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
-            self.patch(&Id::of(content), json!({"metadata": metadata})).await?;
+            self.patch(&ObjectId::of(content), json!({"metadata": metadata})).await?;
         }
         Ok(response)
     }
 
-    async fn delete(&self, content: &Content, handle: Handle<'_>) -> Result<(), Error> {
+    async fn delete(
+        &self,
+        content: &SnapshotContent,
+        handle: SnapshotHandle<'_>,
+    ) -> Result<(), ReconcileError> {
         self.check_driver()?;
         // Without it, a driver could look in another account and find nothing to delete.
         let secrets = secrets::read(&self.context.client, content.secret().as_ref()).await?;
         let result = driver_calls::delete(&self.context, handle.clone(), secrets).await;
         // So drivers refuse the member of a group whose label is missing. It goes with its group.
-        if let Err(Error::Driver(Code::InvalidArgument, _)) = result
-            && let Ok(Some(Response { snapshot, .. })) = self.find(content, handle.clone()).await
+        if let Err(ReconcileError::Driver(Code::InvalidArgument, _)) = result
+            && let Ok(Some(SnapshotResponse { snapshot, .. })) =
+                self.find(content, handle.clone()).await
             && snapshot.snapshot_id == handle.id()
             && !snapshot.group_snapshot_id.is_empty()
         {
@@ -227,16 +245,16 @@ impl Snapshots {
         result?;
         tracing::info!(content = content.name_any(), snapshot = handle.id(), "snapshot deleted");
         self.has_changed_space();
-        self.patch_status(&Id::of(content), content.status_after_deletion()).await
+        self.patch_status(&ObjectId::of(content), content.status_after_deletion()).await
     }
 
-    fn check_driver(&self) -> Result<(), Error> {
-        let Context { driver, presence, .. } = &self.context;
+    fn check_driver(&self) -> Result<(), ReconcileError> {
+        let ControllerContext { driver, presence, .. } = &self.context;
         match self.kind() {
-            Kind::Single if !driver.can(ControllerCapability::CreateDeleteSnapshot) => {
+            SnapshotKind::Single if !driver.can(ControllerCapability::CreateDeleteSnapshot) => {
                 Err("the driver does not support snapshots".into())
             }
-            Kind::Group(_) if !driver.has_groups => {
+            SnapshotKind::Group(_) if !driver.has_groups => {
                 Err("the driver does not support group snapshots".into())
             }
             _ => presence.check_ready(),
@@ -246,8 +264,8 @@ impl Snapshots {
     /// None if there is no class.
     async fn class_parameters(
         &self,
-        content: &Content,
-    ) -> Result<Option<BTreeMap<String, String>>, Error> {
+        content: &SnapshotContent,
+    ) -> Result<Option<BTreeMap<String, String>>, ReconcileError> {
         let Some(name) = content.spec.class.as_ref().filter(|it| !it.is_empty()) else {
             return Ok(None);
         };
@@ -259,25 +277,29 @@ impl Snapshots {
             .map(|it| from_value(it.data["parameters"].clone()).unwrap_or_default()))
     }
 
-    async fn protect(&self, content: &Content, is_wanted: bool) -> Result<(), Error> {
+    async fn protect(
+        &self,
+        content: &SnapshotContent,
+        is_wanted: bool,
+    ) -> Result<(), ReconcileError> {
         let (name, uid) = (content.name_any(), content.metadata.uid.as_deref());
         set_finalizer(&self.contents(), &name, uid, content.names().finalizer, is_wanted).await
     }
 
-    async fn patch_status(&self, id: &Id, status: Value) -> Result<(), Error> {
+    async fn patch_status(&self, id: &ObjectId, status: Value) -> Result<(), ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let saved = self.contents().patch_status(&id.key.name, &patch).await;
-        saved.map(drop).map_err(Error::of_change)
+        saved.map(drop).map_err(ReconcileError::of_change)
     }
 
     /// For the whole cluster it is unknown where, so that is left to the next poll.
     fn has_changed_space(&self) {
         if self.context.driver.node().is_some() {
-            self.context.space.add(Change::Everything);
+            self.context.space.add(CapacityChange::Everything);
         }
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> SnapshotKind {
         self.kind.get().copied().unwrap_or_default()
     }
 }
@@ -288,7 +310,7 @@ fn may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
         // A snapshot for which a node's disk has no space must stay deletable. A cloud also returns this code
         // when its rate limit is reached after the snapshot was made.
         Code::ResourceExhausted => was_uncertain || !is_on_node,
-        code => UNCERTAIN.contains(&code),
+        code => UNKNOWN_OUTCOME_CODES.contains(&code),
     }
 }
 

@@ -9,85 +9,87 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::driver_calls::{Handle, Response, Volumes};
-use super::kind_names::{GROUP, IMPORTED_MEMBER, MEMBER, Names, SECRETS, SINGLE};
-use crate::api::snapshot_types::Content;
-use crate::api::well_known_names::{RESERVED, generated_name};
-use crate::config::resolved::Config;
-use crate::volumes::driver_info::Driver;
-use crate::volumes::ownership::Owner;
+use super::driver_calls::{SnapshotHandle, SnapshotResponse, SourceVolumes};
+use super::kind_names::{GROUP, IMPORTED_MEMBER, MEMBER, SECRETS, SINGLE, SnapshotKindNames};
+use crate::api::snapshot_types::SnapshotContent;
+use crate::api::well_known_names::{RESERVED_PARAMETER_PREFIX, generated_name};
+use crate::config::resolved::ResolvedConfig;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::parameters::{find_unknown, for_driver};
 use crate::volumes::secrets;
 
 /// Where a snapshot or group comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source<'a> {
-    New(Volumes<'a>),
-    Existing(Handle<'a>),
+pub(super) enum SnapshotOrigin<'a> {
+    New(SourceVolumes<'a>),
+    Existing(SnapshotHandle<'a>),
 }
 
 /// What a content needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step<'a> {
+pub(super) enum SnapshotStep<'a> {
     Nothing,
     /// Find out whether this node has it.
     Adopt,
     /// Create it, or find out whether it is ready.
-    Make(Source<'a>),
+    Make(SnapshotOrigin<'a>),
     /// It is ready, but still marked as unfinished.
     Unmark,
     /// Remove the finalizer, and before that maybe something in the driver.
-    Delete(Option<Handle<'a>>),
+    Delete(Option<SnapshotHandle<'a>>),
 }
 
-impl Content {
-    pub(super) fn next_step(&self, driver: &Driver) -> Step<'_> {
+impl SnapshotContent {
+    pub(super) fn next_step(&self, driver: &DriverInfo) -> SnapshotStep<'_> {
         let (owner, names) = (driver.owner_of_content(&self.spec.driver, self), self.names());
-        let (Owner::Us | Owner::SomeNode, Some(source)) = (owner, self.source()) else {
-            return Step::Nothing;
+        let (ObjectOwner::Us | ObjectOwner::SomeNode, Some(source)) = (owner, self.source()) else {
+            return SnapshotStep::Nothing;
         };
         let is_unfinished = self.is_unfinished();
-        let is_unbound = matches!(source, Source::Existing(_)) && self.user_uid().is_none();
+        let is_unbound = matches!(source, SnapshotOrigin::Existing(_)) && self.user_uid().is_none();
         if self.metadata.deletion_timestamp.is_some()
             && !is_unfinished
             && (is_unbound || self.annotations().contains_key(names.being_deleted))
         {
             if !self.finalizers().iter().any(|it| it == names.finalizer) {
-                return Step::Nothing;
+                return SnapshotStep::Nothing;
             }
             // Any node may do this, also if the snapshot is nowhere. A member goes with its group.
             if self.spec.deletion_policy != "Delete" || self.is_member() || self.handle().is_none()
             {
-                return Step::Delete(None);
+                return SnapshotStep::Delete(None);
             }
-            if owner == Owner::Us {
-                return Step::Delete(self.handle());
+            if owner == ObjectOwner::Us {
+                return SnapshotStep::Delete(self.handle());
             }
         }
-        if owner != Owner::Us {
-            return Step::Adopt;
+        if owner != ObjectOwner::Us {
+            return SnapshotStep::Adopt;
         }
         if self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true)) {
-            return if is_unfinished { Step::Unmark } else { Step::Nothing };
+            return if is_unfinished { SnapshotStep::Unmark } else { SnapshotStep::Nothing };
         }
         if self.is_made_with_group() {
-            return self.handle().map_or(Step::Nothing, |it| Step::Make(Source::Existing(it)));
+            return self.handle().map_or(SnapshotStep::Nothing, |it| {
+                SnapshotStep::Make(SnapshotOrigin::Existing(it))
+            });
         }
-        Step::Make(source)
+        SnapshotStep::Make(source)
     }
 
-    pub(super) fn source(&self) -> Option<Source<'_>> {
+    pub(super) fn source(&self) -> Option<SnapshotOrigin<'_>> {
         let source = &self.spec.source;
         Some(
             match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
-                (Some(volume), None, None) => Source::New(Volumes::Single(volume)),
-                (None, Some(id), None) => Source::Existing(Handle::Single(id)),
-                (None, None, Some(it)) => Source::Existing(Handle::Group(
+                (Some(volume), None, None) => SnapshotOrigin::New(SourceVolumes::Single(volume)),
+                (None, Some(id), None) => SnapshotOrigin::Existing(SnapshotHandle::Single(id)),
+                (None, None, Some(it)) => SnapshotOrigin::Existing(SnapshotHandle::Group(
                     &it.volume_group_snapshot_handle,
                     it.volume_snapshot_handles.clone(),
                 )),
                 (None, None, None) if self.is_group() => {
-                    Source::New(Volumes::Group(&source.volume_handles))
+                    SnapshotOrigin::New(SourceVolumes::Group(&source.volume_handles))
                 }
                 _ => return None,
             },
@@ -95,10 +97,10 @@ impl Content {
     }
 
     /// What the driver calls it, once that is saved.
-    pub(super) fn handle(&self) -> Option<Handle<'_>> {
+    pub(super) fn handle(&self) -> Option<SnapshotHandle<'_>> {
         let status = self.status.as_ref()?;
         if !self.is_group() {
-            return status.snapshot_handle.as_deref().map(Handle::Single);
+            return status.snapshot_handle.as_deref().map(SnapshotHandle::Single);
         }
         let members = match &self.spec.source.group_snapshot_handles {
             Some(imported) => imported.volume_snapshot_handles.clone(),
@@ -108,10 +110,10 @@ impl Content {
                 .map(|it| it.snapshot_handle.clone())
                 .collect(),
         };
-        Some(Handle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
+        Some(SnapshotHandle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
     }
 
-    pub(super) fn names(&self) -> Names {
+    pub(super) fn names(&self) -> SnapshotKindNames {
         if self.is_group() { GROUP } else { SINGLE }
     }
 
@@ -147,7 +149,7 @@ impl Content {
     pub(super) fn request(
         &self,
         class: &BTreeMap<String, String>,
-        config: &Config,
+        config: &ResolvedConfig,
     ) -> Result<(String, HashMap<String, String>), String> {
         if let Some(key) = find_unknown(class, &[], &SECRETS) {
             return Err(format!("the snapshot class has an unknown parameter {key}"));
@@ -163,9 +165,9 @@ impl Content {
                 ("/namespace", namespace),
                 ("content/name", self.metadata.name.clone()),
             ];
-            parameters.extend(
-                names.map(|(key, it)| (format!("{RESERVED}{object}{key}"), it.unwrap_or_default())),
-            );
+            parameters.extend(names.map(|(key, it)| {
+                (format!("{RESERVED_PARAMETER_PREFIX}{object}{key}"), it.unwrap_or_default())
+            }));
         }
         let names =
             if self.is_group() { &config.group_snapshot_names } else { &config.snapshot_names };
@@ -179,10 +181,10 @@ impl Content {
 
     /// Fails if the driver has returned another snapshot than before. A new snapshot has the data of a
     /// later moment, so it cannot replace a lost snapshot.
-    pub(super) fn check_ids(&self, response: &Response) -> Result<(), String> {
+    pub(super) fn check_ids(&self, response: &SnapshotResponse) -> Result<(), String> {
         let Some(saved) = self.handle() else { return Ok(()) };
         let (mut old, mut new) = (vec![saved.id()], vec![&*response.snapshot.snapshot_id]);
-        if let Handle::Group(_, members) = &saved
+        if let SnapshotHandle::Group(_, members) = &saved
             && response.snapshot.ready_to_use
             && !response.members.is_empty()
         {
@@ -201,7 +203,7 @@ impl Content {
     }
 
     /// What has to change in the status after a response. What is known already stays.
-    pub(super) fn status_for(&self, response: &Response) -> Value {
+    pub(super) fn status_for(&self, response: &SnapshotResponse) -> Value {
         let (old, snapshot) = (self.status.clone().unwrap_or_default(), &response.snapshot);
         let mut status = json!({"readyToUse": snapshot.ready_to_use});
         if snapshot.ready_to_use {
@@ -275,15 +277,15 @@ mod tests {
     use serde_json::from_value;
 
     use super::*;
-    use crate::api::well_known_names::MANAGED_BY;
+    use crate::api::well_known_names::MANAGED_BY_LABEL;
 
     /// A content as the snapshot-controller writes it, with changes.
-    fn content(change: impl FnOnce(&mut Value)) -> Content {
+    fn content(change: impl FnOnce(&mut Value)) -> SnapshotContent {
         let mut content = json!({
             "metadata": {
                 "name": "snapcontent-f0e1",
                 "uid": "c0de",
-                "labels": {MANAGED_BY: "node-1"},
+                "labels": {MANAGED_BY_LABEL: "node-1"},
                 "annotations": {},
                 "finalizers": [SINGLE.finalizer],
             },
@@ -314,7 +316,7 @@ mod tests {
     }
 
     fn being_created(content: &mut Value) {
-        let patch = from_value::<Content>(content.clone()).unwrap().mark(true);
+        let patch = from_value::<SnapshotContent>(content.clone()).unwrap().mark(true);
         for field in ["labels", "annotations"] {
             content["metadata"][field][SINGLE.being_created] =
                 patch["metadata"][field][SINGLE.being_created].clone();
@@ -340,53 +342,56 @@ mod tests {
 
     #[test]
     fn steps() {
-        type Changes = &'static [fn(&mut Value)];
+        type ContentEdits = &'static [fn(&mut Value)];
         let volume = "node-1/pvc-1".to_owned();
-        let create = || Step::Make(Source::New(Volumes::Single(&volume)));
-        let cases: [(Changes, Step<'_>); 22] = [
+        let create = || SnapshotStep::Make(SnapshotOrigin::New(SourceVolumes::Single(&volume)));
+        let cases: [(ContentEdits, SnapshotStep<'_>); 22] = [
             (&[], create()),
             (&[being_created], create()),
             (&[failed], create()),
             (&[ready, |it| it["status"]["readyToUse"] = json!(false)], create()),
-            (&[ready, being_created], Step::Unmark),
-            (&[ready], Step::Nothing),
+            (&[ready, being_created], SnapshotStep::Unmark),
+            (&[ready], SnapshotStep::Nothing),
             // Deletion
-            (&[ready, being_deleted], Step::Delete(Some(Handle::Single("s1")))),
+            (&[ready, being_deleted], SnapshotStep::Delete(Some(SnapshotHandle::Single("s1")))),
             (
                 &[ready, being_deleted, |it| it["spec"]["deletionPolicy"] = json!("Retain")],
-                Step::Delete(None),
+                SnapshotStep::Delete(None),
             ),
-            (&[failed, being_deleted], Step::Delete(None)),
-            (&[being_deleted], Step::Delete(None)),
+            (&[failed, being_deleted], SnapshotStep::Delete(None)),
+            (&[being_deleted], SnapshotStep::Delete(None)),
             // It is uncertain whether there is a snapshot.
             (&[being_deleted, being_created], create()),
             (&[failed, being_deleted, being_created], create()),
             // The snapshot-controller has overwritten our annotation.
             (&[failed, being_created, only_marked_as_deleted], create()),
-            (&[ready, being_deleted, being_created], Step::Unmark),
+            (&[ready, being_deleted, being_created], SnapshotStep::Unmark),
             (
                 &[ready, being_deleted, |it| it["metadata"]["finalizers"] = json!(null)],
-                Step::Nothing,
+                SnapshotStep::Nothing,
             ),
             // The VolumeSnapshot still exists.
             (
                 &[ready, being_deleted, |it| it["metadata"]["annotations"] = json!(null)],
-                Step::Nothing,
+                SnapshotStep::Nothing,
             ),
             // Others
-            (&[|it| it["metadata"]["labels"][MANAGED_BY] = json!("node-2")], Step::Nothing),
-            (&[|it| it["spec"]["driver"] = json!("other")], Step::Nothing),
-            (&[in_group], Step::Nothing),
-            (&[in_group, ready, being_deleted], Step::Delete(None)),
+            (
+                &[|it| it["metadata"]["labels"][MANAGED_BY_LABEL] = json!("node-2")],
+                SnapshotStep::Nothing,
+            ),
+            (&[|it| it["spec"]["driver"] = json!("other")], SnapshotStep::Nothing),
+            (&[in_group], SnapshotStep::Nothing),
+            (&[in_group, ready, being_deleted], SnapshotStep::Delete(None)),
             (
                 &[in_group, |it| it["status"] = json!({"snapshotHandle": "s1"})],
-                Step::Make(Source::Existing(Handle::Single("s1"))),
+                SnapshotStep::Make(SnapshotOrigin::Existing(SnapshotHandle::Single("s1"))),
             ),
-            (&[|it| it["spec"] = json!({"driver": "loop.csi.internal"})], Step::Nothing),
+            (&[|it| it["spec"] = json!({"driver": "loop.csi.internal"})], SnapshotStep::Nothing),
         ];
         for (index, (changes, expected)) in cases.into_iter().enumerate() {
             let content = content(|it| changes.iter().for_each(|change| change(it)));
-            assert_eq!(content.next_step(&Driver::example()), expected, "{index}");
+            assert_eq!(content.next_step(&DriverInfo::example()), expected, "{index}");
         }
     }
 
@@ -394,10 +399,10 @@ mod tests {
     fn snapshots_that_somebody_has_made() {
         let step = |changes: &[fn(&mut Value)]| {
             let content = content(|it| changes.iter().for_each(|change| change(it)));
-            format!("{:?}", content.next_step(&Driver::example()))
+            format!("{:?}", content.next_step(&DriverInfo::example()))
         };
         let labelled: fn(&mut Value) =
-            |it| it["metadata"]["labels"] = json!({MANAGED_BY: "node-1"});
+            |it| it["metadata"]["labels"] = json!({MANAGED_BY_LABEL: "node-1"});
         assert_eq!(step(&[written_by_hand]), "Adopt");
         assert_eq!(step(&[written_by_hand, labelled]), r#"Make(Existing(Single("s1")))"#);
         assert_eq!(step(&[written_by_hand, labelled, ready]), "Nothing");
@@ -420,7 +425,7 @@ mod tests {
 
     #[test]
     fn requests() {
-        let config = Config::default();
+        let config = ResolvedConfig::default();
         let request = |key: &str| {
             content(|_| {}).request(&from_value(json!({"a": "b", key: "c"})).unwrap(), &config)
         };
@@ -438,7 +443,7 @@ mod tests {
     fn what_is_known_does_not_change() {
         let response = |seconds, ready_to_use| {
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
-            Response::from(Snapshot {
+            SnapshotResponse::from(Snapshot {
                 snapshot_id: "s2".into(),
                 size_bytes: 50,
                 creation_time: Some(time.into()),

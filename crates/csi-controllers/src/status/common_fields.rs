@@ -16,8 +16,8 @@ pub(super) fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Object<Spec: Default, Status: Default> {
-    pub(super) metadata: Metadata,
+pub(super) struct PartialObject<Spec: Default, Status: Default> {
+    pub(super) metadata: PartialMetadata,
     pub(super) spec: Spec,
     pub(super) status: Status,
 }
@@ -25,81 +25,81 @@ pub(super) struct Object<Spec: Default, Status: Default> {
 /// Also stands for a reference to an object.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Metadata {
+pub(super) struct PartialMetadata {
     pub(super) name: String,
     pub(super) namespace: String,
     pub(super) uid: String,
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) finalizers: Vec<String>,
-    pub(super) owner_references: Vec<Owner>,
-    pub(super) creation_timestamp: Time,
-    pub(super) deletion_timestamp: Time,
+    pub(super) owner_references: Vec<PartialOwnerReference>,
+    pub(super) creation_timestamp: LenientTime,
+    pub(super) deletion_timestamp: LenientTime,
     pub(super) deletion_grace_period_seconds: Option<i64>,
-    pub(super) managed_fields: Vec<Manager>,
+    pub(super) managed_fields: Vec<FieldManager>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Owner {
+pub(super) struct PartialOwnerReference {
     pub(super) uid: String,
     pub(super) controller: bool,
 }
 
 /// A time that any program may have written. None if it is missing or out of range, as 9999-12-31 is.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Time(pub(super) Option<Timestamp>);
+pub(super) struct LenientTime(pub(super) Option<Timestamp>);
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Condition {
+pub(super) struct StatusCondition {
     pub(super) r#type: String,
     pub(super) status: String,
     pub(super) reason: String,
     pub(super) message: String,
-    pub(super) last_transition_time: Time,
+    pub(super) last_transition_time: LenientTime,
 }
 
 /// A program that has written to an object, and when it last changed something.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Manager {
-    pub(super) time: Time,
-    pub(super) fields_v1: Owned,
+pub(super) struct FieldManager {
+    pub(super) time: LenientTime,
+    pub(super) fields_v1: ManagedFields,
 }
 
 /// Which fields that start the wait of a claim a manager has written.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Owned {
+pub(super) struct ManagedFields {
     #[serde(rename = "f:metadata")]
-    metadata: OwnedMetadata,
+    metadata: ManagedMetadataFields,
     #[serde(rename = "f:spec")]
-    spec: OwnedSpec,
+    spec: ManagedSpecFields,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct OwnedMetadata {
+struct ManagedMetadataFields {
     #[serde(rename = "f:annotations")]
     annotations: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct OwnedSpec {
+struct ManagedSpecFields {
     #[serde(rename = "f:resources")]
     resources: BTreeMap<String, IgnoredAny>,
     #[serde(rename = "f:volumeAttributesClassName")]
     attributes: Option<IgnoredAny>,
 }
 
-impl<'de> Deserialize<'de> for Time {
+impl<'de> Deserialize<'de> for LenientTime {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         Ok(Self(Option::<String>::deserialize(input)?.and_then(|it| it.parse().ok())))
     }
 }
 
-impl Metadata {
+impl PartialMetadata {
     /// As `namespace/name`, or only the name if the object has no namespace.
     pub(super) fn key(&self) -> String {
         match self.namespace.as_str() {
@@ -114,7 +114,7 @@ impl Metadata {
     }
 }
 
-impl Owned {
+impl ManagedFields {
     pub(super) fn has_annotation(&self, key: &str) -> bool {
         self.metadata.annotations.keys().any(|it| it.strip_prefix("f:") == Some(key))
     }
@@ -128,7 +128,7 @@ impl Owned {
     }
 }
 
-impl Condition {
+impl StatusCondition {
     pub(super) fn is_true(&self) -> bool {
         self.status == "True"
     }

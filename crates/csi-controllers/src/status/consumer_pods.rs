@@ -4,9 +4,9 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::common_fields::{Condition, Metadata, Object};
-use super::events::{Event, REPEAT_SECONDS};
-use super::waiting::{Limit, Operation, Wait};
+use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
+use super::events::{AggregatedEvent, REPEAT_SECONDS};
+use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The events of a pod about one of its volumes, in the order in which they come.
 const VOLUME_EVENTS: [&str; 4] =
@@ -20,21 +20,21 @@ const NOT_INSTALLED: &str = "CSI driver is not installed";
 const NO_SLOT: &str = "exceed max volume count";
 
 /// A pod with volumes that may be a driver's.
-pub(super) struct Workload {
+pub(super) struct ConsumerPod {
     /// As `namespace/name`.
     pub(super) name: String,
     pub(super) uid: String,
     pub(super) node: Option<String>,
-    pub(super) stage: Stage,
+    pub(super) stage: PodStage,
     /// When the stage began.
     pub(super) since: Option<Timestamp>,
     /// When it lost its sandbox after it had run. Earlier events are over.
     restarted: Option<Timestamp>,
-    pub(super) volumes: Vec<Source>,
+    pub(super) volumes: Vec<PodVolumeSource>,
 }
 
 #[derive(PartialEq)]
-pub(super) enum Stage {
+pub(super) enum PodStage {
     /// With the scheduler's reason.
     Unscheduled(String),
     /// It has a node, and nothing shows yet that its volumes are mounted.
@@ -46,26 +46,26 @@ pub(super) enum Stage {
     Unmounting,
 }
 
-pub(super) enum Source {
+pub(super) enum PodVolumeSource {
     /// As `namespace/name`.
     Claim(String),
     /// The PVC that Kubernetes creates for the pod, as `namespace/name`.
-    Ephemeral(String, Template),
-    Inline(Volume),
+    Ephemeral(String, PvcTemplate),
+    Inline(DriverVolume),
 }
 
 /// A volume of a driver.
-pub(super) struct Volume {
+pub(super) struct DriverVolume {
     pub(super) driver: String,
     /// What events call it: the name of the PersistentVolume, or else its name in the pod.
     pub(super) name: String,
 }
 
-pub(super) type Pod = Object<Spec, Status>;
+pub(super) type PartialConsumerPod = PartialObject<ConsumerPodSpec, ConsumerPodStatus>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
+pub(super) struct ConsumerPodSpec {
     node_name: Option<String>,
     volumes: Vec<PodVolume>,
 }
@@ -74,69 +74,73 @@ pub(super) struct Spec {
 #[serde(default, rename_all = "camelCase")]
 struct PodVolume {
     name: String,
-    persistent_volume_claim: Option<Reference>,
-    csi: Option<Reference>,
-    ephemeral: Option<Ephemeral>,
+    persistent_volume_claim: Option<PvcOrCsiSource>,
+    csi: Option<PvcOrCsiSource>,
+    ephemeral: Option<EphemeralVolumeSource>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Ephemeral {
-    volume_claim_template: Template,
+struct EphemeralVolumeSource {
+    volume_claim_template: PvcTemplate,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Template {
-    pub(super) spec: TemplateSpec,
+pub(super) struct PvcTemplate {
+    pub(super) spec: PvcTemplateSpec,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct TemplateSpec {
+pub(super) struct PvcTemplateSpec {
     pub(super) storage_class_name: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Reference {
+struct PvcOrCsiSource {
     claim_name: String,
     driver: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Status {
+pub(super) struct ConsumerPodStatus {
     phase: String,
-    conditions: Vec<Condition>,
-    container_statuses: Vec<Container>,
-    init_container_statuses: Vec<Container>,
+    conditions: Vec<StatusCondition>,
+    container_statuses: Vec<ContainerStatus>,
+    init_container_statuses: Vec<ContainerStatus>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Container {
-    state: State,
+struct ContainerStatus {
+    state: ContainerState,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct State {
-    waiting: Option<Condition>,
+struct ContainerState {
+    waiting: Option<StatusCondition>,
     running: Option<IgnoredAny>,
 }
 
-impl Pod {
+impl PartialConsumerPod {
     /// None if it has no such volumes, or needs them no more.
-    pub(super) fn into_workload(self) -> Option<Workload> {
+    pub(super) fn into_workload(self) -> Option<ConsumerPod> {
         let (stage, since) = self.stage()?;
         let restarted =
-            since.filter(|_| stage == Stage::Mounting && self.status.phase == "Running");
-        let Self { metadata: Metadata { namespace, name, uid, .. }, spec, .. } = self;
+            since.filter(|_| stage == PodStage::Mounting && self.status.phase == "Running");
+        let Self { metadata: PartialMetadata { namespace, name, uid, .. }, spec, .. } = self;
         let source = |it: PodVolume| match (it.persistent_volume_claim, it.csi, it.ephemeral) {
-            (Some(claim), ..) => Some(Source::Claim(format!("{namespace}/{}", claim.claim_name))),
-            (_, Some(csi), _) => Some(Source::Inline(Volume { driver: csi.driver, name: it.name })),
-            (.., Some(ephemeral)) => Some(Source::Ephemeral(
+            (Some(claim), ..) => {
+                Some(PodVolumeSource::Claim(format!("{namespace}/{}", claim.claim_name)))
+            }
+            (_, Some(csi), _) => {
+                Some(PodVolumeSource::Inline(DriverVolume { driver: csi.driver, name: it.name }))
+            }
+            (.., Some(ephemeral)) => Some(PodVolumeSource::Ephemeral(
                 format!("{namespace}/{name}-{}", it.name),
                 ephemeral.volume_claim_template,
             )),
@@ -145,7 +149,7 @@ impl Pod {
         let mut volumes: Vec<_> = spec.volumes.into_iter().filter_map(source).collect();
         volumes.shrink_to_fit();
         let (name, node) = (format!("{namespace}/{name}"), spec.node_name);
-        (!volumes.is_empty()).then_some(Workload {
+        (!volumes.is_empty()).then_some(ConsumerPod {
             name,
             uid,
             node,
@@ -156,13 +160,13 @@ impl Pod {
         })
     }
 
-    fn stage(&self) -> Option<(Stage, Option<Timestamp>)> {
+    fn stage(&self) -> Option<(PodStage, Option<Timestamp>)> {
         let Self { metadata, spec, status } = self;
         let condition = |name| status.conditions.iter().find(|it| it.r#type == name);
         let scheduled = condition("PodScheduled");
         let since = scheduled.and_then(|it| it.last_transition_time.0);
         let sandbox = condition("PodReadyToStartContainers");
-        let has_sandbox = sandbox.is_some_and(Condition::is_true);
+        let has_sandbox = sandbox.is_some_and(StatusCondition::is_true);
         let containers = || status.container_statuses.iter().chain(&status.init_container_statuses);
         // After a reboot, the containers have ended and the kubelet mounts the volumes again.
         let lost_sandbox =
@@ -173,42 +177,44 @@ impl Pod {
         });
         let stage = match (status.phase.as_str(), metadata.deletion_timestamp.0) {
             ("Succeeded" | "Failed", deleted @ Some(_)) if metadata.finalizers.is_empty() => {
-                return Some((Stage::Unmounting, deleted));
+                return Some((PodStage::Unmounting, deleted));
             }
             ("Pending", None) if spec.node_name.is_none() => {
-                Stage::Unscheduled(scheduled.map(|it| it.message.clone()).unwrap_or_default())
+                PodStage::Unscheduled(scheduled.map(|it| it.message.clone()).unwrap_or_default())
             }
-            ("Pending", None) if is_untouched && !has_sandbox => Stage::Mounting,
+            ("Pending", None) if is_untouched && !has_sandbox => PodStage::Mounting,
             ("Pending" | "Running", None) => match lost_sandbox {
-                Some(it) => return Some((Stage::Mounting, it.last_transition_time.0)),
-                None => Stage::Mounted,
+                Some(it) => return Some((PodStage::Mounting, it.last_transition_time.0)),
+                None => PodStage::Mounted,
             },
-            ("Pending" | "Running", Some(_)) => Stage::Stopping,
+            ("Pending" | "Running", Some(_)) => PodStage::Stopping,
             _ => return None,
         };
         Some((stage, since.or(metadata.creation_timestamp.0)))
     }
 }
 
-impl Workload {
+impl ConsumerPod {
     pub(super) fn claims(&self) -> impl Iterator<Item = &str> {
         self.volumes.iter().filter_map(|it| match it {
-            Source::Claim(name) | Source::Ephemeral(name, _) => Some(name.as_str()),
-            Source::Inline(_) => None,
+            PodVolumeSource::Claim(name) | PodVolumeSource::Ephemeral(name, _) => {
+                Some(name.as_str())
+            }
+            PodVolumeSource::Inline(_) => None,
         })
     }
 
     /// The template of a PVC, if the PVC is an ephemeral volume of this pod.
-    pub(super) fn template(&self, claim: &str) -> Option<&Template> {
+    pub(super) fn template(&self, claim: &str) -> Option<&PvcTemplate> {
         self.volumes.iter().find_map(|source| match source {
-            Source::Ephemeral(name, template) if name == claim => Some(template),
+            PodVolumeSource::Ephemeral(name, template) if name == claim => Some(template),
             _ => None,
         })
     }
 
     /// Whether the scheduler or the kubelet has yet to accept its volumes.
     pub(super) fn is_starting(&self) -> bool {
-        matches!(self.stage, Stage::Unscheduled(_) | Stage::Mounting)
+        matches!(self.stage, PodStage::Unscheduled(_) | PodStage::Mounting)
     }
 
     /// The reasons of the events that [`Self::wait`] looks at.
@@ -217,23 +223,27 @@ impl Workload {
     }
 
     /// Whether it is on its node, and nothing shows that a volume has been attached there.
-    pub(super) fn is_before_mount(&self, volume: &Volume, events: &[Event]) -> bool {
-        let is_own = |it: &Event| it.volume.as_ref() == Some(&volume.name);
-        let is_later = |it: &Event| {
+    pub(super) fn is_before_mount(
+        &self,
+        volume: &DriverVolume,
+        events: &[AggregatedEvent],
+    ) -> bool {
+        let is_own = |it: &AggregatedEvent| it.volume.as_ref() == Some(&volume.name);
+        let is_later = |it: &AggregatedEvent| {
             LATER_EVENTS.contains(&&*it.reason) || is_own(it) && it.reason != "FailedAttachVolume"
         };
-        self.stage == Stage::Mounting
+        self.stage == PodStage::Mounting
             && !events.iter().any(|it| is_later(it) && it.last >= self.restarted)
     }
 
     /// The scheduler refuses it because of the driver of a claim.
-    pub(super) fn refusal(&self, claim: &str, driver: &str) -> Option<Wait> {
-        let Stage::Unscheduled(reason) = &self.stage else { return None };
+    pub(super) fn refusal(&self, claim: &str, driver: &str) -> Option<ObservedWait> {
+        let PodStage::Unscheduled(reason) = &self.stage else { return None };
         let limit = match reason.contains(&format!(" {driver} {NOT_INSTALLED}")) {
             // The nodes with the driver may just be full.
-            true if reason.contains("Insufficient") => Limit::Never,
-            true => Limit::AfterPatience,
-            false if reason.contains(NO_SLOT) => Limit::Never,
+            true if reason.contains("Insufficient") => StuckAfter::Never,
+            true => StuckAfter::AfterPatience,
+            false if reason.contains(NO_SLOT) => StuckAfter::Never,
             false => return None,
         };
         Some(
@@ -250,13 +260,13 @@ impl Workload {
         driver: &str,
         node: &str,
         holder: Option<&str>,
-    ) -> Wait {
+    ) -> ObservedWait {
         let wait = self.new_wait(driver, Operation::Attach, claim).since(self.since);
         match holder {
-            Some(pod) => wait.because(Limit::Never, &format!("pod {pod} uses it on {node}")),
+            Some(pod) => wait.because(StuckAfter::Never, &format!("pod {pod} uses it on {node}")),
             // Kubernetes detaches it only after NodeUnstageVolume, whose errors cause no event.
             None => wait.because(
-                Limit::AfterPatience,
+                StuckAfter::AfterPatience,
                 &format!(
                     "it stays attached to {node}, where no pod uses it; see that kubelet's log"
                 ),
@@ -268,22 +278,31 @@ impl Workload {
     ///
     /// A pod does not say which volume it waits for, and a slow start has many causes. So only an event
     /// counts. A call that hangs causes one when the kubelet gives up, after two minutes.
-    pub(super) fn wait(&self, name: &str, volume: &Volume, events: &[Event]) -> Option<Wait> {
+    pub(super) fn wait(
+        &self,
+        name: &str,
+        volume: &DriverVolume,
+        events: &[AggregatedEvent],
+    ) -> Option<ObservedWait> {
         let wait = |operation| self.new_wait(&volume.driver, operation, name);
-        if self.stage == Stage::Unmounting {
+        if self.stage == PodStage::Unmounting {
             let reason = "the pod's containers have terminated, but the kubelet has not removed the pod; see the kubelet's log";
             return Some(
-                wait(Operation::Unmount).since(self.since).because(Limit::AfterPatience, reason),
+                wait(Operation::Unmount)
+                    .since(self.since)
+                    .because(StuckAfter::AfterPatience, reason),
             );
         }
         let own = events.iter().filter(|it| it.volume.as_ref() == Some(&volume.name));
-        let order = |event: &Event| VOLUME_EVENTS.iter().position(|it| *it == event.reason);
+        let order =
+            |event: &AggregatedEvent| VOLUME_EVENTS.iter().position(|it| *it == event.reason);
         let event = own.max_by_key(|it| (it.last, order(it))).filter(|it| it.is_warning)?;
         if event.last < self.restarted {
             return None;
         }
-        let is_later = |it: &Event| LATER_EVENTS.contains(&&*it.reason) && it.last >= event.last;
-        if self.stage != Stage::Mounting || events.iter().any(is_later) {
+        let is_later =
+            |it: &AggregatedEvent| LATER_EVENTS.contains(&&*it.reason) && it.last >= event.last;
+        if self.stage != PodStage::Mounting || events.iter().any(is_later) {
             return None;
         }
         let says = |text| event.message.contains(text);
@@ -292,19 +311,19 @@ impl Workload {
         // It waits for another pod, or for a detachment that is judged by itself.
         let is_taken = says("Volume is already used") || says("already exclusively attached");
         // A mount that succeeds causes no event. Its errors just end while those of another volume go on.
-        let second = |it: &Event| it.last.map_or(0, |it| it.as_second());
+        let second = |it: &AggregatedEvent| it.last.map_or(0, |it| it.as_second());
         let is_over = !is_attach
             && events
                 .iter()
                 .any(|it| it.is_warning && second(it) - second(event) > REPEAT_SECONDS / 2);
-        let limit = if is_taken || is_over { Limit::Never } else { Limit::AfterPatience };
+        let limit = if is_taken || is_over { StuckAfter::Never } else { StuckAfter::AfterPatience };
         let is_refused = says("rpc error") && event.count >= REPEATED && !is_over;
         let wait = wait.since(event.first.max(self.restarted)).because(limit, &event.message);
         Some(wait.with_error(is_refused.then_some(&event.message)))
     }
 
-    fn new_wait(&self, driver: &str, operation: Operation, name: &str) -> Wait {
-        Wait::new(driver, operation, name.to_owned(), &self.uid)
+    fn new_wait(&self, driver: &str, operation: Operation, name: &str) -> ObservedWait {
+        ObservedWait::new(driver, operation, name.to_owned(), &self.uid)
             .for_pod(&self.name, self.node.as_deref())
     }
 }

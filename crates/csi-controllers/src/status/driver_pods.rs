@@ -9,9 +9,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use super::common_fields::{Object, PATIENCE_SECONDS, Time, is_recent};
+use super::common_fields::{LenientTime, PATIENCE_SECONDS, PartialObject, is_recent};
 use super::events::recent_subjects;
-use super::reader::{CORE, List, ReadError, Reader};
+use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
 
 /// For more pods than this, one list of their namespace is faster than a request for each.
 const MAX_SINGLE_PODS: usize = 200;
@@ -21,7 +21,7 @@ const START_SLACK_SECONDS: i64 = 2;
 
 /// What became of the process that wrote an annotation.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Writer {
+pub(super) enum PublisherState {
     Running,
     /// It runs, but its container fails the readiness probe.
     Unready,
@@ -32,7 +32,7 @@ pub(super) enum Writer {
 
 /// What has happened to a pod in the last minute, as in a rolling update.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Change {
+pub(super) enum RecentPodChange {
     /// It was created, or its containers started for the first time.
     Started,
     /// Its deletion began, or a new pod has taken its place.
@@ -40,20 +40,20 @@ pub(super) enum Change {
 }
 
 /// The pods that annotations or Leases name. Forbidden namespaces are missing.
-pub(super) struct Pods(BTreeMap<String, Namespace>);
+pub(super) struct DriverPods(BTreeMap<String, NamespacePods>);
 
 /// A pod to read, as `namespace/name`, and whether its details are needed even if it looks healthy.
-pub(super) type Wanted<'a> = (&'a str, bool);
+pub(super) type PodQuery<'a> = (&'a str, bool);
 
-struct Namespace {
-    pods: BTreeMap<String, PodState>,
+struct NamespacePods {
+    pods: BTreeMap<String, DriverPodState>,
     /// The pods that the kubelet has begun to stop in the last minute. Only read if a pod is gone.
     stopped: BTreeSet<String>,
     /// The name without its random suffix, and the node, of each pod that is less than a minute old.
     new: BTreeSet<(String, String)>,
 }
 
-enum PodState {
+enum DriverPodState {
     /// All its containers are ready, and none was ever restarted.
     Undisturbed,
     Unreadable,
@@ -61,22 +61,22 @@ enum PodState {
         /// The containers that may have written the annotation.
         containers: Vec<ContainerStatus>,
         created: Option<Timestamp>,
-        change: Option<Change>,
+        change: Option<RecentPodChange>,
     },
 }
 
-type Pod = Object<Spec, Status>;
+type PartialDriverPod = PartialObject<DriverPodSpec, DriverPodStatus>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Spec {
-    containers: Vec<Container>,
-    init_containers: Vec<Container>,
+struct DriverPodSpec {
+    containers: Vec<ContainerCommand>,
+    init_containers: Vec<ContainerCommand>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Container {
+struct ContainerCommand {
     name: String,
     command: Vec<String>,
     args: Vec<String>,
@@ -84,7 +84,7 @@ struct Container {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Status {
+struct DriverPodStatus {
     container_statuses: Vec<ContainerStatus>,
     init_container_statuses: Vec<ContainerStatus>,
 }
@@ -100,23 +100,26 @@ struct ContainerStatus {
 
 #[derive(Default, Deserialize)]
 struct ContainerState {
-    running: Option<Details>,
-    waiting: Option<Details>,
-    terminated: Option<Details>,
+    running: Option<ContainerStateDetails>,
+    waiting: Option<ContainerStateDetails>,
+    terminated: Option<ContainerStateDetails>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Details {
+struct ContainerStateDetails {
     reason: Option<String>,
     #[serde(default)]
-    started_at: Time,
+    started_at: LenientTime,
     #[serde(default)]
-    finished_at: Time,
+    finished_at: LenientTime,
 }
 
-impl Pods {
-    pub(super) async fn read(reader: &Reader, pods: Vec<Wanted<'_>>) -> Result<Self, ReadError> {
+impl DriverPods {
+    pub(super) async fn read(
+        reader: &ClusterReader,
+        pods: Vec<PodQuery<'_>>,
+    ) -> Result<Self, ReadError> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, bool>>::new();
         for (pod, needs_details) in pods {
             if let Some((namespace, name)) = split(pod) {
@@ -133,22 +136,26 @@ impl Pods {
     }
 
     /// Judges a process that ran in `pod` at the time `ran_at`.
-    pub(super) fn writer(&self, pod: Option<&str>, ran_at: Timestamp) -> Writer {
+    pub(super) fn writer(&self, pod: Option<&str>, ran_at: Timestamp) -> PublisherState {
         let Some((namespace, name)) = pod.and_then(split) else {
-            return Writer::Unknown(
+            return PublisherState::Unknown(
                 "the annotation has no pod; set POD_NAME in the driver's container",
             );
         };
         match self.0.get(namespace).map(|it| it.pods.get(name)) {
-            None | Some(Some(PodState::Unreadable)) => Writer::Unknown("its pod cannot be read"),
-            Some(None) => Writer::PodGone,
-            Some(Some(PodState::Undisturbed)) => Writer::Running,
-            Some(Some(PodState::Details { containers: all, .. })) => {
+            None | Some(Some(DriverPodState::Unreadable)) => {
+                PublisherState::Unknown("its pod cannot be read")
+            }
+            Some(None) => PublisherState::PodGone,
+            Some(Some(DriverPodState::Undisturbed)) => PublisherState::Running,
+            Some(Some(DriverPodState::Details { containers: all, .. })) => {
                 match all.iter().find_map(|it| it.end(ran_at)) {
-                    Some(end) => Writer::Ended(end),
-                    None if all.is_empty() => Writer::Ended("its pod is not running".to_owned()),
-                    None if all.iter().all(|it| it.ready) => Writer::Running,
-                    None => Writer::Unready,
+                    Some(end) => PublisherState::Ended(end),
+                    None if all.is_empty() => {
+                        PublisherState::Ended("its pod is not running".to_owned())
+                    }
+                    None if all.iter().all(|it| it.ready) => PublisherState::Running,
+                    None => PublisherState::Unready,
                 }
             }
         }
@@ -160,35 +167,35 @@ impl Pods {
         pod: &str,
         node: Option<&str>,
         ran_at: Option<Timestamp>,
-    ) -> Option<Change> {
+    ) -> Option<RecentPodChange> {
         let (namespace, name) = split(pod)?;
-        let Namespace { pods, stopped, new } = self.0.get(namespace)?;
+        let NamespacePods { pods, stopped, new } = self.0.get(namespace)?;
         match pods.get(name) {
-            Some(PodState::Undisturbed | PodState::Unreadable) => None,
+            Some(DriverPodState::Undisturbed | DriverPodState::Unreadable) => None,
             // The process ran in an earlier pod with the same name.
-            Some(PodState::Details { change: Some(_), created, .. })
+            Some(DriverPodState::Details { change: Some(_), created, .. })
                 if created.zip(ran_at).is_some_and(|(created, ran_at)| created > ran_at) =>
             {
-                Some(Change::Replaced)
+                Some(RecentPodChange::Replaced)
             }
-            Some(PodState::Details { change, .. }) => *change,
+            Some(DriverPodState::Details { change, .. }) => *change,
             None => {
                 let has_successor = node
                     .is_some_and(|node| new.contains(&(stem(name).to_owned(), node.to_owned())));
-                (has_successor || stopped.contains(name)).then_some(Change::Replaced)
+                (has_successor || stopped.contains(name)).then_some(RecentPodChange::Replaced)
             }
         }
     }
 }
 
-impl Pod {
+impl PartialDriverPod {
     /// Keeps the containers that have the flag. A configuration file turns the option on in the
     /// container that registers the driver. Keeps all if the driver sets the option in its code.
-    fn into_entry(self, now: Timestamp) -> (String, PodState) {
+    fn into_entry(self, now: Timestamp) -> (String, DriverPodState) {
         let change = self.change(now);
         let with_flag = |flag: &str| -> Vec<_> {
             let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
-            let has_flag = |container: &&Container| {
+            let has_flag = |container: &&ContainerCommand| {
                 container.command.iter().chain(&container.args).any(|arg| arg.contains(flag))
             };
             containers.filter(has_flag).map(|container| &container.name).collect()
@@ -204,21 +211,22 @@ impl Pod {
         }
         statuses.shrink_to_fit();
         let created = self.metadata.creation_timestamp.0;
-        (self.metadata.name, PodState::Details { containers: statuses, created, change })
+        (self.metadata.name, DriverPodState::Details { containers: statuses, created, change })
     }
 
-    fn change(&self, now: Timestamp) -> Option<Change> {
+    fn change(&self, now: Timestamp) -> Option<RecentPodChange> {
         if let Some(deadline) = self.metadata.deletion_timestamp.0 {
             let grace = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
             let began = deadline.checked_sub(SignedDuration::from_secs(grace)).ok();
-            return is_recent(began, now).then_some(Change::Replaced);
+            return is_recent(began, now).then_some(RecentPodChange::Replaced);
         }
         // The minute starts again after the images are pulled, but not after a crash.
         let containers =
             self.status.container_statuses.iter().chain(&self.status.init_container_statuses);
         let first_runs = containers.filter(|container| container.last_state.terminated.is_none());
         let started = first_runs.filter_map(|it| it.state.running.as_ref()?.started_at.0).max();
-        is_recent(started.or(self.metadata.creation_timestamp.0), now).then_some(Change::Started)
+        is_recent(started.or(self.metadata.creation_timestamp.0), now)
+            .then_some(RecentPodChange::Started)
     }
 }
 
@@ -240,11 +248,11 @@ impl ContainerStatus {
 
 /// Reads the table of all pods, and then whole pods where the table leaves a doubt.
 async fn read_namespace(
-    reader: &Reader,
+    reader: &ClusterReader,
     namespace: &str,
     names: &BTreeMap<&str, bool>,
-) -> Result<Option<Namespace>, ReadError> {
-    let list = List::new(CORE, "pods").namespace(namespace);
+) -> Result<Option<NamespacePods>, ReadError> {
+    let list = ListRequest::new(CORE, "pods").namespace(namespace);
     let (mut pods, mut doubtful, mut new) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     let sort = |[name, ready, status, restarts, age, node]: [&str; 6], _: &_| {
         // Up to two minutes, the table has the age in seconds.
@@ -260,7 +268,7 @@ async fn read_namespace(
             && restarts == "0"
             && is_generated(name)
         {
-            pods.insert(name.to_owned(), PodState::Undisturbed);
+            pods.insert(name.to_owned(), DriverPodState::Undisturbed);
         } else {
             doubtful.insert(name.to_owned());
         }
@@ -275,7 +283,7 @@ async fn read_namespace(
     let doubtful = &doubtful;
     let lists = stream::iter(selectors).map(|selector| async move {
         let mut found = Vec::new();
-        let add = |pod: Pod| {
+        let add = |pod: PartialDriverPod| {
             found.extend(
                 doubtful.contains(&pod.metadata.name).then(|| pod.into_entry(reader.now())),
             );
@@ -286,14 +294,14 @@ async fn read_namespace(
     pods.extend(lists.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?);
     for name in doubtful {
         if reader.is_unreadable("pods", &format!("{namespace}/{name}")) {
-            pods.insert(name.clone(), PodState::Unreadable);
+            pods.insert(name.clone(), DriverPodState::Unreadable);
         }
     }
     let stopped = match pods.len() < names.len() {
         true => recent_subjects(reader, namespace, "Pod", &["Killing"]).await?,
         false => BTreeSet::new(),
     };
-    Ok(Some(Namespace { pods, stopped, new }))
+    Ok(Some(NamespacePods { pods, stopped, new }))
 }
 
 /// The part of a name that all pods of a DaemonSet share.

@@ -14,18 +14,18 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::common_fields::{Condition, Metadata, Object};
+use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
 use super::events::recent_subjects;
-use super::reader::{CORE, List, ReadError, Reader};
+use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
 
 const APPS: &str = "/apis/apps/v1";
 /// The events of a DaemonSet that has deleted or created a pod.
 const POD_CHANGES: [&str; 2] = ["SuccessfulDelete", "SuccessfulCreate"];
 
 /// A DaemonSet, Deployment or StatefulSet.
-pub(super) struct App {
+pub(super) struct DriverWorkload {
     pub(super) kind: &'static str,
-    pub(super) metadata: Metadata,
+    pub(super) metadata: PartialMetadata,
     /// The label selector of its pods.
     pub(super) selector: String,
     /// The specification of its pods.
@@ -44,28 +44,28 @@ pub(super) struct PodCounts {
 }
 
 /// The workloads that may belong to some driver. Other workloads are not kept.
-pub(super) struct Apps {
-    node_plugins: Vec<App>,
+pub(super) struct CandidateWorkloads {
+    node_plugins: Vec<DriverWorkload>,
     /// The workloads with controllers, in each namespace that was read.
-    controllers: BTreeMap<String, Vec<App>>,
+    controllers: BTreeMap<String, Vec<DriverWorkload>>,
 }
 
 /// The workloads of one driver.
-pub(super) struct Installation<'a> {
-    pub(super) apps: Vec<&'a App>,
+pub(super) struct DriverInstallation<'a> {
+    pub(super) apps: Vec<&'a DriverWorkload>,
     /// Whether only an administrator can have created these workloads.
     is_trusted: bool,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct PodSpec {
+struct PodVolumesSpec {
     volumes: Vec<Value>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct AppSpec {
+struct WorkloadSpec {
     replicas: Option<u64>,
     selector: Value,
     template: Value,
@@ -74,7 +74,7 @@ struct AppSpec {
 /// A DaemonSet has other names for its counts.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct AppStatus {
+struct WorkloadStatus {
     desired_number_scheduled: u64,
     #[serde(alias = "currentNumberScheduled")]
     replicas: u64,
@@ -82,28 +82,29 @@ struct AppStatus {
     ready_replicas: u64,
     #[serde(alias = "updatedNumberScheduled")]
     updated_replicas: u64,
-    conditions: Vec<Condition>,
+    conditions: Vec<StatusCondition>,
 }
 
-impl Apps {
-    pub(super) async fn read(reader: &Reader) -> Result<Self, ReadError> {
+impl CandidateWorkloads {
+    pub(super) async fn read(reader: &ClusterReader) -> Result<Self, ReadError> {
         let is_node_plugin = |pod: &Value| {
             pod["volumes"].as_array().is_some_and(|volumes| has_plugin_directory(volumes))
         };
         let node_plugins =
-            read_apps(reader, "DaemonSet", List::new(APPS, "daemonsets"), is_node_plugin).await?;
+            read_apps(reader, "DaemonSet", ListRequest::new(APPS, "daemonsets"), is_node_plugin)
+                .await?;
         Ok(Self { node_plugins, controllers: BTreeMap::new() })
     }
 
     /// Returns the workloads of one of the cluster's `drivers`. `declared` has its known namespaces.
     pub(super) async fn of_driver(
         &mut self,
-        reader: &Reader,
+        reader: &ClusterReader,
         driver: &str,
-        csi_driver: &Metadata,
+        csi_driver: &PartialMetadata,
         drivers: &BTreeSet<String>,
         declared: &BTreeSet<String>,
-    ) -> Result<Installation<'_>, ReadError> {
+    ) -> Result<DriverInstallation<'_>, ReadError> {
         let mut own = node_plugins_of(&self.node_plugins, driver, csi_driver, drivers);
         let running = own.iter().filter(|app| app.counts.existing > 0);
         let mut namespaces = declared.clone();
@@ -122,23 +123,25 @@ impl Apps {
 
         // A controller often has the driver's name only in its code, but shares its image with the node plugin.
         let images: BTreeSet<_> = own.iter().flat_map(|app| app.driver_images()).collect();
-        let is_own = |app: &&App| {
+        let is_own = |app: &&DriverWorkload| {
             let has_image = app.driver_images().any(|image| images.contains(image));
             app.mentions(driver) || (has_image && !drivers.iter().any(|other| app.mentions(other)))
         };
         let controllers = namespaces.iter().flat_map(|namespace| &self.controllers[namespace]);
         own.extend(controllers.filter(is_own));
-        Ok(Installation { apps: own, is_trusted })
+        Ok(DriverInstallation { apps: own, is_trusted })
     }
 }
 
-impl Installation<'_> {
+impl DriverInstallation<'_> {
     /// Returns the driver's DaemonSet as `namespace/name`, if it has deleted or created a pod in the last minute.
     pub(super) async fn updating_daemon_set(
         &self,
-        reader: &Reader,
+        reader: &ClusterReader,
     ) -> Result<Option<String>, ReadError> {
-        for App { metadata, .. } in self.apps.iter().filter(|app| app.kind == "DaemonSet") {
+        for DriverWorkload { metadata, .. } in
+            self.apps.iter().filter(|app| app.kind == "DaemonSet")
+        {
             let changed =
                 recent_subjects(reader, &metadata.namespace, "DaemonSet", &POD_CHANGES).await?;
             if changed.contains(&metadata.name) {
@@ -162,7 +165,7 @@ impl Installation<'_> {
     }
 }
 
-impl App {
+impl DriverWorkload {
     /// Whether a container is a sidecar, and not the driver.
     pub(super) fn is_sidecar(&self, name: &str) -> bool {
         self.containers().any(|container| container["name"] == name && is_sidecar(container))
@@ -199,35 +202,37 @@ impl PodCounts {
 
 /// The namespaces of the node plugins on a node. Empty if the pods cannot be read.
 pub(super) async fn plugin_namespaces(
-    reader: &Reader,
+    reader: &ClusterReader,
     node: &str,
 ) -> Result<BTreeSet<String>, ReadError> {
     let mut namespaces = BTreeSet::new();
-    let add = |pod: Object<PodSpec, IgnoredAny>| {
+    let add = |pod: PartialObject<PodVolumesSpec, IgnoredAny>| {
         if has_plugin_directory(&pod.spec.volumes) {
             namespaces.insert(pod.metadata.namespace);
         }
     };
-    reader.objects(List::new(CORE, "pods").fields(&format!("spec.nodeName={node}")), add).await?;
+    reader
+        .objects(ListRequest::new(CORE, "pods").fields(&format!("spec.nodeName={node}")), add)
+        .await?;
     Ok(namespaces)
 }
 
 fn node_plugins_of<'a>(
-    all: &'a [App],
+    all: &'a [DriverWorkload],
     driver: &str,
-    csi_driver: &Metadata,
+    csi_driver: &PartialMetadata,
     drivers: &BTreeSet<String>,
-) -> Vec<&'a App> {
+) -> Vec<&'a DriverWorkload> {
     let is_named = |driver: &str| all.iter().any(|app| app.mentions(driver));
     if is_named(driver) {
         return all.iter().filter(|app| app.mentions(driver)).collect();
     }
     let is_only_unnamed = drivers.iter().all(|other| other == driver || is_named(other));
-    let is_own = |app: &&App| match helm_release(csi_driver) {
+    let is_own = |app: &&DriverWorkload| match helm_release(csi_driver) {
         Some(release) => helm_release(&app.metadata) == Some(release),
         None => is_only_unnamed,
     };
-    let has_registrar = |app: &&App| {
+    let has_registrar = |app: &&DriverWorkload| {
         app.containers().any(|container| has_flag(container, "-kubelet-registration-path"))
     };
     let unnamed = all.iter().filter(|app| !drivers.iter().any(|driver| app.mentions(driver)));
@@ -235,12 +240,15 @@ fn node_plugins_of<'a>(
 }
 
 /// Returns the namespace and the name of the Helm release that has created an object.
-fn helm_release(object: &Metadata) -> Option<(&String, &String)> {
+fn helm_release(object: &PartialMetadata) -> Option<(&String, &String)> {
     let annotation = |key| object.annotations.get(key);
     annotation("meta.helm.sh/release-namespace").zip(annotation("meta.helm.sh/release-name"))
 }
 
-async fn read_controllers(reader: &Reader, namespace: &str) -> Result<Vec<App>, ReadError> {
+async fn read_controllers(
+    reader: &ClusterReader,
+    namespace: &str,
+) -> Result<Vec<DriverWorkload>, ReadError> {
     let has_sidecar = |pod: &Value| {
         containers(pod)
             .any(|container| is_sidecar(container) || has_flag(container, "-controllers"))
@@ -248,21 +256,29 @@ async fn read_controllers(reader: &Reader, namespace: &str) -> Result<Vec<App>, 
     let mut apps = Vec::new();
     for (kind, plural) in [("Deployment", "deployments"), ("StatefulSet", "statefulsets")] {
         apps.extend(
-            read_apps(reader, kind, List::new(APPS, plural).namespace(namespace), has_sidecar)
-                .await?,
+            read_apps(
+                reader,
+                kind,
+                ListRequest::new(APPS, plural).namespace(namespace),
+                has_sidecar,
+            )
+            .await?,
         );
     }
     Ok(apps)
 }
 
 async fn read_apps(
-    reader: &Reader,
+    reader: &ClusterReader,
     kind: &'static str,
-    list: List<'_>,
+    list: ListRequest<'_>,
     is_wanted: impl Fn(&Value) -> bool,
-) -> Result<Vec<App>, ReadError> {
+) -> Result<Vec<DriverWorkload>, ReadError> {
     let mut apps = Vec::new();
-    let add = |Object { metadata, mut spec, status }: Object<AppSpec, AppStatus>| {
+    let add = |PartialObject { metadata, mut spec, status }: PartialObject<
+        WorkloadSpec,
+        WorkloadStatus,
+    >| {
         let Some(pod) = spec.template.get_mut("spec").map(Value::take).filter(&is_wanted) else {
             return;
         };
@@ -280,7 +296,7 @@ async fn read_apps(
             .find(|condition| condition.r#type == "ReplicaFailure" && condition.is_true());
         let replica_failure = failure.map(|condition| condition.message);
         let selector = Vec::from_iter(labels).join(",");
-        apps.push(App { kind, metadata, selector, pod, counts, replica_failure });
+        apps.push(DriverWorkload { kind, metadata, selector, pod, counts, replica_failure });
     };
     reader.objects(list, add).await?;
     Ok(apps)

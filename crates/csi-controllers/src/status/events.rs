@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::common_fields::{Metadata, Time, is_recent};
-use super::reader::{CORE, List, ReadError, Reader};
-use crate::api::event_cause::{self, Cause};
+use super::common_fields::{LenientTime, PartialMetadata, is_recent};
+use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use crate::api::event_cause::{self, FailureCause};
 
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
 const NOT_ROUTINE: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
@@ -22,14 +22,14 @@ const CREATION_RETRY_SECONDS: i64 = 1100;
 
 /// All events of an object that have the same reason and volume.
 #[derive(Clone, Default)]
-pub(super) struct Event {
+pub(super) struct AggregatedEvent {
     pub(super) reason: String,
     /// The volume that the message has named. That part is cut out, so that equal causes look equal.
     pub(super) volume: Option<String>,
     /// The latest one among the most informative.
     pub(super) message: String,
     /// Only our controllers' warnings have it. The warnings of older releases do not.
-    pub(super) cause: Option<Cause>,
+    pub(super) cause: Option<FailureCause>,
     pub(super) is_warning: bool,
     pub(super) count: u32,
     pub(super) first: Option<Timestamp>,
@@ -40,7 +40,7 @@ pub(super) struct Event {
 
 /// How much an event says about the cause of a wait, the least first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+pub(super) enum EventRank {
     /// Kubernetes repeats that it waits for the driver.
     Generic,
     /// A controller has begun a call, or the driver is still busy with an earlier call (ABORTED).
@@ -50,80 +50,82 @@ pub(super) enum Rank {
     Failure,
 }
 
-impl Event {
+impl AggregatedEvent {
     /// A call that began after the last ABORTED still runs. In the same second, it is the aborted call.
-    pub(super) fn relevance(&self) -> (Rank, Option<Timestamp>, bool) {
+    pub(super) fn relevance(&self) -> (EventRank, Option<Timestamp>, bool) {
         let is_aborted =
             ["code = Aborted", "ABORTED"].iter().any(|code| self.message.contains(code));
         let is_timeout = ["code = DeadlineExceeded", "DEADLINE_EXCEEDED"]
             .iter()
             .any(|code| self.message.contains(code));
         let rank = if self.reason.starts_with("External") {
-            Rank::Generic
+            EventRank::Generic
         } else if !self.is_warning || is_aborted {
-            Rank::Busy
+            EventRank::Busy
         } else if is_timeout {
-            Rank::Timeout
+            EventRank::Timeout
         } else {
-            Rank::Failure
+            EventRank::Failure
         };
         (rank, self.sent, self.is_warning)
     }
 }
 
 /// By the UID of their object.
-pub(super) struct Events(BTreeMap<String, Vec<Event>>);
+pub(super) struct EventsByUid(BTreeMap<String, Vec<AggregatedEvent>>);
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Object {
-    metadata: Metadata,
-    involved_object: Metadata,
+struct PartialEvent {
+    metadata: PartialMetadata,
+    involved_object: PartialMetadata,
     r#type: String,
     reason: String,
     message: String,
     count: Option<i32>,
-    first_timestamp: Time,
-    last_timestamp: Time,
+    first_timestamp: LenientTime,
+    last_timestamp: LenientTime,
 }
 
-impl Events {
+impl EventsByUid {
     /// Keeps those whose reason is listed for the UID of their object.
     pub(super) async fn read(
-        reader: &Reader,
+        reader: &ClusterReader,
         wanted: &BTreeMap<&str, Vec<&str>>,
     ) -> Result<Self, ReadError> {
         let mut events = Self(BTreeMap::new());
-        let add = |it: Object| {
+        let add = |it: PartialEvent| {
             if wanted.get(&*it.involved_object.uid).is_some_and(|all| all.contains(&&*it.reason)) {
                 events.add(it);
             }
         };
         if !wanted.is_empty() {
-            reader.objects(List::new(CORE, "events").or_own().fields(NOT_ROUTINE), add).await?;
+            reader
+                .objects(ListRequest::new(CORE, "events").or_own().fields(NOT_ROUTINE), add)
+                .await?;
         }
         Ok(events)
     }
 
-    pub(super) fn of(&self, uid: &str) -> &[Event] {
+    pub(super) fn of(&self, uid: &str) -> &[AggregatedEvent] {
         self.0.get(uid).map_or(&[], Vec::as_slice)
     }
 
-    fn add(&mut self, object: Object) {
+    fn add(&mut self, object: PartialEvent) {
         let created = object.metadata.creation_timestamp.0;
         let (volume, message) = match split_volume(&object.message) {
             Some((volume, rest)) => (Some(volume.to_owned()), rest),
             None => (None, object.message),
         };
-        let new = Event {
+        let new = AggregatedEvent {
             reason: object.reason,
             volume,
             message,
             cause: object
                 .metadata
                 .annotations
-                .get(event_cause::ANNOTATION)
-                .map(|it| Cause::parse(it)),
+                .get(event_cause::CAUSE_ANNOTATION)
+                .map(|it| FailureCause::parse(it)),
             is_warning: object.r#type == "Warning",
             count: object.count.map_or(1, i32::unsigned_abs),
             first: object.first_timestamp.0.or(created),
@@ -141,15 +143,15 @@ impl Events {
         old.first = old.first.into_iter().chain(new.first).min();
         old.last = old.last.max(new.last);
         if old.relevance() <= new.relevance() {
-            *old = Event { count: old.count, first: old.first, last: old.last, ..new };
+            *old = AggregatedEvent { count: old.count, first: old.first, last: old.last, ..new };
         }
     }
 }
 
 /// The pods, as `namespace/name`, that have lately failed to mount a volume that may be a driver's.
-pub(super) async fn failing_pods(reader: &Reader) -> Result<BTreeSet<String>, ReadError> {
+pub(super) async fn failing_pods(reader: &ClusterReader) -> Result<BTreeSet<String>, ReadError> {
     let mut pods = BTreeSet::new();
-    let add = |it: Object| {
+    let add = |it: PartialEvent| {
         let last = it.last_timestamp.0.or(it.metadata.creation_timestamp.0);
         let is_current =
             last.is_some_and(|it| reader.now().as_second() - it.as_second() <= REPEAT_SECONDS);
@@ -165,27 +167,29 @@ pub(super) async fn failing_pods(reader: &Reader) -> Result<BTreeSet<String>, Re
             pods.insert(format!("{}/{name}", it.metadata.namespace));
         }
     };
-    reader.objects(List::new(CORE, "events").or_own().fields(POD_WARNINGS), add).await?;
+    reader.objects(ListRequest::new(CORE, "events").or_own().fields(POD_WARNINGS), add).await?;
     Ok(pods)
 }
 
 /// The names of the objects of a kind that had an event with one of the `reasons` in the last minute.
 pub(super) async fn recent_subjects(
-    reader: &Reader,
+    reader: &ClusterReader,
     namespace: &str,
     kind: &str,
     reasons: &[&str],
 ) -> Result<BTreeSet<String>, ReadError> {
     let mut names = BTreeSet::new();
     for reason in reasons {
-        let add = |event: Object| {
+        let add = |event: PartialEvent| {
             let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
             if event.reason == *reason && is_recent(last, reader.now()) {
                 names.insert(event.involved_object.name);
             }
         };
         let fields = format!("involvedObject.kind={kind},reason={reason}");
-        reader.objects(List::new(CORE, "events").namespace(namespace).fields(&fields), add).await?;
+        reader
+            .objects(ListRequest::new(CORE, "events").namespace(namespace).fields(&fields), add)
+            .await?;
     }
     Ok(names)
 }
@@ -193,12 +197,12 @@ pub(super) async fn recent_subjects(
 /// Returns the message of an object's latest event with one of these reasons, unless that event is too old to
 /// be repeated.
 pub(super) async fn latest_warning(
-    reader: &Reader,
-    object: &Metadata,
+    reader: &ClusterReader,
+    object: &PartialMetadata,
     reasons: &[&str],
 ) -> Result<Option<String>, ReadError> {
     let mut latest = None;
-    let add = |event: Object| {
+    let add = |event: PartialEvent| {
         let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
         if reasons.contains(&&*event.reason) && event.involved_object.uid == object.uid {
             latest = latest.take().max(last.map(|time| (time, event.message)));
@@ -206,7 +210,7 @@ pub(super) async fn latest_warning(
     };
     let fields = format!("involvedObject.uid={},type=Warning", object.uid);
     reader
-        .objects(List::new(CORE, "events").namespace(&object.namespace).fields(&fields), add)
+        .objects(ListRequest::new(CORE, "events").namespace(&object.namespace).fields(&fields), add)
         .await?;
     let is_current =
         |time: &Timestamp| reader.now().duration_since(*time).as_secs() <= CREATION_RETRY_SECONDS;

@@ -6,10 +6,10 @@ use clap::ValueEnum;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{Metadata, PATIENCE_SECONDS, Time};
-use super::driver_pods::Pods;
+use super::common_fields::{LenientTime, PATIENCE_SECONDS, PartialMetadata};
+use super::driver_pods::DriverPods;
 use super::driver_workloads::plugin_namespaces;
-use super::reader::{List, ReadError, Reader};
+use super::reader::{ClusterReader, ListRequest, ReadError};
 use crate::Controller;
 use crate::api::well_known_names::object_name;
 
@@ -42,30 +42,30 @@ pub struct Leader {
     pub updating: bool,
 }
 
-pub(super) struct Leases {
-    all: Vec<Lease>,
+pub(super) struct ClusterLeases {
+    all: Vec<PartialLease>,
     now: Timestamp,
 }
 
 #[derive(Deserialize)]
-struct Lease {
-    metadata: Metadata,
+struct PartialLease {
+    metadata: PartialMetadata,
     #[serde(default)]
-    spec: Spec,
+    spec: LeaseSpec,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Spec {
+struct LeaseSpec {
     holder_identity: Option<String>,
     lease_duration_seconds: Option<i32>,
-    renew_time: Time,
+    renew_time: LenientTime,
 }
 
-impl Leases {
+impl ClusterLeases {
     /// None if they are forbidden.
-    pub(super) async fn read(reader: &Reader) -> Result<Option<Self>, ReadError> {
-        let list = List::new("/apis/coordination.k8s.io/v1", "leases");
+    pub(super) async fn read(reader: &ClusterReader) -> Result<Option<Self>, ReadError> {
+        let list = ListRequest::new("/apis/coordination.k8s.io/v1", "leases");
         let list = list.fields("metadata.namespace!=kube-node-lease");
         let mut all = Vec::new();
         let is_allowed = reader.objects(list, |lease| all.push(lease)).await?;
@@ -76,7 +76,7 @@ impl Leases {
     /// driver. These are the known `namespaces`, and the namespaces of the node plugins on its `node`.
     pub(super) async fn leaders(
         &self,
-        reader: &Reader,
+        reader: &ClusterReader,
         driver: &str,
         mut namespaces: BTreeSet<String>,
         node: Option<&str>,
@@ -117,8 +117,8 @@ impl Leases {
 
     async fn judge(
         &self,
-        reader: &Reader,
-        lease: &Lease,
+        reader: &ClusterReader,
+        lease: &PartialLease,
         controller: &str,
     ) -> Result<Leader, ReadError> {
         let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
@@ -135,8 +135,10 @@ impl Leases {
             // The identity is the name of the pod and a random suffix.
             let name = identity.split_once('_').map_or(identity.as_str(), |(name, _)| name);
             let pod = format!("{}/{name}", lease.metadata.namespace);
-            updating =
-                Pods::read(reader, vec![(&pod, true)]).await?.change(&pod, None, None).is_some();
+            updating = DriverPods::read(reader, vec![(&pod, true)])
+                .await?
+                .change(&pod, None, None)
+                .is_some();
         }
         Ok(Leader {
             controller: controller.to_owned(),
@@ -149,7 +151,7 @@ impl Leases {
     }
 }
 
-impl Lease {
+impl PartialLease {
     fn is_in(&self, namespaces: &BTreeSet<String>) -> bool {
         self.metadata.namespace == SYSTEM || namespaces.contains(&self.metadata.namespace)
     }

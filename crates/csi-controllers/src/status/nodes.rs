@@ -6,11 +6,11 @@ use csi_identity::State;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{Metadata, PATIENCE_SECONDS};
-use super::driver_pods::{Change, Pods, Writer};
-use super::node_topology::{Health, Topology};
-use super::reader::{List, ReadError, Reader, STORAGE};
-use crate::node_status::annotation::{Identity, PREFIX};
+use super::common_fields::{PATIENCE_SECONDS, PartialMetadata};
+use super::driver_pods::{DriverPods, PublisherState, RecentPodChange};
+use super::node_topology::{NodeHealth, NodeTopology};
+use super::reader::{ClusterReader, ListRequest, ReadError, STORAGE};
+use crate::node_status::annotation::{IDENTITY_ANNOTATION_PREFIX, Identity};
 
 /// A driver on a node.
 #[derive(Debug, Serialize)]
@@ -50,7 +50,7 @@ pub enum NodeState {
     Ready,
 }
 
-pub(super) struct Nodes {
+pub(super) struct DriverNodes {
     pub(super) by_driver: BTreeMap<String, Vec<Node>>,
     /// The namespaces of the pods that each driver's annotations name.
     pub(super) namespaces: BTreeMap<String, BTreeSet<String>>,
@@ -59,7 +59,7 @@ pub(super) struct Nodes {
 
 /// What a CSINode says about a driver.
 #[derive(Default)]
-struct Entry {
+struct CsiNodeEntry {
     is_listed: bool,
     /// The CSINode is less than a minute old.
     is_new: bool,
@@ -67,44 +67,45 @@ struct Entry {
 }
 
 #[derive(Deserialize)]
-struct CsiNode {
-    metadata: Metadata,
-    spec: Spec,
+struct PartialCsiNode {
+    metadata: PartialMetadata,
+    spec: CsiNodeSpec,
 }
 
 #[derive(Deserialize)]
-struct Spec {
-    drivers: Option<Vec<Listed>>,
+struct CsiNodeSpec {
+    drivers: Option<Vec<RegisteredDriver>>,
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct RegisteredDriver {
     name: String,
 }
 
-impl Nodes {
+impl DriverNodes {
     /// None if CSINodes are forbidden.
     pub(super) async fn read(
-        reader: &Reader,
-        topology: &Topology,
+        reader: &ClusterReader,
+        topology: &NodeTopology,
         is_wanted: &impl Fn(&str) -> bool,
     ) -> Result<Option<Self>, ReadError> {
         let (mut names, mut entries) = (Vec::new(), Vec::new());
-        let add = |it: CsiNode| {
+        let add = |it: PartialCsiNode| {
             let wanted =
                 it.entries(reader.now()).into_iter().filter(|(driver, _)| is_wanted(driver));
             let node = &it.metadata.name;
             entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
             names.push(it.metadata.name);
         };
-        if !reader.objects(List::new(STORAGE, "csinodes"), add).await? {
+        if !reader.objects(ListRequest::new(STORAGE, "csinodes"), add).await? {
             return Ok(None);
         }
         let pods = entries.iter().filter_map(|(.., entry)| {
-            let is_well = entry.judge(Health::Ready, Some(Writer::Running)).0 == NodeState::Ready;
+            let is_well =
+                entry.judge(NodeHealth::Ready, Some(PublisherState::Running)).0 == NodeState::Ready;
             Some((entry.identity()?.pod.as_deref()?, !is_well))
         });
-        let pods = Pods::read(reader, pods.collect()).await?;
+        let pods = DriverPods::read(reader, pods.collect()).await?;
 
         let mut by_driver = BTreeMap::<_, Vec<_>>::new();
         let mut namespaces = BTreeMap::<_, BTreeSet<_>>::new();
@@ -112,7 +113,7 @@ impl Nodes {
             let writer =
                 entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change()));
             // Uninstalling a chart takes the driver's rights away before it can clean up.
-            if !entry.is_listed && writer == Some(Writer::PodGone) {
+            if !entry.is_listed && writer == Some(PublisherState::PodGone) {
                 continue;
             }
             let (state, reason) = entry.judge(topology.health(&name), writer);
@@ -138,14 +139,14 @@ impl Nodes {
     }
 }
 
-impl CsiNode {
-    fn entries(&self, now: Timestamp) -> BTreeMap<&str, Entry> {
-        let mut entries = BTreeMap::<&str, Entry>::new();
+impl PartialCsiNode {
+    fn entries(&self, now: Timestamp) -> BTreeMap<&str, CsiNodeEntry> {
+        let mut entries = BTreeMap::<&str, CsiNodeEntry>::new();
         for driver in self.spec.drivers.iter().flatten() {
             entries.entry(&driver.name).or_default().is_listed = true;
         }
         for (key, text) in &self.metadata.annotations {
-            if let Some(driver) = key.strip_prefix(PREFIX) {
+            if let Some(driver) = key.strip_prefix(IDENTITY_ANNOTATION_PREFIX) {
                 entries.entry(driver).or_default().annotation = Some(text.parse());
             }
         }
@@ -156,17 +157,17 @@ impl CsiNode {
     }
 }
 
-impl Entry {
+impl CsiNodeEntry {
     fn identity(&self) -> Option<&Identity> {
         self.annotation.as_ref()?.as_ref().ok()
     }
 
     /// A pod that stops may show any state. A pod that starts may be slow, but its errors count.
-    fn is_updating(&self, state: NodeState, change: Option<Change>) -> bool {
+    fn is_updating(&self, state: NodeState, change: Option<RecentPodChange>) -> bool {
         use NodeState::*;
         match (change, state) {
-            (Some(Change::Replaced), NotReady | NotRegistered | Stale) => true,
-            (Some(Change::Started), NotReady | NotRegistered) => {
+            (Some(RecentPodChange::Replaced), NotReady | NotRegistered | Stale) => true,
+            (Some(RecentPodChange::Started), NotReady | NotRegistered) => {
                 self.identity().is_some_and(|identity| !has_failed(identity))
             }
             _ => false,
@@ -174,25 +175,25 @@ impl Entry {
     }
 
     /// Bad news is believed as it is. "Ready" needs the Node and the pod to confirm it.
-    fn judge(&self, health: Health, writer: Option<Writer>) -> (NodeState, String) {
+    fn judge(&self, health: NodeHealth, writer: Option<PublisherState>) -> (NodeState, String) {
         use NodeState::*;
         let (identity, writer) = match (health, &self.annotation, writer) {
             // A driver can register before the node's network is up, or after the Nodes were read.
-            (Health::Gone | Health::NotReady, ..) if self.is_new => {
+            (NodeHealth::Gone | NodeHealth::NotReady, ..) if self.is_new => {
                 return (Unknown, "the Node is new and not ready yet".to_owned());
             }
-            (Health::Gone, ..) => return (NodeDown, "the Node was deleted".to_owned()),
-            (Health::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
+            (NodeHealth::Gone, ..) => return (NodeDown, "the Node was deleted".to_owned()),
+            (NodeHealth::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
             (_, Some(Ok(identity)), Some(writer)) => (identity, writer),
             (_, Some(Err(error)), _) => return (Unknown, format!("invalid annotation: {error}")),
             _ => return (Unknown, "the driver runs without --publish-identity".to_owned()),
         };
         let unconfirmed = |why| (Unknown, format!("its last report is unconfirmed: {why}"));
         match (writer, &identity.registration) {
-            (Writer::PodGone, _) => {
+            (PublisherState::PodGone, _) => {
                 (Stale, "the pod that published the identity was deleted".to_owned())
             }
-            (Writer::Ended(reason), _) => (Stale, reason),
+            (PublisherState::Ended(reason), _) => (Stale, reason),
             _ if !identity.is_ready() => (NotReady, identity.readiness.reason.clone()),
             (_, Some(it)) if !identity.registration_is(State::Registered) => {
                 let colon = if it.reason.is_empty() { "" } else { ": " };
@@ -203,10 +204,10 @@ impl Entry {
             _ if !self.is_listed => {
                 (NotRegistered, "the CSINode does not list the driver".to_owned())
             }
-            (Writer::Unready, _) => (NotReady, "its container is not ready".to_owned()),
-            (Writer::Unknown(why), _) => unconfirmed(why),
-            _ if health == Health::Unknown => unconfirmed("the Node cannot be read"),
-            (Writer::Running, _) => (Ready, String::new()),
+            (PublisherState::Unready, _) => (NotReady, "its container is not ready".to_owned()),
+            (PublisherState::Unknown(why), _) => unconfirmed(why),
+            _ if health == NodeHealth::Unknown => unconfirmed("the Node cannot be read"),
+            (PublisherState::Running, _) => (Ready, String::new()),
         }
     }
 }

@@ -6,11 +6,12 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::common_fields::{Condition, Metadata, Object, Owned};
-use super::consumer_pods::{Stage, Volume, Workload};
-use super::waiting::{Limit, Operation, Wait};
+use super::common_fields::{ManagedFields, PartialMetadata, PartialObject, StatusCondition};
+use super::consumer_pods::{ConsumerPod, DriverVolume, PodStage};
+use super::waiting::{ObservedWait, Operation, StuckAfter};
 use crate::api::well_known_names::{
-    CLONE_FINALIZER, MIGRATED_TO, PROVISIONERS, SELECTED_NODE, STORAGE_CLASS,
+    CLONE_FINALIZER, MIGRATED_TO_ANNOTATION, PROVISIONER_ANNOTATIONS, SELECTED_NODE_ANNOTATION,
+    STORAGE_CLASS_ANNOTATION,
 };
 use crate::api::{quantity, snapshot_types};
 
@@ -21,33 +22,33 @@ const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 const NO_CAPACITY: &str = "did not have enough free storage";
 
 /// StorageClasses by name.
-pub(super) type Classes = BTreeMap<String, Class>;
+pub(super) type StorageClassesByName = BTreeMap<String, PartialStorageClass>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Class {
-    pub(super) metadata: Metadata,
+pub(super) struct PartialStorageClass {
+    pub(super) metadata: PartialMetadata,
     pub(super) provisioner: String,
     volume_binding_mode: String,
 }
 
-pub(super) type Claim = Object<Spec, Status>;
+pub(super) type PartialPvc = PartialObject<PvcSpec, PvcStatus>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
+pub(super) struct PvcSpec {
     pub(super) volume_name: String,
     pub(super) access_modes: Vec<String>,
     storage_class_name: Option<String>,
     volume_attributes_class_name: String,
-    data_source: Option<DataSource>,
-    data_source_ref: Option<DataSource>,
-    resources: Resources,
+    data_source: Option<PvcDataSourceRef>,
+    data_source_ref: Option<PvcDataSourceRef>,
+    resources: PvcResources,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct DataSource {
+struct PvcDataSourceRef {
     api_group: Option<String>,
     kind: String,
     name: String,
@@ -56,42 +57,42 @@ struct DataSource {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Resources {
-    requests: Size,
+struct PvcResources {
+    requests: StorageSize,
 }
 
 #[derive(Default, Deserialize)]
-struct Size {
+struct StorageSize {
     storage: Option<Quantity>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Status {
+pub(super) struct PvcStatus {
     pub(super) phase: String,
-    capacity: Size,
+    capacity: StorageSize,
     allocated_resource_statuses: BTreeMap<String, String>,
-    modify_volume_status: Modification,
+    modify_volume_status: ModifyVolumeStatus,
     current_volume_attributes_class_name: String,
-    conditions: Vec<Condition>,
+    conditions: Vec<StatusCondition>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Modification {
+struct ModifyVolumeStatus {
     target_volume_attributes_class_name: String,
     status: String,
 }
 
 /// Kubernetes takes the newest default StorageClass if there are several.
-pub(super) fn default_class(classes: &Classes) -> Option<&Class> {
-    let is_default = |class: &&Class| {
+pub(super) fn default_class(classes: &StorageClassesByName) -> Option<&PartialStorageClass> {
+    let is_default = |class: &&PartialStorageClass| {
         class.metadata.annotations.get(DEFAULT_CLASS).is_some_and(|value| value == "true")
     };
     classes.values().filter(is_default).max_by_key(|class| class.metadata.creation_timestamp.0)
 }
 
-impl Claim {
+impl PartialPvc {
     /// As `namespace/name`.
     pub(super) fn name(&self) -> String {
         self.metadata.key()
@@ -100,7 +101,7 @@ impl Claim {
     /// The VolumeSnapshot that it has yet to be restored from, as `namespace/name`.
     pub(super) fn snapshot_to_restore(&self) -> Option<String> {
         let source = self.spec.data_source_ref.as_ref().or(self.spec.data_source.as_ref())?;
-        let is_snapshot = source.api_group.as_deref() == Some(snapshot_types::GROUP)
+        let is_snapshot = source.api_group.as_deref() == Some(snapshot_types::SNAPSHOT_API_GROUP)
             && source.kind == "VolumeSnapshot";
         let namespace = source.namespace.as_ref().unwrap_or(&self.metadata.namespace);
         (is_snapshot && self.spec.volume_name.is_empty())
@@ -108,21 +109,25 @@ impl Claim {
     }
 
     /// Its volume as far as the claim tells, for users who may not list PersistentVolumes.
-    pub(super) fn volume(&self, classes: &Classes) -> Option<Volume> {
+    pub(super) fn volume(&self, classes: &StorageClassesByName) -> Option<DriverVolume> {
         let name = Some(&self.spec.volume_name).filter(|it| !it.is_empty())?.clone();
-        Some(Volume { driver: self.driver(classes)?.to_owned(), name })
+        Some(DriverVolume { driver: self.driver(classes)?.to_owned(), name })
     }
 
     /// `pod` is one that uses the claim and does not run.
-    pub(super) fn wait(&self, classes: &Classes, pod: Option<&Workload>) -> Option<Wait> {
+    pub(super) fn wait(
+        &self,
+        classes: &StorageClassesByName,
+        pod: Option<&ConsumerPod>,
+    ) -> Option<ObservedWait> {
         let driver = self.driver(classes)?;
-        let new = |operation| Wait::new(driver, operation, self.name(), &self.metadata.uid);
+        let new = |operation| ObservedWait::new(driver, operation, self.name(), &self.metadata.uid);
         if let since @ Some(_) = self.metadata.deletion_timestamp.0 {
             let finalizer = self.metadata.finalizers.iter().find(|it| *it == CLONE_FINALIZER)?;
             let reason =
                 format!("its PVC keeps the finalizer {finalizer} until all clones are done");
             return Some(
-                new(Operation::Delete).since(since).because(Limit::AfterPatience, &reason),
+                new(Operation::Delete).since(since).because(StuckAfter::AfterPatience, &reason),
             );
         }
         let mut wait = match self.spec.volume_name.is_empty() {
@@ -134,76 +139,76 @@ impl Claim {
             }
         };
         wait.waiting.pod = pod.map(|it| it.name.clone());
-        wait.waiting.node = self.annotation(SELECTED_NODE).map(str::to_owned);
+        wait.waiting.node = self.annotation(SELECTED_NODE_ANNOTATION).map(str::to_owned);
         Some(wait)
     }
 
     fn creation(
         &self,
-        new: impl Fn(Operation) -> Wait,
-        classes: &Classes,
-        pod: Option<&Workload>,
-    ) -> Wait {
+        new: impl Fn(Operation) -> ObservedWait,
+        classes: &StorageClassesByName,
+        pod: Option<&ConsumerPod>,
+    ) -> ObservedWait {
         let created = self.metadata.creation_timestamp.0;
         // A claim that went back to the scheduler keeps the name of its provisioner.
-        let needs_node = self.annotation(SELECTED_NODE).is_none()
+        let needs_node = self.annotation(SELECTED_NODE_ANNOTATION).is_none()
             && self
                 .class(classes)
                 .is_some_and(|it| it.volume_binding_mode == "WaitForFirstConsumer");
-        if needs_node || PROVISIONERS.iter().all(|it| self.annotation(it).is_none()) {
+        if needs_node || PROVISIONER_ANNOTATIONS.iter().all(|it| self.annotation(it).is_none()) {
             let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
             let refusal = pod.and_then(|it| it.refusal("", &wait.driver));
             let is_immediate =
                 self.class(classes).is_some_and(|it| it.volume_binding_mode == "Immediate");
             return match pod.map(|it| &it.stage) {
-                Some(Stage::Unscheduled(_) | Stage::Mounting) if is_immediate => {
+                Some(PodStage::Unscheduled(_) | PodStage::Mounting) if is_immediate => {
                     let since = wait.waiting.since.max(self.metadata.last_write()).max(created);
                     let reason = "the kube-controller-manager has not asked for a volume";
-                    wait.since(since).because(Limit::AfterPatience, reason)
+                    wait.since(since).because(StuckAfter::AfterPatience, reason)
                 }
-                Some(Stage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
-                    wait.because(Limit::AfterPatience, reason)
+                Some(PodStage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
+                    wait.because(StuckAfter::AfterPatience, reason)
                 }
-                Some(Stage::Unscheduled(reason)) => {
-                    wait.because(refusal.map_or(Limit::Never, |it| it.limit), reason)
+                Some(PodStage::Unscheduled(reason)) => {
+                    wait.because(refusal.map_or(StuckAfter::Never, |it| it.limit), reason)
                 }
-                Some(Stage::Mounting) if needs_node => wait.because(
-                    Limit::AfterPatience,
+                Some(PodStage::Mounting) if needs_node => wait.because(
+                    StuckAfter::AfterPatience,
                     "its pod has a nodeName, so the scheduler selects no node for the PVC",
                 ),
-                _ => wait.because(Limit::Never, ""),
+                _ => wait.because(StuckAfter::Never, ""),
             };
         }
         // The claim may be much older than its first pod.
-        let keys = [SELECTED_NODE, PROVISIONERS[0]];
+        let keys = [SELECTED_NODE_ANNOTATION, PROVISIONER_ANNOTATIONS[0]];
         let asked = self.written(|it| keys.iter().any(|key| it.has_annotation(key))).or(created);
-        let is_foreign = |it: &&DataSource| {
+        let is_foreign = |it: &&PvcDataSourceRef| {
             it.api_group
                 .as_deref()
-                .is_some_and(|group| !["", snapshot_types::GROUP].contains(&group))
+                .is_some_and(|group| !["", snapshot_types::SNAPSHOT_API_GROUP].contains(&group))
         };
         match self.spec.data_source_ref.as_ref().filter(is_foreign) {
-            Some(DataSource { kind, name, .. }) => {
+            Some(PvcDataSourceRef { kind, name, .. }) => {
                 let reason = format!("a volume populator fills it from {kind} {name}");
-                new(Operation::Populate).since(asked).because(Limit::Never, &reason)
+                new(Operation::Populate).since(asked).because(StuckAfter::Never, &reason)
             }
             None => new(Operation::Provision).since(asked),
         }
     }
 
-    fn expansion(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
-        let bytes = |size: &Size| quantity::to_bytes(size.storage.as_ref()?);
+    fn expansion(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
+        let bytes = |size: &StorageSize| quantity::to_bytes(size.storage.as_ref()?);
         if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
             return None;
         }
         let began = |name| self.condition(name)?.last_transition_time.0;
         let wait = match self.condition("FileSystemResizePending") {
             Some(it) => new(Operation::Expand).since(it.last_transition_time.0).because(
-                Limit::WhileInUse,
+                StuckAfter::WhileInUse,
                 "the kubelet finishes the expansion when a pod uses the PVC",
             ),
             None => new(Operation::Expand)
-                .since(self.written(Owned::has_size).or_else(|| began("Resizing"))),
+                .since(self.written(ManagedFields::has_size).or_else(|| began("Resizing"))),
         };
         let error = self.error("ControllerResizeError").or(self.error("NodeResizeError"));
         // Kubernetes before 1.31 says ControllerResizeFailed or NodeResizeFailed, and has no condition.
@@ -212,24 +217,24 @@ impl Claim {
         Some(wait.with_error(error.or(refusal)))
     }
 
-    fn modification(&self, new: impl Fn(Operation) -> Wait) -> Option<Wait> {
+    fn modification(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
         let wanted = &self.spec.volume_attributes_class_name;
         let is_bound = self.status.capacity.storage.is_some();
         let differs =
             !wanted.is_empty() && *wanted != self.status.current_volume_attributes_class_name;
         (is_bound && differs).then(|| {
-            let wait = new(Operation::Modify).since(self.written(Owned::has_attributes));
-            let Modification { target_volume_attributes_class_name: target, status } =
+            let wait = new(Operation::Modify).since(self.written(ManagedFields::has_attributes));
+            let ModifyVolumeStatus { target_volume_attributes_class_name: target, status } =
                 &self.status.modify_volume_status;
             let wait = match status.as_str() {
                 "Pending" if target == wanted => {
                     let reason = format!(
                         "VolumeAttributesClass {wanted} does not exist, or is for another driver"
                     );
-                    wait.because(Limit::AfterPatience, &reason)
+                    wait.because(StuckAfter::AfterPatience, &reason)
                 }
                 "Infeasible" if target == wanted => wait.because(
-                    Limit::Now,
+                    StuckAfter::Now,
                     &format!("the driver refuses VolumeAttributesClass {wanted}"),
                 ),
                 _ => wait,
@@ -238,22 +243,22 @@ impl Claim {
         })
     }
 
-    pub(super) fn driver<'a>(&'a self, classes: &'a Classes) -> Option<&'a str> {
-        let mut keys = [MIGRATED_TO, RESIZER].into_iter().chain(PROVISIONERS);
+    pub(super) fn driver<'a>(&'a self, classes: &'a StorageClassesByName) -> Option<&'a str> {
+        let mut keys = [MIGRATED_TO_ANNOTATION, RESIZER].into_iter().chain(PROVISIONER_ANNOTATIONS);
         keys.find_map(|key| self.annotation(key))
             .or_else(|| Some(&self.class(classes)?.provisioner))
     }
 
-    fn class<'a>(&self, classes: &'a Classes) -> Option<&'a Class> {
+    fn class<'a>(&self, classes: &'a StorageClassesByName) -> Option<&'a PartialStorageClass> {
         classes.get(self.class_name()?)
     }
 
     pub(super) fn class_name(&self) -> Option<&str> {
-        self.annotation(STORAGE_CLASS).or(self.spec.storage_class_name.as_deref())
+        self.annotation(STORAGE_CLASS_ANNOTATION).or(self.spec.storage_class_name.as_deref())
     }
 
     /// When some fields were written, at the latest. Only `managedFields` records that.
-    fn written(&self, is_meant: impl Fn(&Owned) -> bool) -> Option<Timestamp> {
+    fn written(&self, is_meant: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
         let managers = self.metadata.managed_fields.iter().filter(|it| is_meant(&it.fields_v1));
         managers.filter_map(|it| it.time.0).max()
     }
@@ -262,7 +267,7 @@ impl Claim {
         self.metadata.annotations.get(key).map(String::as_str)
     }
 
-    fn condition(&self, name: &str) -> Option<&Condition> {
+    fn condition(&self, name: &str) -> Option<&StatusCondition> {
         self.status.conditions.iter().find(|it| it.r#type == name)
     }
 

@@ -29,13 +29,15 @@ use crate::api::missing_api::is_missing_api;
 pub(super) const CORE: &str = "/api/v1";
 pub(super) const STORAGE: &str = "/apis/storage.k8s.io/v1";
 
-const OBJECTS: Format = Format { accept: "application/json", query: "", page_size: 500 };
-const TABLE: Format = Format {
+const OBJECTS: ResponseFormat =
+    ResponseFormat { accept: "application/json", query: "", page_size: 500 };
+const TABLE: ResponseFormat = ResponseFormat {
     accept: "application/json;as=Table;v=v1;g=meta.k8s.io",
     query: "&includeObject=None",
     page_size: 5000,
 };
-const LABELED_TABLE: Format = Format { query: "&includeObject=Metadata", page_size: 500, ..TABLE };
+const LABELED_TABLE: ResponseFormat =
+    ResponseFormat { query: "&includeObject=Metadata", page_size: 500, ..TABLE };
 
 /// How many unreadable objects of a resource are named.
 const MAX_NAMES: usize = 10;
@@ -47,7 +49,7 @@ pub struct ReadError(String);
 
 /// Which objects to list.
 #[derive(Clone, Copy)]
-pub(super) struct List<'a> {
+pub(super) struct ListRequest<'a> {
     group: &'static str,
     plural: &'static str,
     namespace: Option<&'a str>,
@@ -59,7 +61,7 @@ pub(super) struct List<'a> {
 }
 
 /// Its methods return whether the list could be read.
-pub(super) struct Reader {
+pub(super) struct ClusterReader {
     client: Client,
     limit: Duration,
     /// From the first answer with a list.
@@ -73,7 +75,7 @@ pub(super) struct Reader {
 
 /// The result of listing a custom resource.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Custom {
+pub(super) enum CrdListResult {
     Listed,
     Forbidden,
     /// The cluster does not have the CRD.
@@ -81,14 +83,14 @@ pub(super) enum Custom {
 }
 
 #[derive(PartialEq)]
-enum Access {
+enum ListAccess {
     Allowed,
     Forbidden,
     /// With the message that names the API.
     MissingApi(String),
 }
 
-struct Format {
+struct ResponseFormat {
     accept: &'static str,
     query: &'static str,
     page_size: u32,
@@ -96,7 +98,7 @@ struct Format {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Page<'a> {
+struct RawListPage<'a> {
     metadata: Value,
     /// Each is parsed by itself, so that one invalid object does not hide the others.
     #[serde(alias = "rows", borrow)]
@@ -106,36 +108,36 @@ struct Page<'a> {
 
 /// The name of an object that cannot be parsed as a whole.
 #[derive(Deserialize)]
-struct Named {
-    metadata: Name,
+struct NamedObject {
+    metadata: NamespacedName,
 }
 
 #[derive(Deserialize)]
-struct Name {
+struct NamespacedName {
     namespace: Option<String>,
     name: String,
 }
 
 #[derive(Deserialize)]
-struct Row {
+struct TableRow {
     cells: Vec<Value>,
-    object: Option<RowObject>,
+    object: Option<TableRowObject>,
 }
 
 #[derive(Default, Deserialize)]
-struct RowObject {
-    metadata: Labels,
+struct TableRowObject {
+    metadata: RowMetadata,
 }
 
-/// The metadata of a row. It is empty without [`List::with_labels`].
+/// The metadata of a row. It is empty without [`ListRequest::with_labels`].
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Labels {
+pub(super) struct RowMetadata {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
 }
 
-impl<'a> List<'a> {
+impl<'a> ListRequest<'a> {
     pub(super) fn new(group: &'static str, plural: &'static str) -> Self {
         let (or_own, with_labels, is_custom) = (false, false, false);
         Self {
@@ -172,7 +174,11 @@ impl<'a> List<'a> {
         Self { with_labels: true, ..self }
     }
 
-    fn request(&self, format: &Format, token: Option<String>) -> Result<Request<Body>, BoxError> {
+    fn request(
+        &self,
+        format: &ResponseFormat,
+        token: Option<String>,
+    ) -> Result<Request<Body>, BoxError> {
         let namespace = self.namespace.map(|it| format!("/namespaces/{it}")).unwrap_or_default();
         let path = format!("{}{namespace}/{}", self.group, self.plural);
         let query = ListParams {
@@ -186,7 +192,7 @@ impl<'a> List<'a> {
     }
 }
 
-impl Reader {
+impl ClusterReader {
     pub(super) fn new(client: Client, limit: Duration) -> Self {
         Self {
             client,
@@ -205,16 +211,16 @@ impl Reader {
 
     pub(super) async fn objects<T: DeserializeOwned>(
         &self,
-        list: List<'_>,
+        list: ListRequest<'_>,
         mut handle: impl FnMut(T),
     ) -> Result<bool, ReadError> {
         let mut handle = |_: &[Value], object| handle(object);
         let mut access = self.pages(list, &OBJECTS, &mut handle).await?;
-        if access == Access::Forbidden && list.or_own {
+        if access == ListAccess::Forbidden && list.or_own {
             self.hidden.lock().insert(list.plural);
             let namespace = self.client.default_namespace();
             access = self.pages(list.namespace(namespace), &OBJECTS, &mut handle).await?;
-            if access == Access::Allowed {
+            if access == ListAccess::Allowed {
                 self.forbidden(&format!("{} outside namespace {namespace}", list.plural));
             }
         }
@@ -227,29 +233,33 @@ impl Reader {
         groups: &[&'static str],
         plural: &'static str,
         mut handle: impl FnMut(T),
-    ) -> Result<Custom, ReadError> {
+    ) -> Result<CrdListResult, ReadError> {
         for group in groups {
-            let list = List { is_custom: true, ..List::new(group, plural) };
+            let list = ListRequest { is_custom: true, ..ListRequest::new(group, plural) };
             match self.pages(list, &OBJECTS, |_, object| handle(object)).await? {
-                Access::MissingApi(_) => {}
+                ListAccess::MissingApi(_) => {}
                 access => {
                     let is_allowed = self.note(list, access);
-                    return Ok(if is_allowed { Custom::Listed } else { Custom::Forbidden });
+                    return Ok(if is_allowed {
+                        CrdListResult::Listed
+                    } else {
+                        CrdListResult::Forbidden
+                    });
                 }
             }
         }
-        Ok(Custom::Missing)
+        Ok(CrdListResult::Missing)
     }
 
     /// Hands over some columns of each row. A column that the server does not have is empty.
     pub(super) async fn rows<const N: usize>(
         &self,
-        list: List<'_>,
+        list: ListRequest<'_>,
         names: [&str; N],
-        mut handle: impl FnMut([&str; N], &Labels),
+        mut handle: impl FnMut([&str; N], &RowMetadata),
     ) -> Result<bool, ReadError> {
         let mut indices = None;
-        let handle = |columns: &[Value], row: Row| {
+        let handle = |columns: &[Value], row: TableRow| {
             let find = |name| columns.iter().position(|it| it["name"] == name);
             let indices = indices.get_or_insert_with(|| names.map(find));
             let cell = |index: Option<usize>| row.cells.get(index?)?.as_str();
@@ -300,14 +310,14 @@ impl Reader {
         Ok(Vec::from_iter(lines))
     }
 
-    fn note(&self, list: List<'_>, access: Access) -> bool {
+    fn note(&self, list: ListRequest<'_>, access: ListAccess) -> bool {
         match (access, list.namespace) {
-            (Access::Allowed, _) => return true,
-            (Access::MissingApi(message), _) => _ = self.unchecked.lock().insert(message),
-            (Access::Forbidden, Some(namespace)) => {
+            (ListAccess::Allowed, _) => return true,
+            (ListAccess::MissingApi(message), _) => _ = self.unchecked.lock().insert(message),
+            (ListAccess::Forbidden, Some(namespace)) => {
                 self.forbidden(&format!("{} in namespace {namespace}", list.plural));
             }
-            (Access::Forbidden, None) => self.forbidden(list.plural),
+            (ListAccess::Forbidden, None) => self.forbidden(list.plural),
         }
         self.hidden.lock().insert(list.plural);
         false
@@ -319,10 +329,10 @@ impl Reader {
 
     async fn pages<T: DeserializeOwned>(
         &self,
-        list: List<'_>,
-        format: &Format,
+        list: ListRequest<'_>,
+        format: &ResponseFormat,
         mut handle: impl FnMut(&[Value], T),
-    ) -> Result<Access, ReadError> {
+    ) -> Result<ListAccess, ReadError> {
         let failed = |error| ReadError(format!("cannot list {}: {error}", list.plural));
         let mut token = None;
         loop {
@@ -333,7 +343,7 @@ impl Reader {
                 Err(_) => return Err(failed(format!("no response within {:?}", self.limit))),
             };
             // The parser's messages quote the response, so they are not shown.
-            let page: Page = serde_json::from_slice(&body)
+            let page: RawListPage = serde_json::from_slice(&body)
                 .map_err(|_| failed("invalid response: expected a list in JSON".to_owned()))?;
             let columns = page.column_definitions.unwrap_or_default();
             for item in page.items.into_iter().flatten() {
@@ -345,7 +355,7 @@ impl Reader {
                 }
             }
             match page.metadata["continue"].as_str() {
-                None | Some("") => return Ok(Access::Allowed),
+                None | Some("") => return Ok(ListAccess::Allowed),
                 Some(next) => token = Some(next.to_owned()),
             }
         }
@@ -354,10 +364,10 @@ impl Reader {
     /// The body of a page, or why there is none.
     async fn get(
         &self,
-        list: List<'_>,
-        format: &Format,
+        list: ListRequest<'_>,
+        format: &ResponseFormat,
         token: Option<String>,
-    ) -> Result<Result<Vec<u8>, Access>, BoxError> {
+    ) -> Result<Result<Vec<u8>, ListAccess>, BoxError> {
         let request = list.request(format, token)?;
         let (head, body) = self.client.send(request).await?.into_parts();
         let body = body.collect_bytes().await?;
@@ -368,14 +378,14 @@ impl Reader {
                 self.server_time.get_or_init(|| date.unwrap_or_else(Timestamp::now));
                 Ok(Ok(body.into()))
             }
-            StatusCode::FORBIDDEN => Ok(Err(Access::Forbidden)),
+            StatusCode::FORBIDDEN => Ok(Err(ListAccess::Forbidden)),
             StatusCode::UNAUTHORIZED => Err("the credentials were refused; log in again".into()),
             code => {
                 let status: Status = serde_json::from_slice(&body).unwrap_or_default();
                 // A server without the core API is not an API server.
                 let is_optional = list.is_custom || (list.group != CORE && is_missing_api(&status));
                 if code == StatusCode::NOT_FOUND && is_optional {
-                    return Ok(Err(Access::MissingApi(status.message)));
+                    return Ok(Err(ListAccess::MissingApi(status.message)));
                 }
                 let message =
                     if status.message.is_empty() { "no message" } else { &status.message };
@@ -386,9 +396,9 @@ impl Reader {
 }
 
 fn key(object: &RawValue) -> String {
-    match serde_json::from_str(object.get()).map(|named: Named| named.metadata) {
-        Ok(Name { namespace: Some(namespace), name }) => format!("{namespace}/{name}"),
-        Ok(Name { namespace: None, name }) => name,
+    match serde_json::from_str(object.get()).map(|named: NamedObject| named.metadata) {
+        Ok(NamespacedName { namespace: Some(namespace), name }) => format!("{namespace}/{name}"),
+        Ok(NamespacedName { namespace: None, name }) => name,
         Err(_) => "an object without a name".to_owned(),
     }
 }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::Timestamp;
 
-use super::consumer_pods::{Pod, Stage, Workload};
+use super::consumer_pods::{ConsumerPod, PartialConsumerPod, PodStage};
 use super::events::failing_pods;
-use super::reader::{CORE, List, ReadError, Reader};
-use super::waiting::{Limit, Operation, Wait};
+use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// For more than this, one list of all running pods is faster.
 const MAX_REQUESTS: usize = 100;
@@ -16,24 +16,24 @@ const RUNNING: &str = "status.phase=Running";
 const NODE_EXPANSION_SECONDS: i64 = 300;
 
 /// A namespace, and a further field selector with its comma.
-type Scope = (String, String);
+type PodListFilter = (String, String);
 
 /// A claim as `namespace/name`, and a node to which its volume is attached.
-pub(super) type Place<'a> = (&'a str, &'a str);
+pub(super) type PvcOnNode<'a> = (&'a str, &'a str);
 
 /// The pods that have to mount their volumes again and fail to, as after a reboot of their node.
 ///
 /// Their phase stays Running, so only events lead to them. `known` are the pods that do not run.
 pub(super) async fn restarting(
-    reader: &Reader,
-    known: &[Workload],
-) -> Result<Vec<Workload>, ReadError> {
+    reader: &ClusterReader,
+    known: &[ConsumerPod],
+) -> Result<Vec<ConsumerPod>, ReadError> {
     let mut names = failing_pods(reader).await?;
     known.iter().for_each(|it| _ = names.remove(&it.name));
     let scopes = names.iter().map(|it| scope(it, format!(",metadata.name={}", split(it).1)));
     let mut pods = Vec::new();
     read(reader, scopes.collect(), |pod| {
-        pods.extend((pod.stage == Stage::Mounting && names.remove(&pod.name)).then_some(pod));
+        pods.extend((pod.stage == PodStage::Mounting && names.remove(&pod.name)).then_some(pod));
     })
     .await?;
     Ok(pods)
@@ -41,17 +41,17 @@ pub(super) async fn restarting(
 
 /// For each place, a pod that uses the claim there.
 pub(super) async fn holders<'a>(
-    reader: &Reader,
-    places: Vec<Place<'a>>,
-    known: &[Workload],
-) -> Result<BTreeMap<Place<'a>, Option<String>>, ReadError> {
+    reader: &ClusterReader,
+    places: Vec<PvcOnNode<'a>>,
+    known: &[ConsumerPod],
+) -> Result<BTreeMap<PvcOnNode<'a>, Option<String>>, ReadError> {
     let mut by_claim = BTreeMap::<&str, BTreeMap<&str, Option<String>>>::new();
     let mut scopes = BTreeSet::new();
     for (claim, node) in places {
         by_claim.entry(claim).or_default().insert(node, None);
         scopes.insert(scope(claim, format!(",spec.nodeName={node}")));
     }
-    let mut note = |pod: &Workload| {
+    let mut note = |pod: &ConsumerPod| {
         for claim in pod.claims() {
             let nodes = by_claim.get_mut(claim);
             if let Some(holder) = nodes.and_then(|it| it.get_mut(pod.node.as_deref()?)) {
@@ -68,25 +68,28 @@ pub(super) async fn holders<'a>(
 }
 
 /// A claim can change while its pod runs. Names that pod, whose kubelet may be the one that is late.
-pub(super) async fn add_to_changes(reader: &Reader, claims: &mut [Wait]) -> Result<(), ReadError> {
+pub(super) async fn add_to_changes(
+    reader: &ClusterReader,
+    claims: &mut [ObservedWait],
+) -> Result<(), ReadError> {
     let now = reader.now();
     let is_old = |since: Option<Timestamp>| {
         since.is_some_and(|it| now.as_second() - it.as_second() > NODE_EXPANSION_SECONDS)
     };
-    let needs_pod = |it: &&mut Wait| match it.limit {
+    let needs_pod = |it: &&mut ObservedWait| match it.limit {
         _ if !matches!(it.waiting.operation, Operation::Expand | Operation::Modify) => false,
-        Limit::WhileInUse => is_old(it.waiting.since),
+        StuckAfter::WhileInUse => is_old(it.waiting.since),
         _ => it.is_stuck(now) && it.waiting.pod.is_none(),
     };
     let claims = claims.iter_mut().filter(needs_pod).map(|it| (it.waiting.name.clone(), it));
     let mut claims: BTreeMap<_, _> = claims.collect();
     let scopes = claims.keys().map(|it| scope(it, String::new())).collect();
     read(reader, scopes, |pod| {
-        let names = pod.claims().filter(|_| pod.stage == Stage::Mounted);
-        for Wait { waiting, limit, .. } in names.filter_map(|it| claims.remove(it)) {
+        let names = pod.claims().filter(|_| pod.stage == PodStage::Mounted);
+        for ObservedWait { waiting, limit, .. } in names.filter_map(|it| claims.remove(it)) {
             (waiting.pod, waiting.node) = (Some(pod.name.clone()), pod.node.clone());
-            if *limit == Limit::WhileInUse && is_old(pod.since) {
-                *limit = Limit::Now;
+            if *limit == StuckAfter::WhileInUse && is_old(pod.since) {
+                *limit = StuckAfter::Now;
                 "the kubelet has not finished the expansion; see the pod's events"
                     .clone_into(&mut waiting.reason);
             }
@@ -97,12 +100,13 @@ pub(super) async fn add_to_changes(reader: &Reader, claims: &mut [Wait]) -> Resu
 
 /// Hands over at least the pods of the scopes, some of them maybe twice.
 async fn read(
-    reader: &Reader,
-    scopes: BTreeSet<Scope>,
-    mut handle: impl FnMut(Workload),
+    reader: &ClusterReader,
+    scopes: BTreeSet<PodListFilter>,
+    mut handle: impl FnMut(ConsumerPod),
 ) -> Result<(), ReadError> {
-    let mut handle = |pod: Pod| pod.into_workload().into_iter().for_each(&mut handle);
-    let list = List::new(CORE, "pods");
+    let mut handle =
+        |pod: PartialConsumerPod| pod.into_workload().into_iter().for_each(&mut handle);
+    let list = ListRequest::new(CORE, "pods");
     if scopes.len() > MAX_REQUESTS {
         return reader.objects(list.or_own().fields(RUNNING), handle).await.map(drop);
     }
@@ -114,7 +118,7 @@ async fn read(
 }
 
 /// The namespace of an object that is given as `namespace/name`.
-fn scope(object: &str, selector: String) -> Scope {
+fn scope(object: &str, selector: String) -> PodListFilter {
     (split(object).0.to_owned(), selector)
 }
 

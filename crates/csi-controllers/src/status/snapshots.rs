@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::common_fields::{Metadata, Object};
-use super::reader::{Custom, ReadError, Reader};
-use super::volume_objects::{Content, Failure};
-use super::waiting::{Limit, Operation, Wait};
+use super::common_fields::{PartialMetadata, PartialObject};
+use super::reader::{ClusterReader, CrdListResult, ReadError};
+use super::volume_objects::{PartialSnapshotContent, StatusError};
+use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The API versions and resources for single snapshots or for groups.
-pub(super) struct Kind {
+pub(super) struct SnapshotApi {
     versions: &'static [&'static str],
     snapshots: &'static str,
     contents: &'static str,
@@ -21,7 +21,7 @@ pub(super) struct Kind {
     advice: &'static str,
 }
 
-pub(super) const SINGLE: Kind = Kind {
+pub(super) const SINGLE: SnapshotApi = SnapshotApi {
     versions: &["/apis/snapshot.storage.k8s.io/v1"],
     snapshots: "volumesnapshots",
     contents: "volumesnapshotcontents",
@@ -29,7 +29,7 @@ pub(super) const SINGLE: Kind = Kind {
     advice: "check that it is installed and running",
 };
 
-pub(super) const GROUP: Kind = Kind {
+pub(super) const GROUP: SnapshotApi = SnapshotApi {
     versions: &[
         "/apis/groupsnapshot.storage.k8s.io/v1",
         "/apis/groupsnapshot.storage.k8s.io/v1beta2",
@@ -42,55 +42,58 @@ pub(super) const GROUP: Kind = Kind {
     advice: "check that it is installed and running with the feature gate CSIVolumeGroupSnapshot",
 };
 
-/// The snapshots of one [`Kind`] that are not ready.
-pub(super) struct Snapshots {
+/// The snapshots of one [`SnapshotApi`] that are not ready.
+pub(super) struct UnreadySnapshots {
     /// Whether the snapshots themselves could be listed.
-    pub(super) listed: Custom,
+    pub(super) listed: CrdListResult,
     /// Whether their contents could be listed.
-    pub(super) contents: Custom,
+    pub(super) contents: CrdListResult,
     /// All that are not ready, as `namespace/name`.
     pub(super) unready: BTreeSet<String>,
     /// The waits of contents, which are the driver's turn, and of snapshots. The driver of a snapshot
     /// is empty if neither its content nor its class names one.
-    pub(super) waits: Vec<Wait>,
+    pub(super) waits: Vec<ObservedWait>,
     /// The source PVC of each snapshot without a driver, both as `namespace/name`.
     pub(super) sources: BTreeMap<String, String>,
 }
 
-type Snapshot = Object<Spec, Option<Status>>;
+type PartialSnapshot = PartialObject<SnapshotSpec, Option<SnapshotStatus>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Spec {
+struct SnapshotSpec {
     #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
     class: Option<String>,
-    source: Source,
+    source: SnapshotSource,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Source {
+struct SnapshotSource {
     #[serde(rename = "persistentVolumeClaimName")]
     claim: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Status {
+struct SnapshotStatus {
     ready_to_use: Option<bool>,
-    error: Option<Failure>,
+    error: Option<StatusError>,
 }
 
 #[derive(Deserialize)]
-struct Class {
-    metadata: Metadata,
+struct PartialSnapshotClass {
+    metadata: PartialMetadata,
     driver: String,
 }
 
-impl Snapshots {
-    pub(super) async fn read(reader: &Reader, kind: &Kind) -> Result<Self, ReadError> {
+impl UnreadySnapshots {
+    pub(super) async fn read(
+        reader: &ClusterReader,
+        kind: &SnapshotApi,
+    ) -> Result<Self, ReadError> {
         let mut pending = BTreeMap::new();
-        let add = |snapshot: Snapshot| {
+        let add = |snapshot: PartialSnapshot| {
             if snapshot.status.as_ref().is_none_or(|status| status.ready_to_use != Some(true)) {
                 pending.insert(snapshot.metadata.key(), snapshot);
             }
@@ -100,10 +103,11 @@ impl Snapshots {
         pending.retain(|_, snapshot| snapshot.metadata.deletion_timestamp.0.is_none());
 
         let mut waits = Vec::new();
-        let add = |content: Content| {
+        let add = |content: PartialSnapshotContent| {
             let user = content.user();
-            let is_own =
-                |snapshot: &Snapshot| user.uid.is_empty() || user.uid == snapshot.metadata.uid;
+            let is_own = |snapshot: &PartialSnapshot| {
+                user.uid.is_empty() || user.uid == snapshot.metadata.uid
+            };
             let has_user = pending.get(&user.key()).is_some_and(is_own);
             let snapshot = if has_user { pending.remove(&user.key()) } else { None };
             let (driver, changed) = (content.driver().to_owned(), content.metadata.last_write());
@@ -116,15 +120,16 @@ impl Snapshots {
         };
         let contents = reader.custom(kind.versions, kind.contents, add).await?;
         // A snapshot that has a status may have a content that we could not read.
-        if contents != Custom::Missing && !reader.is_complete(kind.contents) {
+        if contents != CrdListResult::Missing && !reader.is_complete(kind.contents) {
             pending.retain(|_, snapshot| snapshot.status.is_none());
         }
 
         let mut drivers = BTreeMap::new();
-        let mut missing_crd = (contents == Custom::Missing).then_some(kind.contents);
+        let mut missing_crd = (contents == CrdListResult::Missing).then_some(kind.contents);
         if !pending.is_empty() {
-            let add = |class: Class| _ = drivers.insert(class.metadata.name, class.driver);
-            if reader.custom(kind.versions, kind.classes, add).await? == Custom::Missing {
+            let add =
+                |class: PartialSnapshotClass| _ = drivers.insert(class.metadata.name, class.driver);
+            if reader.custom(kind.versions, kind.classes, add).await? == CrdListResult::Missing {
                 missing_crd = Some(kind.classes);
             }
         }
@@ -140,8 +145,8 @@ impl Snapshots {
     }
 }
 
-impl Snapshot {
-    fn wait(&self, driver: &str, kind: &Kind, missing_crd: Option<&str>) -> Wait {
+impl PartialSnapshot {
+    fn wait(&self, driver: &str, kind: &SnapshotApi, missing_crd: Option<&str>) -> ObservedWait {
         let error = self.status.as_ref().and_then(|status| status.error.as_ref());
         let reason = match (missing_crd, error) {
             (Some(plural), _) => {
@@ -153,8 +158,8 @@ impl Snapshot {
                 format!("the snapshot-controller has not processed it; {}", kind.advice)
             }
         };
-        Wait::new(driver, Operation::Snapshot, self.metadata.key(), "")
+        ObservedWait::new(driver, Operation::Snapshot, self.metadata.key(), "")
             .since(self.metadata.creation_timestamp.0)
-            .because(Limit::AfterPatience, &reason)
+            .because(StuckAfter::AfterPatience, &reason)
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! The rules follow the checks of the scheduler's volume plugins and of the kubelet's volume manager.
 
-use super::consumer_pods::{Stage, Workload};
-use super::pvcs::{Claim, Classes, default_class};
-use super::waiting::{Limit, Operation, Wait};
+use super::consumer_pods::{ConsumerPod, PodStage};
+use super::pvcs::{PartialPvc, StorageClassesByName, default_class};
+use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The kubelet still starts a pod whose PVC is terminating, as long as the PVC has this finalizer.
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -12,17 +12,21 @@ const PROTECTION: &str = "kubernetes.io/pvc-protection";
 const SINGLE_POD: &str = "ReadWriteOncePod";
 
 /// `pod` uses the PVC and does not run. The wait has an empty driver if the PVC does not name one.
-pub(super) fn of_claim(claim: &Claim, classes: &Classes, pod: Option<&Workload>) -> Option<Wait> {
-    let Claim { metadata, spec, status } = claim;
+pub(super) fn of_claim(
+    claim: &PartialPvc,
+    classes: &StorageClassesByName,
+    pod: Option<&ConsumerPod>,
+) -> Option<ObservedWait> {
+    let PartialPvc { metadata, spec, status } = claim;
     let driver = claim.driver(classes).unwrap_or_default();
-    let wait = Wait::new(driver, Operation::Use, claim.name(), "");
+    let wait = ObservedWait::new(driver, Operation::Use, claim.name(), "");
     let lost = || {
         format!("the PVC is Lost: its PV {} is deleted or bound to another PVC", spec.volume_name)
     };
     let Some(pod) = pod.filter(|pod| pod.is_starting()) else {
-        return (status.phase == "Lost").then(|| wait.because(Limit::Never, &lost()));
+        return (status.phase == "Lost").then(|| wait.because(StuckAfter::Never, &lost()));
     };
-    let refusal = if let Stage::Unscheduled(reason) = &pod.stage { Some(reason) } else { None };
+    let refusal = if let PodStage::Unscheduled(reason) = &pod.stage { Some(reason) } else { None };
     let deleted = metadata.deletion_timestamp.0;
     let is_protected = metadata.finalizers.iter().any(|finalizer| finalizer == PROTECTION);
     let is_foreign = pod.template(&claim.name()).is_some()
@@ -31,7 +35,7 @@ pub(super) fn of_claim(claim: &Claim, classes: &Classes, pod: Option<&Workload>)
     let since = pod.since.max(metadata.creation_timestamp.0).max(deleted);
     let wait = wait.for_pod(&pod.name, pod.node.as_deref()).since(since);
     let reason = if status.phase == "Lost" {
-        return Some(wait.because(Limit::Now, &lost()));
+        return Some(wait.because(StuckAfter::Now, &lost()));
     } else if deleted.is_some() && (refusal.is_some() || !is_protected || is_unbound) {
         format!("the PVC is being deleted; its finalizers are: {}", metadata.finalizers.join(", "))
     } else if is_foreign {
@@ -44,7 +48,8 @@ pub(super) fn of_claim(claim: &Claim, classes: &Classes, pod: Option<&Workload>)
             spec.volume_name
         );
         return Some(
-            wait.since(since.max(metadata.last_write())).because(Limit::AfterPatience, &reason),
+            wait.since(since.max(metadata.last_write()))
+                .because(StuckAfter::AfterPatience, &reason),
         );
     } else if is_unbound && driver.is_empty() {
         match claim.class_name().filter(|name| !name.is_empty()) {
@@ -55,15 +60,19 @@ pub(super) fn of_claim(claim: &Claim, classes: &Classes, pod: Option<&Workload>)
         && refusal.is_some_and(|reason| reason.contains(SINGLE_POD))
     {
         // The volume works as intended, and the other pod may run for any time.
-        return Some(wait.because(Limit::Never, "another pod uses this ReadWriteOncePod PVC"));
+        return Some(wait.because(StuckAfter::Never, "another pod uses this ReadWriteOncePod PVC"));
     } else {
         return None;
     };
-    Some(wait.because(Limit::AfterPatience, &reason))
+    Some(wait.because(StuckAfter::AfterPatience, &reason))
 }
 
 /// `pod` needs a PVC that does not exist. Only the template of an ephemeral volume leads to a driver.
-pub(super) fn of_missing_claim(name: &str, classes: &Classes, pod: &Workload) -> Wait {
+pub(super) fn of_missing_claim(
+    name: &str,
+    classes: &StorageClassesByName,
+    pod: &ConsumerPod,
+) -> ObservedWait {
     let (class, reason) = match pod.template(name) {
         Some(template) => {
             let class = match &template.spec.storage_class_name {
@@ -78,8 +87,8 @@ pub(super) fn of_missing_claim(name: &str, classes: &Classes, pod: &Workload) ->
         None => (None, "the PVC does not exist"),
     };
     let driver = class.map_or("", |class| &class.provisioner);
-    Wait::new(driver, Operation::Use, name.to_owned(), "")
+    ObservedWait::new(driver, Operation::Use, name.to_owned(), "")
         .for_pod(&pod.name, pod.node.as_deref())
         .since(pod.since)
-        .because(Limit::AfterPatience, reason)
+        .because(StuckAfter::AfterPatience, reason)
 }

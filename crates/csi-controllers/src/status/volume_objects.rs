@@ -3,11 +3,13 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::common_fields::{Metadata, Object, Time};
-use super::consumer_pods::{Stage, Volume, Workload};
-use super::node_topology::{Affinity, Health, Obstacle, Topology};
-use super::waiting::{Limit, Operation, Wait};
-use crate::api::well_known_names::{FINALIZER, MIGRATED_TO, PROVISIONED_BY};
+use super::common_fields::{LenientTime, PartialMetadata, PartialObject};
+use super::consumer_pods::{ConsumerPod, DriverVolume, PodStage};
+use super::node_topology::{NodeHealth, NodeTopology, PvNodeAffinity, UnmetNodeAffinity};
+use super::waiting::{ObservedWait, Operation, StuckAfter};
+use crate::api::well_known_names::{
+    MIGRATED_TO_ANNOTATION, PROVISIONED_BY_ANNOTATION, PROVISIONER_FINALIZER,
+};
 
 /// The snapshot controller allows the deletion of a content with one of these annotations.
 const BEING_DELETED: [&str; 2] = [
@@ -15,31 +17,31 @@ const BEING_DELETED: [&str; 2] = [
     "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-deleted",
 ];
 
-pub(super) type PersistentVolume = Object<VolumeSpec, VolumeStatus>;
-pub(super) type Attachment = Object<AttachmentSpec, AttachmentStatus>;
+pub(super) type PartialPv = PartialObject<PvSpec, PvStatus>;
+pub(super) type PartialAttachment = PartialObject<AttachmentSpec, AttachmentStatus>;
 /// Of a snapshot or of a group.
-pub(super) type Content = Object<ContentSpec, ContentStatus>;
+pub(super) type PartialSnapshotContent = PartialObject<PartialContentSpec, PartialContentStatus>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct VolumeSpec {
-    csi: Option<Csi>,
-    claim_ref: Option<Metadata>,
+pub(super) struct PvSpec {
+    csi: Option<PvCsiSource>,
+    claim_ref: Option<PartialMetadata>,
     persistent_volume_reclaim_policy: String,
-    node_affinity: Affinity,
+    node_affinity: PvNodeAffinity,
 }
 
 #[derive(Deserialize)]
-struct Csi {
+struct PvCsiSource {
     driver: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct VolumeStatus {
+pub(super) struct PvStatus {
     phase: String,
     message: Option<String>,
-    last_phase_transition_time: Time,
+    last_phase_transition_time: LenientTime,
 }
 
 #[derive(Default, Deserialize)]
@@ -60,55 +62,55 @@ struct AttachmentSource {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct AttachmentStatus {
     attached: bool,
-    attach_error: Option<Failure>,
-    detach_error: Option<Failure>,
+    attach_error: Option<StatusError>,
+    detach_error: Option<StatusError>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct ContentSpec {
+pub(super) struct PartialContentSpec {
     driver: String,
     #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
-    user: Metadata,
-    source: ContentSource,
+    user: PartialMetadata,
+    source: PartialContentSource,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ContentSource {
+struct PartialContentSource {
     snapshot_handle: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct ContentStatus {
+pub(super) struct PartialContentStatus {
     ready_to_use: Option<bool>,
     creation_time: Option<IgnoredAny>,
-    error: Option<Failure>,
+    error: Option<StatusError>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Failure {
+pub(super) struct StatusError {
     pub(super) message: String,
-    time: Time,
+    time: LenientTime,
 }
 
-impl PersistentVolume {
+impl PartialPv {
     /// None if it is not a CSI volume.
-    pub(super) fn volume(&self) -> Option<Volume> {
-        let migrated = || self.metadata.annotations.get(MIGRATED_TO);
+    pub(super) fn volume(&self) -> Option<DriverVolume> {
+        let migrated = || self.metadata.annotations.get(MIGRATED_TO_ANNOTATION);
         let driver = self.spec.csi.as_ref().map(|it| &it.driver).or_else(migrated)?;
-        Some(Volume { driver: driver.clone(), name: self.metadata.name.clone() })
+        Some(DriverVolume { driver: driver.clone(), name: self.metadata.name.clone() })
     }
 
     pub(super) fn provisioner(&self) -> Option<&str> {
-        self.metadata.annotations.get(PROVISIONED_BY).map(String::as_str)
+        self.metadata.annotations.get(PROVISIONED_BY_ANNOTATION).map(String::as_str)
     }
 
     /// The PVC that it is, was or will be bound to, as `namespace/name`.
     pub(super) fn claim(&self) -> Option<String> {
-        self.spec.claim_ref.as_ref().map(Metadata::key)
+        self.spec.claim_ref.as_ref().map(PartialMetadata::key)
     }
 
     pub(super) fn is_bound(&self) -> bool {
@@ -116,23 +118,28 @@ impl PersistentVolume {
     }
 
     /// `pod` is one that uses its claim and does not run.
-    pub(super) fn wait(&self, topology: &Topology, pod: Option<&Workload>) -> Option<Wait> {
+    pub(super) fn wait(
+        &self,
+        topology: &NodeTopology,
+        pod: Option<&ConsumerPod>,
+    ) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
-        let Volume { driver, name } = self.volume()?;
+        let DriverVolume { driver, name } = self.volume()?;
         let obstacle = topology.obstacle(&spec.node_affinity);
         if self.is_bound() {
-            let Obstacle { health, is_one_node, reason } = obstacle?;
-            let mut wait = Wait::new(&driver, Operation::Node, name, &metadata.uid);
-            let Some(pod) = pod.filter(|it| it.stage != Stage::Unmounting) else {
-                let is_gone = is_one_node && health == Health::Gone;
-                return is_gone.then(|| wait.because(Limit::Never, &reason));
+            let UnmetNodeAffinity { health, is_one_node, reason } = obstacle?;
+            let mut wait = ObservedWait::new(&driver, Operation::Node, name, &metadata.uid);
+            let Some(pod) = pod.filter(|it| it.stage != PodStage::Unmounting) else {
+                let is_gone = is_one_node && health == NodeHealth::Gone;
+                return is_gone.then(|| wait.because(StuckAfter::Never, &reason));
             };
             wait.waiting.pod = Some(pod.name.clone());
-            let limit = if is_one_node { Limit::Now } else { Limit::Never };
+            let limit = if is_one_node { StuckAfter::Now } else { StuckAfter::Never };
             return Some(wait.since(pod.since).because(limit, &reason));
         }
         let is_released = matches!(status.phase.as_str(), "Released" | "Failed");
-        let is_ours = |it: &String| it == FINALIZER || it.starts_with("external-attacher/");
+        let is_ours =
+            |it: &String| it == PROVISIONER_FINALIZER || it.starts_with("external-attacher/");
         let (released, deleted) =
             (status.last_phase_transition_time.0, metadata.deletion_timestamp.0);
         let since = match deleted {
@@ -146,13 +153,13 @@ impl PersistentVolume {
         };
         // A central controller needs no node to delete a volume.
         let reason = obstacle.filter(|it| it.is_one_node).map(|it| it.reason).unwrap_or_default();
-        let wait = Wait::new(&driver, Operation::Delete, name, &metadata.uid).since(since);
+        let wait = ObservedWait::new(&driver, Operation::Delete, name, &metadata.uid).since(since);
         let error = status.message.as_deref().filter(|_| status.phase == "Failed");
-        Some(wait.because(Limit::AfterPatience, &reason).with_error(error))
+        Some(wait.because(StuckAfter::AfterPatience, &reason).with_error(error))
     }
 }
 
-impl Attachment {
+impl PartialAttachment {
     /// Its PersistentVolume and node, if it is attached and meant to stay.
     pub(super) fn settled(&self) -> Option<(String, String)> {
         let is_settled = self.status.attached
@@ -162,7 +169,7 @@ impl Attachment {
         Some((volume.clone(), self.spec.node_name.clone()))
     }
 
-    pub(super) fn wait(self) -> Option<Wait> {
+    pub(super) fn wait(self) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
         let is_attached = status.attached && metadata.deletion_timestamp.0.is_none();
         let (operation, since, error) = match metadata.deletion_timestamp.0 {
@@ -173,31 +180,32 @@ impl Attachment {
             None => (Operation::Attach, metadata.creation_timestamp.0, status.attach_error),
         };
         let name = spec.source.persistent_volume_name.unwrap_or(metadata.name);
-        let mut wait = Wait::new(&spec.attacher, operation, name, &metadata.uid).since(since);
+        let mut wait =
+            ObservedWait::new(&spec.attacher, operation, name, &metadata.uid).since(since);
         wait.waiting.node = Some(spec.node_name);
         if is_attached {
             // Even a transient error counts at once, because a pod may be using the volume.
             let reason = format!("the storage has lost the attachment: {}", error?.message);
-            return Some(wait.because(Limit::Now, &reason));
+            return Some(wait.because(StuckAfter::Now, &reason));
         }
         Some(wait.with_error(error.as_ref().map(|it| it.message.as_str())))
     }
 }
 
-impl Content {
+impl PartialSnapshotContent {
     pub(super) fn driver(&self) -> &str {
         &self.spec.driver
     }
 
     /// Its VolumeSnapshot or VolumeGroupSnapshot.
-    pub(super) fn user(&self) -> &Metadata {
+    pub(super) fn user(&self) -> &PartialMetadata {
         &self.spec.user
     }
 
-    pub(super) fn wait(self) -> Option<Wait> {
+    pub(super) fn wait(self) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
         let name = format!("{}/{}", spec.user.namespace, spec.user.name);
-        let new = |operation| Wait::new(&spec.driver, operation, name, &metadata.uid);
+        let new = |operation| ObservedWait::new(&spec.driver, operation, name, &metadata.uid);
         if let since @ Some(_) = metadata.deletion_timestamp.0 {
             let is_unbound = spec.source.snapshot_handle.is_some() && spec.user.uid.is_empty();
             let is_allowed =
@@ -212,8 +220,8 @@ impl Content {
         let mut wait = new(Operation::Snapshot).since(metadata.creation_timestamp.0);
         if status.creation_time.is_some() {
             // An upload can take hours, and the errors before the cut are over.
-            wait =
-                wait.because(Limit::Never, "the snapshot was taken, but is not ready to use yet");
+            wait = wait
+                .because(StuckAfter::Never, "the snapshot was taken, but is not ready to use yet");
             wait.uid.clear();
         }
         Some(wait.with_error(status.error.as_ref().map(|it| it.message.as_str())))

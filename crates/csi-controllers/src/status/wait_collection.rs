@@ -8,72 +8,76 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
-use super::consumer_pods::{Pod, Source, Stage, Volume, Workload};
-use super::events::{Event, Events, REPEAT_SECONDS};
-use super::node_topology::{Health, Topology};
-use super::pvcs::{Claim, Classes};
-use super::reader::{CORE, Custom, List, ReadError, Reader, STORAGE};
-use super::snapshots::{GROUP, SINGLE, Snapshots};
-use super::volume_objects::{Attachment, PersistentVolume};
-use super::waiting::{Limit, Operation, Wait, Waiting, reasons};
+use super::consumer_pods::{
+    ConsumerPod, DriverVolume, PartialConsumerPod, PodStage, PodVolumeSource,
+};
+use super::events::{AggregatedEvent, EventsByUid, REPEAT_SECONDS};
+use super::node_topology::{NodeHealth, NodeTopology};
+use super::pvcs::{PartialPvc, StorageClassesByName};
+use super::reader::{CORE, ClusterReader, CrdListResult, ListRequest, ReadError, STORAGE};
+use super::snapshots::{GROUP, SINGLE, UnreadySnapshots};
+use super::volume_objects::{PartialAttachment, PartialPv};
+use super::waiting::{ObservedWait, Operation, StuckAfter, Waiting, reasons};
 use super::{running_pods, unusable_pvcs};
 
 const CLAIMS: &str = "persistentvolumeclaims";
 
 /// What waits, by driver and oldest first. None if the objects are forbidden.
-pub(super) type ByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
+pub(super) type WaitingByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
 
-pub(super) struct Lifecycle {
-    pub(super) claims: ByDriver,
-    pub(super) attachments: ByDriver,
-    pub(super) mounts: ByDriver,
-    pub(super) volumes: ByDriver,
-    pub(super) snapshots: ByDriver,
+pub(super) struct WaitingObjects {
+    pub(super) claims: WaitingByDriver,
+    pub(super) attachments: WaitingByDriver,
+    pub(super) mounts: WaitingByDriver,
+    pub(super) volumes: WaitingByDriver,
+    pub(super) snapshots: WaitingByDriver,
     /// Provisioners that have made volumes of another kind than CSI.
     pub(super) other_provisioners: BTreeSet<String>,
 }
 
 /// None if the objects are forbidden.
-type Waits = Option<Vec<Wait>>;
+type ListedWaits = Option<Vec<ObservedWait>>;
 
 /// Something for each claim, by `namespace/name`.
-type ByClaim<'a, T> = BTreeMap<&'a str, T>;
+type ByPvc<'a, T> = BTreeMap<&'a str, T>;
 
 /// The PersistentVolumes that are attached and meant to stay, each with a node.
-type Attached = BTreeSet<(String, String)>;
+type AttachedPvNodes = BTreeSet<(String, String)>;
 
-impl Lifecycle {
+impl WaitingObjects {
     pub(super) async fn read(
-        reader: &Reader,
-        classes: &Classes,
-        topology: &Topology,
+        reader: &ClusterReader,
+        classes: &StorageClassesByName,
+        topology: &NodeTopology,
         is_wanted: &impl Fn(&str) -> bool,
     ) -> Result<Self, ReadError> {
-        let wanted = |wait: Option<Wait>| wait.filter(|it| is_wanted(&it.driver));
+        let wanted = |wait: Option<ObservedWait>| wait.filter(|it| is_wanted(&it.driver));
         let mut pods = Vec::new();
-        let add = |pod: Pod| pods.extend(pod.into_workload());
-        let list = List::new(CORE, "pods").or_own().fields("status.phase!=Running");
+        let add = |pod: PartialConsumerPod| pods.extend(pod.into_workload());
+        let list = ListRequest::new(CORE, "pods").or_own().fields("status.phase!=Running");
         let has_pods = reader.objects(list, add).await?;
         if has_pods {
             pods.extend(running_pods::restarting(reader, &pods).await?);
         }
         let users = users(&pods);
 
-        let (mut single, groups) =
-            tokio::try_join!(Snapshots::read(reader, &SINGLE), Snapshots::read(reader, &GROUP))?;
+        let (mut single, groups) = tokio::try_join!(
+            UnreadySnapshots::read(reader, &SINGLE),
+            UnreadySnapshots::read(reader, &GROUP)
+        )?;
 
         // The volumes that those pods use, according to the claim and to the PersistentVolume
-        let (mut presumed, mut known) = (ByClaim::new(), ByClaim::new());
+        let (mut presumed, mut known) = (ByPvc::new(), ByPvc::new());
         let mut other_provisioners = BTreeSet::new();
         // The drivers of PVCs, according to the PVs that name them
-        let mut reserved = ByClaim::new();
+        let mut reserved = ByPvc::new();
         // The drivers of the PVCs that are a snapshot's source, and of the snapshots that a PVC restores
         let mut sources: BTreeMap<_, _> =
             single.sources.values().map(|it| (it.clone(), None)).collect();
         let mut restored = BTreeMap::new();
         // The snapshot of each restore, by the name of the PVC
         let mut restores = BTreeMap::new();
-        let claims = waits(reader, List::new(CORE, CLAIMS).or_own(), |it: Claim| {
+        let claims = waits(reader, ListRequest::new(CORE, CLAIMS).or_own(), |it: PartialPvc| {
             let user = users.get_key_value(&*it.name());
             presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
             let driver = || it.driver(classes).map(str::to_owned);
@@ -92,7 +96,7 @@ impl Lifecycle {
             wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
         });
         let volumes =
-            waits(reader, List::new(CORE, "persistentvolumes"), |it: PersistentVolume| {
+            waits(reader, ListRequest::new(CORE, "persistentvolumes"), |it: PartialPv| {
                 let user = it.claim().and_then(|claim| users.get_key_value(&*claim));
                 reserved.extend(user.zip(it.volume()).map(|((claim, _), it)| (*claim, it.driver)));
                 let user = user.filter(|_| it.is_bound());
@@ -102,9 +106,9 @@ impl Lifecycle {
                 }
                 wanted(it.wait(topology, user.map(|(_, pod)| *pod)))
             });
-        let list = List::new(STORAGE, "volumeattachments");
-        let mut attached = Attached::new();
-        let attachments = waits(reader, list, |it: Attachment| {
+        let list = ListRequest::new(STORAGE, "volumeattachments");
+        let mut attached = AttachedPvNodes::new();
+        let attachments = waits(reader, list, |it: PartialAttachment| {
             attached.extend(it.settled().filter(|_| !users.is_empty()));
             wanted(it.wait())
         });
@@ -134,8 +138,8 @@ impl Lifecycle {
         assign_drivers(reader, &mut groups, "VolumeGroupSnapshot", |_| None);
         snapshots.append(&mut groups);
         snapshots.retain(|wait| is_wanted(&wait.driver));
-        let snapshots =
-            (single.contents != Custom::Forbidden || !snapshots.is_empty()).then_some(snapshots);
+        let snapshots = (single.contents != CrdListResult::Forbidden || !snapshots.is_empty())
+            .then_some(snapshots);
         presumed.append(&mut known);
         let used = used_volumes(&pods, &presumed, is_wanted);
 
@@ -143,18 +147,18 @@ impl Lifecycle {
         for wait in [&claims, &volumes, &snapshots].into_iter().flatten().flatten() {
             needed.insert(&*wait.uid, reasons(wait.waiting.operation).to_vec());
         }
-        for (pod, ..) in used.iter().filter(|(pod, ..)| pod.stage == Stage::Mounting) {
-            needed.insert(&pod.uid, Workload::reasons());
+        for (pod, ..) in used.iter().filter(|(pod, ..)| pod.stage == PodStage::Mounting) {
+            needed.insert(&pod.uid, ConsumerPod::reasons());
         }
         needed.retain(|uid, reasons| !uid.is_empty() && !reasons.is_empty());
-        let events = Events::read(reader, &needed).await?;
+        let events = EventsByUid::read(reader, &needed).await?;
 
         let now = reader.now();
         let unsettled = attachments.as_deref_mut().unwrap_or_default();
         let mut mounts = mounts(reader, &pods, &used, &attached, unsettled, &events).await?;
         // Each pod is seen like this for a moment, and nothing says which of its volumes is left.
         mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
-        let explain = |wait: Wait| {
+        let explain = |wait: ObservedWait| {
             let own = events.of(&wait.uid);
             let wait = with_lost_node(wait, topology).explained(own);
             match restores.get(&wait.waiting.name) {
@@ -172,7 +176,7 @@ impl Lifecycle {
             [claims, attachments, has_pods.then_some(mounts), volumes, snapshots]
                 .map(|all| Some(all?.into_iter().map(&explain).collect::<Vec<_>>()));
         running_pods::add_to_changes(reader, claims.as_deref_mut().unwrap_or_default()).await?;
-        let judge = |waits: Waits| {
+        let judge = |waits: ListedWaits| {
             let mut drivers = BTreeMap::<_, Vec<_>>::new();
             for mut wait in waits? {
                 wait.waiting.stuck = wait.is_stuck(now);
@@ -199,10 +203,10 @@ impl Lifecycle {
 }
 
 async fn waits<T: DeserializeOwned>(
-    reader: &Reader,
-    list: List<'_>,
-    mut judge: impl FnMut(T) -> Option<Wait>,
-) -> Result<Waits, ReadError> {
+    reader: &ClusterReader,
+    list: ListRequest<'_>,
+    mut judge: impl FnMut(T) -> Option<ObservedWait>,
+) -> Result<ListedWaits, ReadError> {
     let mut all = Vec::new();
     let is_allowed = reader.objects(list, |it| all.extend(judge(it))).await?;
     Ok(is_allowed.then_some(all))
@@ -210,8 +214,8 @@ async fn waits<T: DeserializeOwned>(
 
 /// Gives a driver to each wait that has none. The others are removed, and reported as unchecked.
 fn assign_drivers(
-    reader: &Reader,
-    waits: &mut Vec<Wait>,
+    reader: &ClusterReader,
+    waits: &mut Vec<ObservedWait>,
     kind: &str,
     driver_of: impl Fn(&str) -> Option<String>,
 ) {
@@ -220,7 +224,7 @@ fn assign_drivers(
     }
     let mut stuck =
         waits.iter().filter(|wait| wait.driver.is_empty() && wait.is_stuck(reader.now()));
-    if let Some(Wait { waiting: Waiting { name, reason, .. }, .. }) = stuck.next() {
+    if let Some(ObservedWait { waiting: Waiting { name, reason, .. }, .. }) = stuck.next() {
         let more = match stuck.count() {
             0 => String::new(),
             more => format!(" (and {more} more without a known driver)"),
@@ -233,43 +237,43 @@ fn assign_drivers(
 
 /// A restore may wait for any time, but only as long as its VolumeSnapshot is really not ready.
 fn judge_restore(
-    wait: Wait,
+    wait: ObservedWait,
     snapshot: &str,
-    all: &Snapshots,
-    events: &[Event],
+    all: &UnreadySnapshots,
+    events: &[AggregatedEvent],
     now: Timestamp,
-) -> Wait {
+) -> ObservedWait {
     let warned =
         events.iter().filter(|event| event.is_warning).filter_map(|event| event.last).max();
     let is_old = warned.is_some_and(|time| now.as_second() - time.as_second() > REPEAT_SECONDS);
     match all.listed {
-        Custom::Missing => {
+        CrdListResult::Missing => {
             let reason =
                 "it restores a VolumeSnapshot, but the CRD volumesnapshots is not installed";
-            wait.because(Limit::Now, reason)
+            wait.because(StuckAfter::Now, reason)
         }
-        Custom::Listed
-            if wait.limit == Limit::Never && is_old && !all.unready.contains(snapshot) =>
+        CrdListResult::Listed
+            if wait.limit == StuckAfter::Never && is_old && !all.unready.contains(snapshot) =>
         {
             let reason = format!(
                 "VolumeSnapshot {snapshot} is no longer pending, but the provisioner has not retried"
             );
-            wait.because(Limit::AfterPatience, &reason)
+            wait.because(StuckAfter::AfterPatience, &reason)
         }
         _ => wait,
     }
 }
 
 /// One pod of each claim: the one that is furthest from running, or else one that is deleted.
-fn users(pods: &[Workload]) -> ByClaim<'_, &Workload> {
-    let progress = |pod: &Workload| match pod.stage {
-        Stage::Unscheduled(_) => 0,
-        Stage::Mounting => 1,
-        Stage::Mounted => 2,
-        Stage::Stopping | Stage::Unmounting => 3,
+fn users(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
+    let progress = |pod: &ConsumerPod| match pod.stage {
+        PodStage::Unscheduled(_) => 0,
+        PodStage::Mounting => 1,
+        PodStage::Mounted => 2,
+        PodStage::Stopping | PodStage::Unmounting => 3,
     };
-    let mut users = ByClaim::new();
-    let pods = pods.iter().filter(|it| it.stage != Stage::Stopping);
+    let mut users = ByPvc::new();
+    let pods = pods.iter().filter(|it| it.stage != PodStage::Stopping);
     for (claim, pod) in pods.flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
         let user = users.entry(claim).or_insert(pod);
         if progress(pod) < progress(user) {
@@ -280,34 +284,34 @@ fn users(pods: &[Workload]) -> ByClaim<'_, &Workload> {
 }
 
 /// A pod, one of its volumes, and the name by which its user knows that volume.
-type Use<'a> = (&'a Workload, &'a Volume, &'a str);
+type VolumeUse<'a> = (&'a ConsumerPod, &'a DriverVolume, &'a str);
 
 fn used_volumes<'a>(
-    pods: &'a [Workload],
-    volumes: &'a ByClaim<Option<Volume>>,
+    pods: &'a [ConsumerPod],
+    volumes: &'a ByPvc<Option<DriverVolume>>,
     is_wanted: &impl Fn(&str) -> bool,
-) -> Vec<Use<'a>> {
+) -> Vec<VolumeUse<'a>> {
     let sources = pods.iter().flat_map(|pod| pod.volumes.iter().map(move |it| (pod, it)));
     let all = sources.filter_map(|(pod, source)| match source {
-        Source::Claim(name) | Source::Ephemeral(name, _) => {
+        PodVolumeSource::Claim(name) | PodVolumeSource::Ephemeral(name, _) => {
             Some((pod, volumes.get(&**name)?.as_ref()?, &**name))
         }
-        Source::Inline(volume) => Some((pod, volume, &*volume.name)),
+        PodVolumeSource::Inline(volume) => Some((pod, volume, &*volume.name)),
     });
     all.filter(|(_, volume, _)| is_wanted(&volume.driver)).collect()
 }
 
 /// What pods wait for on their nodes. An attachment that waits gets the name of the pod instead.
 async fn mounts(
-    reader: &Reader,
-    pods: &[Workload],
-    used: &[Use<'_>],
-    attached: &Attached,
-    attachments: &mut [Wait],
-    events: &Events,
-) -> Result<Vec<Wait>, ReadError> {
+    reader: &ClusterReader,
+    pods: &[ConsumerPod],
+    used: &[VolumeUse<'_>],
+    attached: &AttachedPvNodes,
+    attachments: &mut [ObservedWait],
+    events: &EventsByUid,
+) -> Result<Vec<ObservedWait>, ReadError> {
     let mut by_volume = BTreeMap::<_, Vec<_>>::new();
-    for Wait { waiting, .. } in attachments {
+    for ObservedWait { waiting, .. } in attachments {
         by_volume.entry(waiting.name.clone()).or_default().push(waiting);
     }
     let (mut waits, mut blocked) = (Vec::new(), Vec::new());
@@ -317,7 +321,7 @@ async fn mounts(
             let from = attached.range((volume.name.clone(), String::new())..);
             from.take_while(|(it, _)| *it == volume.name).map(|(_, node)| node.as_str())
         };
-        if pod.stage == Stage::Mounting && !nodes().any(|it| Some(it) == pod.node.as_deref()) {
+        if pod.stage == PodStage::Mounting && !nodes().any(|it| Some(it) == pod.node.as_deref()) {
             let mut is_explained = false;
             for attachment in by_volume.get_mut(&volume.name).into_iter().flatten() {
                 // A detachment from another node holds the pod back too.
@@ -351,7 +355,7 @@ async fn mounts(
 }
 
 /// Adds the bound claims whose pod the scheduler refuses because of their driver.
-fn add_refusals(claims: &mut Vec<Wait>, used: &[Use]) {
+fn add_refusals(claims: &mut Vec<ObservedWait>, used: &[VolumeUse]) {
     let unusable = claims.iter().filter(|it| it.waiting.operation == Operation::Use);
     let mut seen: BTreeSet<_> = unusable.map(|it| it.waiting.name.clone()).collect();
     // The name of an inline volume has no namespace.
@@ -361,7 +365,7 @@ fn add_refusals(claims: &mut Vec<Wait>, used: &[Use]) {
 }
 
 /// A claim that no pod wants waits for nothing. If pods cannot be read, an event tells of one.
-fn is_in_demand(wait: &mut Wait, events: &Events) -> bool {
+fn is_in_demand(wait: &mut ObservedWait, events: &EventsByUid) -> bool {
     if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
         return true;
     }
@@ -372,14 +376,16 @@ fn is_in_demand(wait: &mut Wait, events: &Events) -> bool {
 }
 
 /// Gives the state of its node as the reason, if a wait has no better one.
-fn with_lost_node(wait: Wait, topology: &Topology) -> Wait {
-    let is_silent = wait.limit == Limit::AfterPatience && wait.waiting.reason.is_empty();
+fn with_lost_node(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
+    let is_silent = wait.limit == StuckAfter::AfterPatience && wait.waiting.reason.is_empty();
     // A bound claim keeps the node that was chosen for its first pod.
     let is_current = !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
     let node = wait.waiting.node.as_deref().filter(|_| is_silent && is_current);
     match node.map(|it| topology.health(it)) {
-        Some(Health::Gone) => wait.because(Limit::AfterPatience, "the Node was deleted"),
-        Some(Health::NotReady) => wait.because(Limit::AfterPatience, "the Node is not ready"),
+        Some(NodeHealth::Gone) => wait.because(StuckAfter::AfterPatience, "the Node was deleted"),
+        Some(NodeHealth::NotReady) => {
+            wait.because(StuckAfter::AfterPatience, "the Node is not ready")
+        }
         _ => wait,
     }
 }

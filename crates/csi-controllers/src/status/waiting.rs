@@ -4,15 +4,15 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
 use super::common_fields::PATIENCE_SECONDS;
-use super::events::Event;
-use crate::api::event_cause::Cause;
+use super::events::AggregatedEvent;
+use crate::api::event_cause::FailureCause;
 
 /// The gRPC codes that healthy drivers return too, as the upstream sidecars and as we print them.
 const TRANSIENT_CODES: [&str; 4] =
     ["code = DeadlineExceeded", "DEADLINE_EXCEEDED", "code = Aborted", "ABORTED"];
 /// "Still in use": the PVC of a force-deleted pod can be deleted before the volume is unmounted.
 const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
-/// Parts of transient errors that have no [`Cause`], because Kubernetes, an upstream sidecar or an
+/// Parts of transient errors that have no [`FailureCause`], because Kubernetes, an upstream sidecar or an
 /// older release of ours reported them.
 const TRANSIENT_TEXTS: [&str; 6] = [
     "the object has been modified",
@@ -125,18 +125,18 @@ pub enum Operation {
 }
 
 /// A wait before the verdict.
-pub(super) struct Wait {
+pub(super) struct ObservedWait {
     /// Empty as long as no object has named the driver.
     pub(super) driver: String,
     /// Of the object whose events explain it.
     pub(super) uid: String,
-    pub(super) limit: Limit,
+    pub(super) limit: StuckAfter,
     pub(super) waiting: Waiting,
 }
 
 /// When a wait is too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Limit {
+pub(super) enum StuckAfter {
     /// It is not the driver's turn, or the work takes as long as the data needs.
     Never,
     /// It is the kubelet's turn, but only if a pod runs with the volume.
@@ -146,11 +146,11 @@ pub(super) enum Limit {
     Now,
 }
 
-impl Wait {
+impl ObservedWait {
     pub(super) fn new(driver: &str, operation: Operation, name: String, uid: &str) -> Self {
         let (pod, node, since, reason) = (None, None, None, String::new());
         let waiting = Waiting { name, operation, pod, node, since, reason, stuck: false };
-        Self { driver: driver.into(), uid: uid.into(), limit: Limit::AfterPatience, waiting }
+        Self { driver: driver.into(), uid: uid.into(), limit: StuckAfter::AfterPatience, waiting }
     }
 
     pub(super) fn since(mut self, time: Option<Timestamp>) -> Self {
@@ -164,7 +164,7 @@ impl Wait {
         self
     }
 
-    pub(super) fn because(mut self, limit: Limit, reason: &str) -> Self {
+    pub(super) fn because(mut self, limit: StuckAfter, reason: &str) -> Self {
         self.limit = limit;
         reason.clone_into(&mut self.waiting.reason);
         self
@@ -175,33 +175,33 @@ impl Wait {
         self.with_cause(guess_cause(error), error)
     }
 
-    fn with_cause(self, cause: Cause, error: &str) -> Self {
+    fn with_cause(self, cause: FailureCause, error: &str) -> Self {
         let is_deletion = self.waiting.operation == Operation::Delete;
         let more = TRANSIENT_DELETION_CODES.iter().filter(|_| is_deletion);
         let is_transient = TRANSIENT_CODES.iter().chain(more).any(|code| error.contains(code));
         let limit = match cause {
             // The snapshot is judged by itself, and its upload can take hours.
-            Cause::SnapshotNotReady => Limit::Never,
-            Cause::DependencyMissing => self.limit,
-            Cause::Other if is_transient => self.limit,
-            Cause::Other => Limit::Now,
+            FailureCause::SnapshotNotReady => StuckAfter::Never,
+            FailureCause::DependencyMissing => self.limit,
+            FailureCause::Other if is_transient => self.limit,
+            FailureCause::Other => StuckAfter::Now,
         };
         self.because(limit, error)
     }
 
     /// Adds what the events of its object say. An error in the object itself comes first.
-    pub(super) fn explained(mut self, events: &[Event]) -> Self {
+    pub(super) fn explained(mut self, events: &[AggregatedEvent]) -> Self {
         use Operation::*;
         let Waiting { operation, since, .. } = self.waiting;
         // These happen more than once in the life of a claim.
         let start = since.filter(|_| matches!(operation, Expand | Modify | Schedule));
         let own = || {
-            let is_current = |it: &&Event| start.is_none() || it.last >= start;
+            let is_current = |it: &&AggregatedEvent| start.is_none() || it.last >= start;
             events.iter().filter(|it| reasons(operation).contains(&&*it.reason)).filter(is_current)
         };
         self.waiting.since = since.or_else(|| own().filter_map(|it| it.first).min());
         match own().max_by_key(|event| event.relevance()) {
-            _ if self.limit == Limit::Now => self,
+            _ if self.limit == StuckAfter::Now => self,
             Some(event) if event.is_warning => {
                 let cause = event.cause.unwrap_or_else(|| guess_cause(&event.message));
                 self.with_cause(cause, &event.message)
@@ -217,9 +217,9 @@ impl Wait {
     pub(super) fn is_stuck(&self, now: Timestamp) -> bool {
         let seconds = self.waiting.since.map_or(0, |since| now.as_second() - since.as_second());
         match self.limit {
-            Limit::Never | Limit::WhileInUse => false,
-            Limit::AfterPatience => seconds > PATIENCE_SECONDS,
-            Limit::Now => true,
+            StuckAfter::Never | StuckAfter::WhileInUse => false,
+            StuckAfter::AfterPatience => seconds > PATIENCE_SECONDS,
+            StuckAfter::Now => true,
         }
     }
 }
@@ -242,14 +242,14 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
 }
 
 /// The cause of an error that has only a text. Our own texts here are frozen: older releases wrote
-/// them, and the controllers now set a [`Cause`], so their wording is free.
-fn guess_cause(error: &str) -> Cause {
+/// them, and the controllers now set a [`FailureCause`], so their wording is free.
+fn guess_cause(error: &str) -> FailureCause {
     let words: Vec<_> = error.rsplitn(6, ' ').collect();
     match words[..] {
         ["Ready", "not", "is", _, "snapshot", ..]
-        | ["ready", "not", "is", _, "VolumeSnapshot", ..] => Cause::SnapshotNotReady,
+        | ["ready", "not", "is", _, "VolumeSnapshot", ..] => FailureCause::SnapshotNotReady,
         ["exist", "not", "does", _, "StorageClass" | "VolumeSnapshot" | "claim"] => {
-            Cause::DependencyMissing
+            FailureCause::DependencyMissing
         }
         // external-provisioner passes on the API server's error for a missing source.
         [
@@ -258,9 +258,11 @@ fn guess_cause(error: &str) -> Cause {
             _,
             "volumesnapshots.snapshot.storage.k8s.io" | "persistentvolumeclaims",
             ..,
-        ] => Cause::DependencyMissing,
-        _ if TRANSIENT_TEXTS.iter().any(|text| error.contains(text)) => Cause::DependencyMissing,
-        _ => Cause::Other,
+        ] => FailureCause::DependencyMissing,
+        _ if TRANSIENT_TEXTS.iter().any(|text| error.contains(text)) => {
+            FailureCause::DependencyMissing
+        }
+        _ => FailureCause::Other,
     }
 }
 
@@ -273,15 +275,28 @@ mod tests {
         Timestamp::from_second(second).ok()
     }
 
-    fn event(reason: &str, message: &str, second: i64) -> Event {
+    fn event(reason: &str, message: &str, second: i64) -> AggregatedEvent {
         let (first, last, is_warning) = (at(second), at(second), reason.contains("Failed"));
         let (reason, message) = (reason.to_owned(), message.to_owned());
-        Event { reason, message, is_warning, first, last, sent: last, ..Event::default() }
+        AggregatedEvent {
+            reason,
+            message,
+            is_warning,
+            first,
+            last,
+            sent: last,
+            ..AggregatedEvent::default()
+        }
     }
 
     /// The first second at which it is stuck, and the reason.
-    fn verdict(operation: Operation, since: Option<i64>, events: &[Event]) -> (i64, String) {
-        let wait = Wait::new("disk", operation, String::new(), "").since(since.and_then(at));
+    fn verdict(
+        operation: Operation,
+        since: Option<i64>,
+        events: &[AggregatedEvent],
+    ) -> (i64, String) {
+        let wait =
+            ObservedWait::new("disk", operation, String::new(), "").since(since.and_then(at));
         let wait = wait.explained(events);
         let second = (100..1000).find(|it| wait.is_stuck(at(*it).unwrap()));
         (second.unwrap(), wait.waiting.reason)
@@ -322,11 +337,12 @@ mod tests {
     #[test]
     fn a_restore_may_wait_long_for_its_snapshot() {
         for (text, limit) in [
-            ("by Name monday: snapshot monday is not Ready", Limit::Never),
-            ("VolumeSnapshot monday is not ready", Limit::Never),
-            ("node a is not ready", Limit::Now),
+            ("by Name monday: snapshot monday is not Ready", StuckAfter::Never),
+            ("VolumeSnapshot monday is not ready", StuckAfter::Never),
+            ("node a is not ready", StuckAfter::Now),
         ] {
-            let wait = Wait::new("disk", Provision, String::new(), "").with_error(Some(text));
+            let wait =
+                ObservedWait::new("disk", Provision, String::new(), "").with_error(Some(text));
             assert_eq!(wait.limit, limit, "{text}");
         }
     }
@@ -334,15 +350,15 @@ mod tests {
     #[test]
     fn the_cause_of_an_event_counts_and_not_its_wording() {
         for (cause, text, limit) in [
-            (Cause::SnapshotNotReady, "any words", Limit::Never),
-            (Cause::DependencyMissing, "any words", Limit::AfterPatience),
-            (Cause::Other, "VolumeSnapshot monday is not ready", Limit::Now),
-            (Cause::Other, "INTERNAL: port not bound", Limit::Now),
-            (Cause::Other, "ABORTED: any words", Limit::AfterPatience),
+            (FailureCause::SnapshotNotReady, "any words", StuckAfter::Never),
+            (FailureCause::DependencyMissing, "any words", StuckAfter::AfterPatience),
+            (FailureCause::Other, "VolumeSnapshot monday is not ready", StuckAfter::Now),
+            (FailureCause::Other, "INTERNAL: port not bound", StuckAfter::Now),
+            (FailureCause::Other, "ABORTED: any words", StuckAfter::AfterPatience),
         ] {
-            let cause = Some(Cause::parse(cause.name()));
-            let events = [Event { cause, ..event("ProvisioningFailed", text, 101) }];
-            let wait = Wait::new("disk", Provision, String::new(), "").explained(&events);
+            let cause = Some(FailureCause::parse(cause.name()));
+            let events = [AggregatedEvent { cause, ..event("ProvisioningFailed", text, 101) }];
+            let wait = ObservedWait::new("disk", Provision, String::new(), "").explained(&events);
             assert_eq!(wait.limit, limit, "{cause:?}: {text}");
         }
     }

@@ -9,10 +9,10 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{Condition, Object, is_recent};
-use super::driver_workloads::App;
+use super::common_fields::{PartialObject, StatusCondition, is_recent};
+use super::driver_workloads::DriverWorkload;
 use super::events::latest_warning;
-use super::reader::{CORE, List, ReadError, Reader};
+use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
 
 /// The number of different statuses that are explained for one workload.
 const MAX_STATUSES: usize = 8;
@@ -45,12 +45,12 @@ pub struct WorkloadFailure {
     pub reason: String,
 }
 
-type Pod = Object<IgnoredAny, PodStatus>;
+type PartialWorkloadPod = PartialObject<IgnoredAny, WorkloadPodStatus>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct PodStatus {
-    conditions: Vec<Condition>,
+struct WorkloadPodStatus {
+    conditions: Vec<StatusCondition>,
     init_container_statuses: Vec<ContainerStatus>,
     container_statuses: Vec<ContainerStatus>,
 }
@@ -67,13 +67,13 @@ struct ContainerStatus {
 
 #[derive(Default, Deserialize)]
 struct ContainerState {
-    waiting: Option<StateDetails>,
-    terminated: Option<StateDetails>,
+    waiting: Option<ContainerStateDetails>,
+    terminated: Option<ContainerStateDetails>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct StateDetails {
+struct ContainerStateDetails {
     reason: String,
     message: String,
     exit_code: i32,
@@ -82,7 +82,7 @@ struct StateDetails {
 /// What keeps a container from running. A pod is explained by its first kind of obstacle, because the later
 /// kinds are often consequences: the upstream sidecars exit while the driver is away.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Obstacle {
+enum ContainerFailureKind {
     Image,
     Configuration,
     DriverCrash,
@@ -91,8 +91,8 @@ enum Obstacle {
 
 /// Returns nothing for a healthy workload, and during a rolling update that makes progress.
 pub(super) async fn failures(
-    reader: &Reader,
-    app: &App,
+    reader: &ClusterReader,
+    app: &DriverWorkload,
 ) -> Result<Vec<WorkloadFailure>, ReadError> {
     let mut failures = Vec::new();
     if app.counts.are_complete() {
@@ -112,9 +112,10 @@ pub(super) async fn failures(
     }));
     for (name, count) in unready_pods(reader, app).await? {
         let fields = format!("metadata.name={name}");
-        let list = List::new(CORE, "pods").namespace(&app.metadata.namespace).fields(&fields);
+        let list =
+            ListRequest::new(CORE, "pods").namespace(&app.metadata.namespace).fields(&fields);
         let mut pods = Vec::new();
-        reader.objects(list, |pod: Pod| pods.push(pod)).await?;
+        reader.objects(list, |pod: PartialWorkloadPod| pods.push(pod)).await?;
         let Some(pod) = pods.iter().find(|pod| pod.metadata.name == name) else { continue };
         let cause = match pod.explain(app, reader.now()) {
             None => pod.setup_failure(reader).await?.map(|reason| (None, reason)),
@@ -132,7 +133,10 @@ pub(super) async fn failures(
 }
 
 /// Returns one pod that is not ready for each status in the table, and the number of such pods.
-async fn unready_pods(reader: &Reader, app: &App) -> Result<Vec<(String, usize)>, ReadError> {
+async fn unready_pods(
+    reader: &ClusterReader,
+    app: &DriverWorkload,
+) -> Result<Vec<(String, usize)>, ReadError> {
     let mut by_status = BTreeMap::new();
     let add = |[name, ready, status]: [&str; 3], _: &_| {
         let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
@@ -145,15 +149,16 @@ async fn unready_pods(reader: &Reader, app: &App) -> Result<Vec<(String, usize)>
     };
     // An empty selector would list the pods of other workloads.
     if !app.selector.is_empty() {
-        let list = List::new(CORE, "pods").namespace(&app.metadata.namespace).labels(&app.selector);
+        let list =
+            ListRequest::new(CORE, "pods").namespace(&app.metadata.namespace).labels(&app.selector);
         reader.rows(list, ["Name", "Ready", "Status"], add).await?;
     }
     Ok(by_status.into_values().take(MAX_STATUSES).collect())
 }
 
-impl Pod {
+impl PartialWorkloadPod {
     /// Returns why the kubelet has not started any container of a pod that is not new.
-    async fn setup_failure(&self, reader: &Reader) -> Result<Option<String>, ReadError> {
+    async fn setup_failure(&self, reader: &ClusterReader) -> Result<Option<String>, ReadError> {
         let mut containers = self.status.container_statuses.iter();
         if self.metadata.deletion_timestamp.0.is_some()
             || is_recent(self.metadata.creation_timestamp.0, reader.now())
@@ -166,7 +171,7 @@ impl Pod {
     }
 
     /// Returns the crashing container, if that is the cause, and the reason why the pod does not run.
-    fn explain(&self, app: &App, now: Timestamp) -> Option<(Option<String>, String)> {
+    fn explain(&self, app: &DriverWorkload, now: Timestamp) -> Option<(Option<String>, String)> {
         if self.metadata.deletion_timestamp.0.is_some() {
             return None;
         }
@@ -177,7 +182,8 @@ impl Pod {
         if let Some((container, (obstacle, reason))) =
             obstacles.min_by_key(|(_, (obstacle, _))| *obstacle)
         {
-            let crashing = (obstacle >= Obstacle::DriverCrash).then(|| container.name.clone());
+            let crashing =
+                (obstacle >= ContainerFailureKind::DriverCrash).then(|| container.name.clone());
             return Some((crashing, format!("container {} {reason}", container.name)));
         }
         let mut conditions = self.status.conditions.iter();
@@ -193,7 +199,7 @@ impl Pod {
 }
 
 impl ContainerStatus {
-    fn obstacle(&self, app: &App) -> Option<(Obstacle, String)> {
+    fn obstacle(&self, app: &DriverWorkload) -> Option<(ContainerFailureKind, String)> {
         let exit = match (&self.state.waiting, &self.state.terminated) {
             (Some(waiting), _) if waiting.reason == "CrashLoopBackOff" => {
                 self.last_state.terminated.as_ref()?
@@ -202,8 +208,11 @@ impl ContainerStatus {
             (None, Some(exit)) if exit.exit_code != 0 && self.restart_count > 0 => exit,
             (None, _) => return None,
         };
-        let obstacle =
-            if app.is_sidecar(&self.name) { Obstacle::SidecarCrash } else { Obstacle::DriverCrash };
+        let obstacle = if app.is_sidecar(&self.name) {
+            ContainerFailureKind::SidecarCrash
+        } else {
+            ContainerFailureKind::DriverCrash
+        };
         let mut reason = format!("crashes with exit code {} ({})", exit.exit_code, exit.reason);
         if let Some(line) = exit.message.lines().next_back() {
             reason += &format!(": {line}");
@@ -213,16 +222,17 @@ impl ContainerStatus {
 
     fn obstacle_before_start(
         &self,
-        StateDetails { reason, message, .. }: &StateDetails,
-    ) -> Option<(Obstacle, String)> {
+        ContainerStateDetails { reason, message, .. }: &ContainerStateDetails,
+    ) -> Option<(ContainerFailureKind, String)> {
         if IMAGE_REASONS.contains(&reason.as_str()) {
             return Some((
-                Obstacle::Image,
+                ContainerFailureKind::Image,
                 format!("cannot get its image {}: {reason}: {message}", self.image),
             ));
         }
         let is_starting = reason.is_empty() || STARTING_REASONS.contains(&reason.as_str());
-        (!is_starting)
-            .then(|| (Obstacle::Configuration, format!("cannot start: {reason}: {message}")))
+        (!is_starting).then(|| {
+            (ContainerFailureKind::Configuration, format!("cannot start: {reason}: {message}"))
+        })
     }
 }

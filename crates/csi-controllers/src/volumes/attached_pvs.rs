@@ -10,23 +10,23 @@ use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use tokio::sync::Mutex;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
-use crate::api::watch_index::Index;
+use crate::api::watch_index::WatchIndex;
 
 /// The PersistentVolumes that VolumeAttachments of all drivers need. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct AttachedVolumes {
+pub(crate) struct AttachedPvs {
     /// Empty for an inline volume.
-    volumes: Index<Box<str>>,
+    volumes: WatchIndex<Box<str>>,
     /// The resource version up to which `volumes` is known to be complete.
     version: Arc<AtomicU64>,
     /// Workers that doubt the watch at the same time share one request.
     checking: Arc<Mutex<()>>,
 }
 
-impl AttachedVolumes {
+impl AttachedPvs {
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
         self.volumes.update(event, |attachment| Some(volume_of(attachment).into()));
         match event {
@@ -39,13 +39,13 @@ impl AttachedVolumes {
     }
 
     /// Whether the watch shows that a volume is needed. Fails until all attachments are known.
-    pub(crate) async fn has(&self, client: &Client, volume: &str) -> Result<bool, Error> {
+    pub(crate) async fn has(&self, client: &Client, volume: &str) -> Result<bool, ReconcileError> {
         if self.volumes.is_complete() {
             return Ok(self.volumes.any(|it| **it == *volume));
         }
         // The user has to know if a missing permission is the cause.
         Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default().limit(1)).await?;
-        Err(Error::Pending("the VolumeAttachments are not known yet"))
+        Err(ReconcileError::Pending("the VolumeAttachments are not known yet"))
     }
 
     /// Like `has`, but it does not trust a watch that may be older than this version of the PV.
@@ -56,7 +56,7 @@ impl AttachedVolumes {
         &self,
         client: &Client,
         volume: &PersistentVolume,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool, ReconcileError> {
         let (name, wanted) = (volume.name_any(), number(volume.resource_version()));
         let _checking = self.checking.lock().await;
         if self.has(client, &name).await? {
@@ -78,7 +78,9 @@ impl AttachedVolumes {
         } else if page.metadata.continue_.is_some_and(|token| !token.is_empty())
             || page.items.iter().any(|attachment| volume_of(attachment) == name)
         {
-            return Err(Error::Unreachable("the watch of VolumeAttachments is behind".to_owned()));
+            return Err(ReconcileError::Unreachable(
+                "the watch of VolumeAttachments is behind".to_owned(),
+            ));
         } else {
             return Ok(false);
         }

@@ -7,16 +7,16 @@ use kube::Client;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::from_value;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::volumes::driver_info::Driver;
+use crate::volumes::driver_info::DriverInfo;
 
 /// What a class means for the driver, or why it cannot be used.
 pub(crate) async fn parameters(
     client: &Client,
-    driver: &Driver,
+    driver: &DriverInfo,
     name: &str,
-) -> Result<BTreeMap<String, String>, Error> {
+) -> Result<BTreeMap<String, String>, ReconcileError> {
     if !driver.can(ControllerCapability::ModifyVolume) {
         return Err("the driver does not support VolumeAttributesClasses".into());
     }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 const MAX_CHANGES: usize = 100;
 
 #[derive(Debug, PartialEq)]
-pub(crate) enum Change {
+pub(crate) enum CapacityChange {
     Everything,
     /// Which CSIStorageCapacities there are, or should be.
     Objects,
@@ -20,7 +20,7 @@ pub(crate) enum Change {
     Class(String),
 }
 
-impl Change {
+impl CapacityChange {
     /// What changes when a volume is created, expanded or deleted.
     pub(crate) fn of(volume: &PersistentVolume) -> Self {
         let spec = volume.spec.as_ref();
@@ -31,16 +31,16 @@ impl Change {
 }
 
 #[derive(Default)]
-pub(crate) struct SpaceChanges {
-    changes: Mutex<Vec<Change>>,
+pub(crate) struct CapacityChanges {
+    changes: Mutex<Vec<CapacityChange>>,
     added: Notify,
 }
 
-impl SpaceChanges {
-    pub(crate) fn add(&self, change: Change) {
+impl CapacityChanges {
+    pub(crate) fn add(&self, change: CapacityChange) {
         let mut changes = self.changes.lock();
         if changes.len() == MAX_CHANGES {
-            *changes = vec![Change::Everything];
+            *changes = vec![CapacityChange::Everything];
         } else if !changes.contains(&change) {
             changes.push(change);
         }
@@ -48,7 +48,7 @@ impl SpaceChanges {
     }
 
     /// Waits for changes, and takes them.
-    pub(crate) async fn next(&self) -> Vec<Change> {
+    pub(crate) async fn next(&self) -> Vec<CapacityChange> {
         self.added.notified().await;
         take(&mut self.changes.lock())
     }

@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec,
 };
 
-use crate::volumes::driver_info::Driver;
-use crate::volumes::migration::InTree;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::migration::InTreePlugin;
 
 const NOT_CSI: &str = "the PV is not a CSI volume";
 
@@ -35,7 +35,7 @@ pub(crate) fn csi_source(
 /// What a driver has to know about a volume to publish or expand it. The volume may have no file system yet.
 pub(crate) fn capability(
     volume: &PersistentVolume,
-    driver: &Driver,
+    driver: &DriverInfo,
     default_fs_type: &str,
 ) -> Result<VolumeCapability, String> {
     let volume = translated(volume)?;
@@ -70,7 +70,7 @@ pub(crate) fn access_type(
     }
 }
 
-pub(crate) fn access_mode(mode: &str, driver: &Driver) -> Result<Mode, String> {
+pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, String> {
     let knows_single_node_modes = driver.can(ControllerCapability::SingleNodeMultiWriter);
     Ok(match mode {
         "ReadWriteOnce" if knows_single_node_modes => Mode::SingleNodeMultiWriter,
@@ -85,7 +85,7 @@ pub(crate) fn access_mode(mode: &str, driver: &Driver) -> Result<Mode, String> {
 /// The spec of a PV as its CSI driver sees it.
 fn translated(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
     let spec = volume.spec.as_ref().ok_or(NOT_CSI)?;
-    match InTree::of_volume(spec) {
+    match InTreePlugin::of_volume(spec) {
         Some(kind) => Ok(Cow::Owned(kind.volume_to_csi(volume.clone())?.spec.ok_or(NOT_CSI)?)),
         None => Ok(Cow::Borrowed(spec)),
     }
@@ -107,7 +107,7 @@ mod tests {
             let access_modes = Some(modes.iter().map(|mode| (*mode).to_owned()).collect());
             let spec = Some(PersistentVolumeSpec { access_modes, ..Default::default() });
             let volume = PersistentVolume { spec, ..Default::default() };
-            let capability = capability(&volume, &Driver::example(), "");
+            let capability = capability(&volume, &DriverInfo::example(), "");
             let mode = capability.map(|it| it.access_mode.unwrap_or_default().mode());
             assert_eq!(mode.map_err(drop), expected, "{modes:?}");
         }

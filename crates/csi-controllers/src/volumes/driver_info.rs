@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::Topology;
 
-pub(crate) const DRIVER_LABEL: &str = "csi.storage.k8s.io/drivername";
+pub(crate) const DRIVER_NAME_LABEL: &str = "csi.storage.k8s.io/drivername";
 /// What external-provisioner calls itself on each node.
 const MANAGER: &str = "external-provisioner";
 const MAX_LABEL: usize = 63;
 
 /// What the decisions depend on.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Driver {
+pub(crate) struct DriverInfo {
     /// Such as `disk.acme.io`.
     pub(crate) name: String,
-    pub(crate) scope: Scope,
+    pub(crate) scope: ManagedScope,
     pub(crate) capabilities: Vec<ControllerCapability>,
     /// Whether it makes snapshots of several volumes at once.
     pub(crate) has_groups: bool,
@@ -25,36 +25,36 @@ pub(crate) struct Driver {
 
 /// Which volumes of the driver this process manages.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Scope {
+pub(crate) enum ManagedScope {
     /// Those that only this node can use.
-    Node(Node),
+    Node(LocalNode),
     /// All. With a topology, some nodes cannot use some volumes.
     Cluster { has_topology: bool },
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Node {
+pub(crate) struct LocalNode {
     /// Name of the Node object.
     pub(crate) name: String,
     /// What volumes on this node can be found by.
     pub(crate) topology: Topology,
 }
 
-impl Driver {
+impl DriverInfo {
     pub(crate) fn can(&self, capability: ControllerCapability) -> bool {
         self.capabilities.contains(&capability)
     }
 
     /// None if this process works for the whole cluster.
-    pub(crate) fn node(&self) -> Option<&Node> {
+    pub(crate) fn node(&self) -> Option<&LocalNode> {
         match &self.scope {
-            Scope::Node(node) => Some(node),
-            Scope::Cluster { .. } => None,
+            ManagedScope::Node(node) => Some(node),
+            ManagedScope::Cluster { .. } => None,
         }
     }
 
     pub(crate) fn has_topology(&self) -> bool {
-        self.scope != Scope::Cluster { has_topology: false }
+        self.scope != ManagedScope::Cluster { has_topology: false }
     }
 
     /// Where the volumes of this node can be used.
@@ -69,7 +69,7 @@ impl Driver {
     pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let manager = self.node().map(|node| managed_by(&node.name));
         BTreeMap::from([
-            (DRIVER_LABEL.to_owned(), self.name.clone()),
+            (DRIVER_NAME_LABEL.to_owned(), self.name.clone()),
             (
                 "csi.storage.k8s.io/managed-by".to_owned(),
                 manager.unwrap_or_else(|| MANAGER.to_owned()),
@@ -79,7 +79,7 @@ impl Driver {
 
     /// Whether an object has the [`labels`](Self::labels) of this process.
     pub(crate) fn has_labelled(&self, labels: &BTreeMap<String, String>) -> bool {
-        labels.get(DRIVER_LABEL) == Some(&self.name)
+        labels.get(DRIVER_NAME_LABEL) == Some(&self.name)
             && self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
@@ -107,12 +107,12 @@ fn fnv1a(text: &str) -> u32 {
 }
 
 #[cfg(test)]
-impl Driver {
+impl DriverInfo {
     /// A driver for tests, with volumes that stay on its node.
     pub(crate) fn example() -> Self {
         Self {
             name: "loop.csi.internal".into(),
-            scope: Scope::Node(Node {
+            scope: ManagedScope::Node(LocalNode {
                 name: "node-1".into(),
                 topology: Topology { segments: [("node".into(), "node-1".into())].into() },
             }),

@@ -15,7 +15,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 /// A volume plugin that was part of Kubernetes until a CSI driver replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum InTree {
+pub(crate) enum InTreePlugin {
     AwsEbs,
     GcePd,
     AzureDisk,
@@ -25,7 +25,7 @@ pub(crate) enum InTree {
     Vsphere,
 }
 
-impl InTree {
+impl InTreePlugin {
     const ALL: [Self; 7] = [
         Self::AwsEbs,
         Self::GcePd,
@@ -176,7 +176,7 @@ fn prefix_fs_type(class: &mut StorageClass) {
 mod tests {
     use serde_json::{Value, from_value, json};
 
-    use super::InTree::{AwsEbs, AzureDisk, GcePd};
+    use super::InTreePlugin::{AwsEbs, AzureDisk, GcePd};
     use super::*;
 
     const ZONE: &str = "topology.kubernetes.io/zone";
@@ -324,8 +324,8 @@ mod tests {
     #[test]
     fn other_plugins_need_the_original_sidecar() {
         let volume = volume(json!({}), json!({"cinder": {"volumeID": "1"}}));
-        let kind = InTree::of_driver("cinder.csi.openstack.org").unwrap();
-        assert_eq!(InTree::of_volume(volume.spec.as_ref().unwrap()), Some(kind));
+        let kind = InTreePlugin::of_driver("cinder.csi.openstack.org").unwrap();
+        assert_eq!(InTreePlugin::of_volume(volume.spec.as_ref().unwrap()), Some(kind));
         let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the upstream sidecar for them";
         assert_eq!(kind.check().unwrap_err(), message);
         assert_eq!(kind.class_to_csi(StorageClass::default()).unwrap_err(), message);

@@ -11,14 +11,15 @@ use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, StorageClass, Volume
 use kube::ResourceExt;
 
 use crate::api::well_known_names::{
-    MANAGED_BY, MIGRATED_TO, PROVISIONED_BY, PROVISIONERS, SELECTED_NODE,
+    MANAGED_BY_LABEL, MIGRATED_TO_ANNOTATION, PROVISIONED_BY_ANNOTATION, PROVISIONER_ANNOTATIONS,
+    SELECTED_NODE_ANNOTATION,
 };
-use crate::volumes::driver_info::Driver;
-use crate::volumes::migration::InTree;
+use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::migration::InTreePlugin;
 
 /// Who manages an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub(crate) enum ObjectOwner {
     /// This process.
     Us,
     /// This driver, on a node that the object does not name.
@@ -28,26 +29,30 @@ pub(crate) enum Owner {
     OtherDriver,
 }
 
-impl Driver {
+impl DriverInfo {
     /// Who creates the volume of a claim. None if Kubernetes has not asked any driver.
-    pub(crate) fn owner_of_claim(&self, claim: &PersistentVolumeClaim) -> Option<Owner> {
+    pub(crate) fn owner_of_claim(&self, claim: &PersistentVolumeClaim) -> Option<ObjectOwner> {
         let annotations = claim.annotations();
-        let provisioner = PROVISIONERS.iter().find_map(|key| annotations.get(*key))?;
+        let provisioner = PROVISIONER_ANNOTATIONS.iter().find_map(|key| annotations.get(*key))?;
         let is_migrated = self.replaces(provisioner).is_some() && self.is_migration_target(claim);
-        Some(self.owner(*provisioner == self.name || is_migrated, annotations.get(SELECTED_NODE)))
+        Some(self.owner(
+            *provisioner == self.name || is_migrated,
+            annotations.get(SELECTED_NODE_ANNOTATION),
+        ))
     }
 
-    pub(crate) fn owner_of_volume(&self, volume: &PersistentVolume) -> Owner {
-        let Some(spec) = &volume.spec else { return Owner::OtherDriver };
-        let is_migrated = InTree::of_volume(spec).is_some_and(|it| self.in_tree() == Some(it));
+    pub(crate) fn owner_of_volume(&self, volume: &PersistentVolume) -> ObjectOwner {
+        let Some(spec) = &volume.spec else { return ObjectOwner::OtherDriver };
+        let is_migrated =
+            InTreePlugin::of_volume(spec).is_some_and(|it| self.in_tree() == Some(it));
         if !is_migrated && spec.csi.as_ref().is_none_or(|csi| csi.driver != self.name) {
-            return Owner::OtherDriver;
+            return ObjectOwner::OtherDriver;
         }
-        let Some(node) = self.node() else { return Owner::Us };
+        let Some(node) = self.node() else { return ObjectOwner::Us };
         match spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) {
-            Some(nodes) if selects(nodes, &node.topology) => Owner::Us,
-            Some(_) => Owner::OtherNode,
-            None => Owner::SomeNode,
+            Some(nodes) if selects(nodes, &node.topology) => ObjectOwner::Us,
+            Some(_) => ObjectOwner::OtherNode,
+            None => ObjectOwner::SomeNode,
         }
     }
 
@@ -63,7 +68,7 @@ impl Driver {
         };
         let affinity =
             volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
-        self.owner_of_volume(volume) != Owner::OtherDriver
+        self.owner_of_volume(volume) != ObjectOwner::OtherDriver
             && affinity.is_none_or(|nodes| {
                 let mut terms = nodes.node_selector_terms.iter();
                 terms.any(|term| !term.match_expressions.iter().flatten().any(excludes_us))
@@ -73,17 +78,17 @@ impl Driver {
     /// Whether a volume is ours, and no other provisioner has made it.
     pub(crate) fn may_delete(&self, volume: &PersistentVolume) -> bool {
         let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
-        let is_made_here = match volume.annotations().get(PROVISIONED_BY) {
+        let is_made_here = match volume.annotations().get(PROVISIONED_BY_ANNOTATION) {
             Some(provisioner) => *provisioner == self.name || self.replaces(provisioner).is_some(),
             // People can also write PersistentVolumes themselves, without the annotation.
             None => is_csi || self.is_migration_target(volume),
         };
-        is_made_here && self.owner_of_volume(volume) == Owner::Us
+        is_made_here && self.owner_of_volume(volume) == ObjectOwner::Us
     }
 
     /// Who manages the content of a snapshot, which names a `driver`.
-    pub(crate) fn owner_of_content(&self, driver: &str, content: &impl ResourceExt) -> Owner {
-        self.owner(driver == self.name, content.labels().get(MANAGED_BY))
+    pub(crate) fn owner_of_content(&self, driver: &str, content: &impl ResourceExt) -> ObjectOwner {
+        self.owner(driver == self.name, content.labels().get(MANAGED_BY_LABEL))
     }
 
     pub(crate) fn owns_class(&self, class: &StorageClass) -> bool {
@@ -100,26 +105,26 @@ impl Driver {
     }
 
     /// The in-tree plugin whose volumes this driver serves.
-    pub(crate) fn in_tree(&self) -> Option<InTree> {
-        InTree::of_driver(&self.name)
+    pub(crate) fn in_tree(&self) -> Option<InTreePlugin> {
+        InTreePlugin::of_driver(&self.name)
     }
 
     /// The same, if it has this name.
-    pub(crate) fn replaces(&self, plugin: &str) -> Option<InTree> {
+    pub(crate) fn replaces(&self, plugin: &str) -> Option<InTreePlugin> {
         self.in_tree().filter(|it| it.plugin() == plugin)
     }
 
     fn is_migration_target(&self, object: &impl ResourceExt) -> bool {
-        object.annotations().get(MIGRATED_TO) == Some(&self.name)
+        object.annotations().get(MIGRATED_TO_ANNOTATION) == Some(&self.name)
     }
 
-    fn owner(&self, is_this_driver: bool, node: Option<&String>) -> Owner {
+    fn owner(&self, is_this_driver: bool, node: Option<&String>) -> ObjectOwner {
         match (self.node(), node) {
-            _ if !is_this_driver => Owner::OtherDriver,
-            (None, _) => Owner::Us,
-            (Some(_), None) => Owner::SomeNode,
-            (Some(own), Some(node)) if own.name == *node => Owner::Us,
-            (Some(_), Some(_)) => Owner::OtherNode,
+            _ if !is_this_driver => ObjectOwner::OtherDriver,
+            (None, _) => ObjectOwner::Us,
+            (Some(_), None) => ObjectOwner::SomeNode,
+            (Some(own), Some(node)) if own.name == *node => ObjectOwner::Us,
+            (Some(_), Some(_)) => ObjectOwner::OtherNode,
         }
     }
 }
@@ -143,13 +148,13 @@ pub(crate) fn selects(nodes: &NodeSelector, segment: &Topology) -> bool {
 mod tests {
     use serde_json::{Value, from_value, json};
 
-    use super::Owner::*;
+    use super::ObjectOwner::*;
     use super::*;
-    use crate::volumes::driver_info::Scope;
+    use crate::volumes::driver_info::ManagedScope;
 
     const OURS: &str = "loop.csi.internal";
 
-    fn owner(driver: &Driver, object: Value) -> Owner {
+    fn owner(driver: &DriverInfo, object: Value) -> ObjectOwner {
         let of = |is_ours| if is_ours { Us } else { OtherDriver };
         match object["kind"].as_str().unwrap() {
             "PersistentVolume" => driver.owner_of_volume(&from_value(object).unwrap()),
@@ -165,14 +170,23 @@ mod tests {
 
     #[test]
     fn which_in_tree_volumes_are_deleted() {
-        let (name, scope) = ("ebs.csi.aws.com".into(), Scope::Cluster { has_topology: true });
-        let driver = Driver { name, scope, ..Driver::example() };
+        let (name, scope) =
+            ("ebs.csi.aws.com".into(), ManagedScope::Cluster { has_topology: true });
+        let driver = DriverInfo { name, scope, ..DriverInfo::example() };
         for (source, annotations, expected) in [
-            ("awsElasticBlockStore", json!({PROVISIONED_BY: "kubernetes.io/aws-ebs"}), true),
-            ("awsElasticBlockStore", json!({MIGRATED_TO: "ebs.csi.aws.com"}), true),
-            ("awsElasticBlockStore", json!({PROVISIONED_BY: "other"}), false),
+            (
+                "awsElasticBlockStore",
+                json!({PROVISIONED_BY_ANNOTATION: "kubernetes.io/aws-ebs"}),
+                true,
+            ),
+            ("awsElasticBlockStore", json!({MIGRATED_TO_ANNOTATION: "ebs.csi.aws.com"}), true),
+            ("awsElasticBlockStore", json!({PROVISIONED_BY_ANNOTATION: "other"}), false),
             ("awsElasticBlockStore", json!({}), false),
-            ("gcePersistentDisk", json!({PROVISIONED_BY: "kubernetes.io/aws-ebs"}), false),
+            (
+                "gcePersistentDisk",
+                json!({PROVISIONED_BY_ANNOTATION: "kubernetes.io/aws-ebs"}),
+                false,
+            ),
         ] {
             let volume = json!({"metadata": {"annotations": annotations}, "spec": {source: {}}});
             assert_eq!(
@@ -185,7 +199,7 @@ mod tests {
 
     #[test]
     fn own_and_foreign_objects() {
-        let [key, old_key] = PROVISIONERS;
+        let [key, old_key] = PROVISIONER_ANNOTATIONS;
         let claim = |it| json!({"kind": "PersistentVolumeClaim", "metadata": {"annotations": it}});
         let volume = |spec| json!({"kind": "PersistentVolume", "spec": spec});
         let on = |terms| {
@@ -197,10 +211,13 @@ mod tests {
         let content =
             |it, labels| json!({"kind": "", "driver": it, "metadata": {"labels": labels}});
         for (object, expected) in [
-            (claim(json!({key: OURS, SELECTED_NODE: "node-1"})), Us),
-            (claim(json!({old_key: OURS, SELECTED_NODE: "node-1"})), Us),
-            (claim(json!({key: "other", old_key: OURS, SELECTED_NODE: "node-1"})), OtherDriver),
-            (claim(json!({key: OURS, SELECTED_NODE: "node-2"})), OtherNode),
+            (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), Us),
+            (claim(json!({old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), Us),
+            (
+                claim(json!({key: "other", old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})),
+                OtherDriver,
+            ),
+            (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-2"})), OtherNode),
             (claim(json!({key: OURS})), SomeNode),
             (on(json!([{"matchExpressions": [here]}])), Us),
             (on(json!([{"matchExpressions": [there]}, {"matchExpressions": [here]}])), Us),
@@ -214,18 +231,18 @@ mod tests {
             (volume(json!({"csi": {"driver": "other"}})), OtherDriver),
             (volume(json!({"hostPath": {"path": "/data"}})), OtherDriver),
             (volume(json!({"awsElasticBlockStore": {"volumeID": "vol-1"}})), OtherDriver),
-            (content(OURS, json!({MANAGED_BY: "node-1"})), Us),
-            (content(OURS, json!({MANAGED_BY: "node-2"})), OtherNode),
+            (content(OURS, json!({MANAGED_BY_LABEL: "node-1"})), Us),
+            (content(OURS, json!({MANAGED_BY_LABEL: "node-2"})), OtherNode),
             (content(OURS, json!({})), SomeNode),
-            (content("other", json!({MANAGED_BY: "node-1"})), OtherDriver),
+            (content("other", json!({MANAGED_BY_LABEL: "node-1"})), OtherDriver),
             (json!({"kind": "StorageClass", "provisioner": OURS}), Us),
             (json!({"kind": "StorageClass", "provisioner": "other"}), OtherDriver),
             (json!({"kind": "VolumeAttachment", "spec": {"attacher": OURS}}), Us),
             (json!({"kind": "VolumeAttachment", "spec": {"attacher": "other"}}), OtherDriver),
         ] {
-            assert_eq!(owner(&Driver::example(), object.clone()), expected, "{object}");
-            let scope = Scope::Cluster { has_topology: true };
-            let central = Driver { scope, ..Driver::example() };
+            assert_eq!(owner(&DriverInfo::example(), object.clone()), expected, "{object}");
+            let scope = ManagedScope::Cluster { has_topology: true };
+            let central = DriverInfo { scope, ..DriverInfo::example() };
             let expected = if expected == OtherDriver { OtherDriver } else { Us };
             assert_eq!(owner(&central, object.clone()), expected, "{object}");
         }

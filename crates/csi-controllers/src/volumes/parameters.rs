@@ -2,21 +2,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::api::object_id::Key;
-use crate::api::well_known_names::RESERVED;
+use crate::api::object_id::ObjectKey;
+use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
 
 /// Names of the claim and volume, passed as parameters with `--extra-create-metadata`.
-pub(crate) fn names_for_driver(claim: &Key, volume: &str) -> [(String, String); 3] {
+pub(crate) fn names_for_driver(claim: &ObjectKey, volume: &str) -> [(String, String); 3] {
     let names =
         [("pvc/name", &*claim.name), ("pvc/namespace", &claim.namespace), ("pv/name", volume)];
-    names.map(|(key, name)| (format!("{RESERVED}{key}"), name.to_owned()))
+    names.map(|(key, name)| (format!("{RESERVED_PARAMETER_PREFIX}{key}"), name.to_owned()))
 }
 
 /// The parameters of a class without those that are for Kubernetes.
 pub(crate) fn for_driver<'a>(
     parameters: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> HashMap<String, String> {
-    let own = parameters.into_iter().filter(|(key, _)| !key.starts_with(RESERVED));
+    let own = parameters.into_iter().filter(|(key, _)| !key.starts_with(RESERVED_PARAMETER_PREFIX));
     own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn find_unknown<'a>(
     secrets: &[&str],
 ) -> Option<&'a String> {
     parameters.keys().find(|key| {
-        let Some(name) = key.strip_prefix(RESERVED) else { return false };
+        let Some(name) = key.strip_prefix(RESERVED_PARAMETER_PREFIX) else { return false };
         let secret = name.strip_suffix("-secret-name").or(name.strip_suffix("-secret-namespace"));
         !plain.contains(&name) && !secret.is_some_and(|it| secrets.contains(&it))
     })

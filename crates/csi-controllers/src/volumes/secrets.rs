@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::{Secret, SecretReference};
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::api::well_known_names::RESERVED;
+use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
 use crate::volumes::parameters::find_unknown;
 
 const MAX_NAMESPACE: usize = 63;
@@ -17,7 +17,7 @@ const MAX_NAME: usize = 253;
 /// The secrets of a volume, by what they are for.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
-pub(crate) struct Secrets {
+pub(crate) struct VolumeSecretRefs {
     pub(crate) provisioner: Option<SecretReference>,
     pub(crate) controller_publish: Option<SecretReference>,
     pub(crate) controller_expand: Option<SecretReference>,
@@ -29,18 +29,18 @@ pub(crate) struct Secrets {
 
 /// What placeholders stand for. People who write claims choose their names and annotations, but not
 /// their namespace.
-pub(crate) struct Values<'a> {
+pub(crate) struct PlaceholderValues<'a> {
     pub(crate) volume: &'a str,
     pub(crate) namespace: &'a str,
     pub(crate) claim: &'a str,
     pub(crate) annotations: &'a BTreeMap<String, String>,
 }
 
-impl Secrets {
+impl VolumeSecretRefs {
     /// Reads the parameters of a StorageClass.
     pub(crate) fn of(
         parameters: &BTreeMap<String, String>,
-        values: &Values<'_>,
+        values: &PlaceholderValues<'_>,
     ) -> Result<Self, String> {
         let purposes = [
             "provisioner",
@@ -75,7 +75,7 @@ impl Secrets {
 /// The secret with which a volume is created and deleted, from the parameters of its class.
 pub(crate) fn for_provisioner(
     parameters: &BTreeMap<String, String>,
-    values: &Values<'_>,
+    values: &PlaceholderValues<'_>,
 ) -> Result<Option<SecretReference>, String> {
     reference(parameters, "provisioner", Some("csiProvisionerSecret"), values)
 }
@@ -91,13 +91,13 @@ pub(crate) fn annotated(object: &impl ResourceExt, keys: [&str; 2]) -> Option<Se
 pub(crate) async fn read(
     client: &Client,
     reference: Option<&SecretReference>,
-) -> Result<HashMap<String, String>, Error> {
+) -> Result<HashMap<String, String>, ReconcileError> {
     let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference else {
         return Ok(HashMap::new());
     };
     let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
     let Some(secret) = secrets.get_opt(name).await? else {
-        return Err(Error::Failed(format!("secret {namespace}/{name} does not exist")));
+        return Err(ReconcileError::Failed(format!("secret {namespace}/{name} does not exist")));
     };
     let data = secret.data.unwrap_or_default().into_iter();
     data.map(|(key, value)| match String::from_utf8(value.0) {
@@ -114,10 +114,10 @@ fn reference(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
     old_name: Option<&str>,
-    values: &Values<'_>,
+    values: &PlaceholderValues<'_>,
 ) -> Result<Option<SecretReference>, String> {
     let keys = [("-name", "Name"), ("-namespace", "Namespace")].map(|(new, old)| {
-        let new = [RESERVED, purpose, "-secret", new].concat();
+        let new = [RESERVED_PARAMETER_PREFIX, purpose, "-secret", new].concat();
         match old_name.map(|name| [name, old].concat()).filter(|it| parameters.contains_key(it)) {
             Some(old) if parameters.contains_key(&new) => {
                 Err(format!("the StorageClass has both {old} and {new}"))
@@ -127,9 +127,10 @@ fn reference(
     });
     let [name, namespace] = keys;
     let found = match both(parameters, [name?, namespace?])? {
-        None => {
-            both(parameters, ["name", "namespace"].map(|it| [RESERVED, "secret-", it].concat()))?
-        }
+        None => both(
+            parameters,
+            ["name", "namespace"].map(|it| [RESERVED_PARAMETER_PREFIX, "secret-", it].concat()),
+        )?,
         found => found,
     };
     let Some((name, namespace)) = found else { return Ok(None) };
@@ -155,7 +156,8 @@ pub(crate) fn for_lookup(
     purpose: &str,
     (placeholder, content): (&str, &str),
 ) -> Result<Option<SecretReference>, String> {
-    let keys = ["name", "namespace"].map(|it| format!("{RESERVED}{purpose}-secret-{it}"));
+    let keys =
+        ["name", "namespace"].map(|it| format!("{RESERVED_PARAMETER_PREFIX}{purpose}-secret-{it}"));
     let Some((name, namespace)) = both(parameters, keys)? else { return Ok(None) };
     let value = |key: &str| (key == placeholder).then_some(content);
     resolve(expand(name, value)?, expand(namespace, value)?).map(Some)
@@ -221,13 +223,13 @@ mod tests {
 
     fn provisioner(parameters: Value) -> Result<String, String> {
         let annotations = [("acme.io/secret".to_owned(), "gold".to_owned())].into();
-        let values = Values {
+        let values = PlaceholderValues {
             volume: "pvc-f0e1",
             namespace: "shop",
             claim: "data",
             annotations: &annotations,
         };
-        let secrets = Secrets::of(&from_value(parameters).unwrap(), &values)?;
+        let secrets = VolumeSecretRefs::of(&from_value(parameters).unwrap(), &values)?;
         let secret = secrets.provisioner.unwrap_or_default();
         Ok(format!("{}/{}", secret.namespace.unwrap_or_default(), secret.name.unwrap_or_default()))
     }

@@ -15,27 +15,27 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
-use crate::volumes::driver_info::Driver;
+use crate::volumes::driver_info::DriverInfo;
 
 /// Many claims often come together, and nodes seldom change.
 const CACHE_TIME: Duration = Duration::from_secs(10);
 
 /// Labels that a place has in common with a node.
-type Segments = BTreeMap<String, String>;
+type TopologySegments = BTreeMap<String, String>;
 
 /// Places from which the driver may choose, and in which order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Places {
-    allowed: Vec<Segments>,
-    preferred: Vec<Segments>,
+pub(crate) struct AccessibilityRequirements {
+    allowed: Vec<TopologySegments>,
+    preferred: Vec<TopologySegments>,
 }
 
-impl From<&Places> for TopologyRequirement {
-    fn from(places: &Places) -> Self {
-        let topology = |places: &Vec<Segments>| {
+impl From<&AccessibilityRequirements> for TopologyRequirement {
+    fn from(places: &AccessibilityRequirements) -> Self {
+        let topology = |places: &Vec<TopologySegments>| {
             places.iter().map(|segments| Topology { segments: segments.clone() }).collect()
         };
         Self { requisite: topology(&places.allowed), preferred: topology(&places.preferred) }
@@ -44,16 +44,16 @@ impl From<&Places> for TopologyRequirement {
 
 /// A node on which the driver runs.
 #[derive(Clone, Debug)]
-struct Location {
+struct NodeLocation {
     node: String,
     /// Which labels say where it is, as the driver has registered them.
     keys: BTreeSet<String>,
     labels: BTreeMap<String, String>,
 }
 
-impl Location {
+impl NodeLocation {
     /// Its place by these keys. None if the driver has not registered them all here.
-    fn segments(&self, keys: &BTreeSet<String>) -> Option<Segments> {
+    fn segments(&self, keys: &BTreeSet<String>) -> Option<TopologySegments> {
         if !keys.is_subset(&self.keys) {
             return None;
         }
@@ -79,7 +79,10 @@ pub(crate) struct TopologyRequest<'a> {
 
 impl TopologyRequest<'_> {
     /// Chooses the places. None if they do not matter.
-    fn choose(self, locations: &[Location]) -> Result<Option<Places>, String> {
+    fn choose(
+        self,
+        locations: &[NodeLocation],
+    ) -> Result<Option<AccessibilityRequirements>, String> {
         let node = match self.node {
             None => None,
             Some(name) => {
@@ -123,7 +126,7 @@ impl TopologyRequest<'_> {
         };
         let mut allowed: Vec<_> = allowed.into_iter().collect();
         // In the order of external-provisioner, because it decides which topology a PVC prefers.
-        allowed.sort_by_key(Segments::len);
+        allowed.sort_by_key(TopologySegments::len);
         let mut preferred = allowed.clone();
         if preferred.is_empty() {
             return Ok(None);
@@ -136,7 +139,7 @@ impl TopologyRequest<'_> {
             None => spread(self.claim) as usize % preferred.len(),
         };
         preferred.rotate_left(first);
-        Ok(Some(Places { allowed, preferred }))
+        Ok(Some(AccessibilityRequirements { allowed, preferred }))
     }
 }
 
@@ -151,15 +154,15 @@ pub(crate) fn allows(class: &StorageClass, node: &Topology) -> Result<(), String
     Err("the StorageClass does not allow volumes on this node".to_owned())
 }
 
-fn is_part(place: &Segments, node: &Segments) -> bool {
+fn is_part(place: &TopologySegments, node: &TopologySegments) -> bool {
     place.iter().all(|(key, value)| node.get(key) == Some(value))
 }
 
 /// Each combination of the values that a StorageClass allows.
-fn combinations(term: &TopologySelectorTerm) -> Vec<Segments> {
+fn combinations(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
     let expressions = term.match_label_expressions.iter().flatten();
-    let all = expressions.fold(vec![Segments::new()], |places, expression| {
-        let with = |place: &Segments, value: &String| {
+    let all = expressions.fold(vec![TopologySegments::new()], |places, expression| {
+        let with = |place: &TopologySegments, value: &String| {
             let mut place = place.clone();
             place.insert(expression.key.clone(), value.clone());
             place
@@ -192,12 +195,12 @@ fn spread(claim: &str) -> u32 {
 
 /// Where the driver runs, as the API server says.
 #[derive(Default)]
-pub(crate) struct Locations {
-    known: Mutex<Option<(Instant, Arc<[Location]>)>>,
+pub(crate) struct NodeLocationCache {
+    known: Mutex<Option<(Instant, Arc<[NodeLocation]>)>>,
     are_old: AtomicBool,
 }
 
-impl Locations {
+impl NodeLocationCache {
     /// Asks the API server again the next time.
     pub(crate) fn forget(&self) {
         self.are_old.store(true, Ordering::Relaxed);
@@ -207,8 +210,8 @@ impl Locations {
     pub(crate) async fn places(
         &self,
         client: &Client,
-        driver: &Driver,
-    ) -> Result<Vec<Topology>, Error> {
+        driver: &DriverInfo,
+    ) -> Result<Vec<Topology>, ReconcileError> {
         let locations = self.all(client, driver).await?;
         let known = locations.iter().filter(|it| !it.keys.is_empty());
         let places: BTreeSet<_> = known.filter_map(|it| it.segments(&it.keys)).collect();
@@ -216,7 +219,7 @@ impl Locations {
     }
 
     /// Whether a CSINode says nothing new.
-    pub(crate) fn is_current(&self, node: &CSINode, driver: &Driver) -> bool {
+    pub(crate) fn is_current(&self, node: &CSINode, driver: &DriverInfo) -> bool {
         let (new, known) = (location(None, node, driver), self.known.try_lock());
         let mut all = known.iter().flat_map(|it| it.iter()).flat_map(|(_, all)| all.iter());
         all.any(|it| Some(&it.node) == node.metadata.name.as_ref() && it.keys == new.keys)
@@ -226,9 +229,9 @@ impl Locations {
     pub(crate) async fn choose(
         &self,
         client: &Client,
-        driver: &Driver,
+        driver: &DriverInfo,
         request: TopologyRequest<'_>,
-    ) -> Result<Option<Places>, Error> {
+    ) -> Result<Option<AccessibilityRequirements>, ReconcileError> {
         if (request.node.is_none() || !request.is_strict)
             && let places = request.choose(&self.all(client, driver).await?)
             && (places.is_ok() || request.node.is_none())
@@ -250,7 +253,11 @@ impl Locations {
         Ok(request.choose(&self.all(client, driver).await?)?)
     }
 
-    async fn all(&self, client: &Client, driver: &Driver) -> Result<Arc<[Location]>, Error> {
+    async fn all(
+        &self,
+        client: &Client,
+        driver: &DriverInfo,
+    ) -> Result<Arc<[NodeLocation]>, ReconcileError> {
         let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone());
         let drivers = Api::<CSINode>::all(client.clone());
         // Many claims at once ask only once.
@@ -278,7 +285,11 @@ impl Locations {
     }
 }
 
-fn location(labels: Option<Segments>, drivers: &CSINode, driver: &Driver) -> Location {
+fn location(
+    labels: Option<TopologySegments>,
+    drivers: &CSINode,
+    driver: &DriverInfo,
+) -> NodeLocation {
     let registered = driver.entry_in(drivers);
     let keys: BTreeSet<_> = registered
         .and_then(|it| it.topology_keys.clone())
@@ -287,7 +298,7 @@ fn location(labels: Option<Segments>, drivers: &CSINode, driver: &Driver) -> Loc
         .collect();
     let mut labels = labels.unwrap_or_default();
     labels.retain(|key, _| keys.contains(key));
-    Location { node: drivers.name_any(), keys, labels }
+    NodeLocation { node: drivers.name_any(), keys, labels }
 }
 
 #[cfg(test)]
@@ -297,21 +308,22 @@ mod tests {
     use super::*;
 
     /// Nodes as `name zone rack`. A dash says that the driver does not use the label.
-    fn locations(nodes: &[&str]) -> Vec<Location> {
+    fn locations(nodes: &[&str]) -> Vec<NodeLocation> {
         let location = |text: &&str| {
             let words: Vec<_> = text.split(' ').collect();
             let labels =
                 ["zone", "rack"].into_iter().zip(&words[1..]).filter(|(_, it)| **it != "-");
-            let labels: Segments =
+            let labels: TopologySegments =
                 labels.map(|(key, it)| (key.to_owned(), (*it).to_owned())).collect();
             let keys = labels.keys().cloned().collect();
-            Location { node: words[0].to_owned(), keys, labels }
+            NodeLocation { node: words[0].to_owned(), keys, labels }
         };
         nodes.iter().map(location).collect()
     }
 
-    fn text(places: &[Segments]) -> String {
-        let place = |it: &Segments| it.values().rev().cloned().collect::<Vec<_>>().join("/");
+    fn text(places: &[TopologySegments]) -> String {
+        let place =
+            |it: &TopologySegments| it.values().rev().cloned().collect::<Vec<_>>().join("/");
         places.iter().map(place).collect::<Vec<_>>().join(" ")
     }
 

@@ -5,19 +5,19 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::rate_limit::Throttle;
+use super::rate_limit::RateLimiter;
 
 /// A slower request frees its slot, so that a webhook that hangs for some objects delays only their
 /// own workers. The number of workers limits such requests.
 const SLOW_REQUEST: Duration = Duration::from_secs(1);
 
-pub(super) struct Slots {
+pub(super) struct ConcurrencyLimiter {
     free: Semaphore,
-    throttle: Option<Throttle>,
+    throttle: Option<RateLimiter>,
 }
 
-impl Slots {
-    pub(super) fn new(count: usize, throttle: Option<Throttle>) -> Self {
+impl ConcurrencyLimiter {
+    pub(super) fn new(count: usize, throttle: Option<RateLimiter>) -> Self {
         Self { free: Semaphore::new(count), throttle }
     }
 
@@ -51,7 +51,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_keeps_its_slot_until_it_ends_or_is_slow() {
-        let (slots, start) = (Slots::new(1, None), Instant::now());
+        let (slots, start) = (ConcurrencyLimiter::new(1, None), Instant::now());
         let requests = [300, 30_000, 300].map(|millis| {
             slots.run(Box::pin(async move {
                 sleep(Duration::from_millis(millis)).await;
@@ -63,7 +63,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_first_attempt_waits_for_one_retry_and_the_limit_holds_for_all() {
-        let slots = Slots::new(16, Throttle::new(Some(10.0), 1.try_into().unwrap()));
+        let slots =
+            ConcurrencyLimiter::new(16, RateLimiter::new(Some(10.0), 1.try_into().unwrap()));
         let start = Instant::now();
         let requests = (0..=100).map(|number| {
             mark_retry(number < 100, slots.run(Box::pin(async { start.elapsed().as_millis() })))

@@ -30,10 +30,10 @@ const SHORTEST_LIFETIME: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_secs(10);
 const PLUGIN_LIMIT: Duration = Duration::from_secs(45);
 
-pub(super) struct Login {
+pub(super) struct CredentialsProvider {
     user: AuthInfo,
     provider: Arc<CryptoProvider>,
-    latest: Arc<Mutex<Option<Attempt>>>,
+    latest: Arc<Mutex<Option<LoginAttempt>>>,
 }
 
 #[derive(Default)]
@@ -46,12 +46,12 @@ pub(super) struct Credentials {
     is_refused: AtomicBool,
 }
 
-struct Attempt {
+struct LoginAttempt {
     ended: Instant,
     result: Result<Arc<Credentials>, ConnectError>,
 }
 
-impl Login {
+impl CredentialsProvider {
     /// Reads files at once. A plugin runs when the credentials are needed.
     pub(super) fn new(user: AuthInfo, provider: Arc<CryptoProvider>) -> Result<Self, ConnectError> {
         let given = Credentials::read(&user, &provider)?;
@@ -61,7 +61,7 @@ impl Login {
             || user.username.as_ref().is_some_and(|name| !name.is_empty())
             || user.auth_provider.is_some();
         let user = AuthInfo { exec: user.exec.filter(|_| !has_others), ..user };
-        let first = user.exec.is_none().then(|| Attempt::new(Ok(Arc::new(given))));
+        let first = user.exec.is_none().then(|| LoginAttempt::new(Ok(Arc::new(given))));
         Ok(Self { user, provider, latest: Arc::new(Mutex::new(first)) })
     }
 
@@ -78,7 +78,7 @@ impl Login {
             let result = Credentials::read(&self.user, &self.provider).map(Arc::new);
             // Files may be removed after the start, or be half replaced just now.
             let result = result.or_else(|error| latest.take().map_or(Err(error), |it| it.result));
-            return latest.insert(Attempt::new(result)).result.clone();
+            return latest.insert(LoginAttempt::new(result)).result.clone();
         };
         let provider = Arc::clone(&self.provider);
         // In a task, so that a request that gives up does not end the login of the others.
@@ -87,7 +87,7 @@ impl Login {
             let result = answer.and_then(|it| Credentials::of_plugin(&it, &provider));
             let command = exec.command.unwrap_or_default();
             let result = result.map_err(|it| ConnectError(format!("login plugin {command}: {it}")));
-            latest.insert(Attempt::new(result.map(Arc::new))).result.clone()
+            latest.insert(LoginAttempt::new(result.map(Arc::new))).result.clone()
         });
         login.await.unwrap_or_else(|_| Err(ConnectError("the login was interrupted".to_owned())))
     }
@@ -124,7 +124,7 @@ impl Credentials {
     }
 
     fn of_plugin(
-        answer: &exec_plugin::Answer,
+        answer: &exec_plugin::ExecCredentialStatus,
         provider: &CryptoProvider,
     ) -> Result<Self, ConnectError> {
         fn given(text: &Option<String>) -> Option<&[u8]> {
@@ -141,7 +141,7 @@ impl Credentials {
     }
 }
 
-impl Attempt {
+impl LoginAttempt {
     fn new(result: Result<Arc<Credentials>, ConnectError>) -> Self {
         Self { ended: Instant::now(), result }
     }

@@ -16,7 +16,7 @@ const FACTS: [StatusCode; 4] =
 
 /// What an error response is.
 #[derive(Debug, PartialEq)]
-pub(super) enum Refusal {
+pub(super) enum ErrorResponse {
     /// A Status of the API server.
     Genuine,
     /// Callers get this code and body instead.
@@ -24,22 +24,22 @@ pub(super) enum Refusal {
 }
 
 #[derive(Deserialize)]
-struct Status {
+struct StatusBody {
     kind: String,
     code: u16,
-    details: Option<Details>,
+    details: Option<StatusDetails>,
 }
 
 #[derive(Deserialize)]
-struct Details {
+struct StatusDetails {
     #[serde(default)]
     name: String,
 }
 
-impl Refusal {
+impl ErrorResponse {
     /// `path` is the request's path, without the path in the server's URL.
     pub(super) fn of(code: StatusCode, path: &str, body: &[u8]) -> Self {
-        let status = serde_json::from_slice::<Status>(body).ok();
+        let status = serde_json::from_slice::<StatusBody>(body).ok();
         let status = status.filter(|status| status.kind == "Status" && status.code == code);
         if code == StatusCode::NOT_FOUND {
             let name = status.and_then(|status| status.details).map(|details| details.name);
@@ -109,9 +109,9 @@ mod tests {
             (500, VOLUME, status(404, "data"), Some(500)),
         ] {
             let code = StatusCode::from_u16(code).unwrap();
-            let replaced = match Refusal::of(code, path, body.as_bytes()) {
-                Refusal::Genuine => None,
-                Refusal::Replaced(code, body) => {
+            let replaced = match ErrorResponse::of(code, path, body.as_bytes()) {
+                ErrorResponse::Genuine => None,
+                ErrorResponse::Replaced(code, body) => {
                     assert!(!body.contains("secret"), "{body}");
                     Some(code.as_u16())
                 }

@@ -23,7 +23,7 @@ pub(crate) fn is_too_large(error: &kube::Error) -> bool {
 
 /// How long a body may be silent, and what a longer silence means.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Silence {
+pub(super) enum IdleTimeout {
     Fails(Duration),
     /// The connection may be fine, but there is no way to know.
     Ends(Duration),
@@ -34,7 +34,7 @@ pub(super) struct LimitedBody {
     body: Option<Incoming>,
     /// The whole body, if it is in memory.
     buffered: Option<Bytes>,
-    silence: Silence,
+    silence: IdleTimeout,
     /// Whether the size limit applies to each line.
     is_watch: bool,
     bytes: usize,
@@ -43,7 +43,7 @@ pub(super) struct LimitedBody {
 }
 
 impl LimitedBody {
-    pub(super) fn new(body: Incoming, silence: Silence, is_watch: bool) -> Self {
+    pub(super) fn new(body: Incoming, silence: IdleTimeout, is_watch: bool) -> Self {
         Self { body: Some(body), buffered: None, silence, is_watch, bytes: 0, timer: None }
     }
 
@@ -83,10 +83,10 @@ impl Body for LimitedBody {
         let frame = match Pin::new(body).poll_frame(context) {
             Poll::Ready(frame) => frame.map(|it| self.count(it.map_err(lost)?)),
             Poll::Pending => {
-                let (Silence::Fails(limit) | Silence::Ends(limit)) = self.silence;
+                let (IdleTimeout::Fails(limit) | IdleTimeout::Ends(limit)) = self.silence;
                 let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(limit)));
                 ready!(timer.as_mut().poll(context));
-                matches!(self.silence, Silence::Fails(_))
+                matches!(self.silence, IdleTimeout::Fails(_))
                     .then(|| Err(ConnectError(format!("the response stalled for {limit:?}"))))
             }
         };

@@ -9,12 +9,12 @@ use kube::Config;
 
 use super::error::ConnectError;
 
-pub(super) enum Proxy {
+pub(super) enum ApiServerProxy {
     Http(Intercept),
     Socks(Intercept),
 }
 
-impl Proxy {
+impl ApiServerProxy {
     /// That of the kubeconfig, whatever `NO_PROXY` says, or else that of the environment.
     pub(super) fn choose(
         config: &Config,
@@ -101,8 +101,8 @@ mod tests {
 
     fn choose(config: &Config, variables: &[(&str, &str)]) -> Result<Option<String>, String> {
         let environment = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
-        let proxy = Proxy::choose(config, environment).map_err(|it| it.to_string())?;
-        Ok(proxy.map(|(Proxy::Http(it) | Proxy::Socks(it))| it.uri().to_string()))
+        let proxy = ApiServerProxy::choose(config, environment).map_err(|it| it.to_string())?;
+        Ok(proxy.map(|(ApiServerProxy::Http(it) | ApiServerProxy::Socks(it))| it.uri().to_string()))
     }
 
     #[test]
@@ -110,13 +110,18 @@ mod tests {
         let server = Uri::from_static("https://api.example.org");
         for url in ["http://u:secret/x@proxy:1", "u:secret#x@proxy:1", "http://u:x@secret@proxy:1"]
         {
-            let error = Proxy::parse(url.into(), "HTTPS_PROXY", &server).err().unwrap().to_string();
+            let error = ApiServerProxy::parse(url.into(), "HTTPS_PROXY", &server)
+                .err()
+                .unwrap()
+                .to_string();
             assert!(
                 error.starts_with("invalid HTTPS_PROXY") && !error.contains("secret"),
                 "{error}"
             );
         }
-        assert!(Proxy::parse("http://u:x%40y@proxy:1/".into(), "HTTPS_PROXY", &server).is_ok());
+        assert!(
+            ApiServerProxy::parse("http://u:x%40y@proxy:1/".into(), "HTTPS_PROXY", &server).is_ok()
+        );
     }
 
     #[test]

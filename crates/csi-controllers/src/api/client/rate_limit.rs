@@ -24,7 +24,7 @@ pub(crate) fn mark_retry<F: Future>(is_retry: bool, work: F) -> impl Future<Outp
 
 /// A token bucket. Clones share the tokens.
 #[derive(Clone, Debug)]
-pub(crate) struct Throttle {
+pub(crate) struct RateLimiter {
     interval: Duration,
     burst: u32,
     /// When the bucket is full again.
@@ -33,7 +33,7 @@ pub(crate) struct Throttle {
     retry_line: Arc<AsyncMutex<()>>,
 }
 
-impl Throttle {
+impl RateLimiter {
     /// None if there is no limit. As in client-go, 0 means 5 a second, and less means no limit.
     pub(crate) fn new(per_second: Option<f64>, burst: NonZeroU32) -> Option<Self> {
         let per_second = per_second.map(|it| if it == 0.0 { 5.0 } else { it })?;
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn requests_wait_after_a_burst() {
         let burst = NonZeroU32::new(2).unwrap();
-        let throttle = Throttle::new(Some(4.0), burst).unwrap();
+        let throttle = RateLimiter::new(Some(4.0), burst).unwrap();
         let start = Instant::now();
         let waits = [0, 0, 0, 0, 60, 60, 60]
             .map(|second| throttle.take(start + Duration::from_secs(second)).as_millis());
         assert_eq!(waits, [0, 0, 250, 500, 0, 0, 250]);
-        assert!(Throttle::new(Some(-1.0), burst).is_none());
+        assert!(RateLimiter::new(Some(-1.0), burst).is_none());
     }
 }

@@ -24,12 +24,12 @@ use super::error::ConnectError;
 const ALGORITHMS: &str = "RSA with at least 2048 bits, P-256, P-384 or Ed25519";
 
 #[derive(Clone)]
-pub(super) struct Tls {
+pub(super) struct TlsSettings {
     config: ClientConfig,
     name: Arc<dyn ResolveServerName + Send + Sync>,
 }
 
-impl Tls {
+impl TlsSettings {
     pub(super) fn new(config: &Config) -> Result<Self, ConnectError> {
         let provider = provider()?;
         let name: Arc<dyn ResolveServerName + Send + Sync> = match config.tls_server_name.clone() {
@@ -51,7 +51,7 @@ impl Tls {
             let chains =
                 WebPkiServerVerifier::builder_with_provider(store.into(), provider).build();
             let chains = chains.map_err(|it| ConnectError::of(&it))?;
-            let verifier = Verifier { chains, trusted: trusted.clone() };
+            let verifier = TrustedCertificateVerifier { chains, trusted: trusted.clone() };
             tls.dangerous().set_certificate_verifier(Arc::new(verifier));
         }
         Ok(Self { config: tls, name })
@@ -156,12 +156,12 @@ fn root_store(
 
 /// As in Go, a server's certificate needs no issuer if it is itself among the trusted ones.
 #[derive(Debug)]
-struct Verifier {
+struct TrustedCertificateVerifier {
     chains: Arc<WebPkiServerVerifier>,
     trusted: Vec<Vec<u8>>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for TrustedCertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

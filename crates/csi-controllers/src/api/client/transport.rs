@@ -29,10 +29,10 @@ use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt};
 
 use super::error::ConnectError;
-use super::error_response::Refusal;
-use super::limited_body::{LimitedBody, Silence};
-use super::proxy::Proxy;
-use super::{Server, TIME_LIMIT};
+use super::error_response::ErrorResponse;
+use super::limited_body::{IdleTimeout, LimitedBody};
+use super::proxy::ApiServerProxy;
+use super::{ApiServer, TIME_LIMIT};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(10);
@@ -52,37 +52,37 @@ const LONG_WAIT: Duration = Duration::from_secs(3);
 const WINDOW: u32 = 64 * 1024;
 
 /// To the server or through a proxy, which may have TLS itself.
-type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
-type Connector<S = Stream> = BoxCloneSyncService<Uri, S, BoxError>;
-type Pool = legacy::Client<Connector<MaybeHttpsStream<Stream>>, Body>;
+type ServerOrProxyStream = MaybeHttpsStream<TokioIo<TcpStream>>;
+type BoxedConnector<S = ServerOrProxyStream> = BoxCloneSyncService<Uri, S, BoxError>;
+type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<ServerOrProxyStream>>, Body>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ClientPurpose {
     Any,
     /// All requests use the connection of the watches.
     Watches,
 }
 
-pub(super) struct Transport {
-    server: Arc<Server>,
-    purpose: Purpose,
-    pools: Mutex<Option<Pools>>,
+pub(super) struct HttpTransport {
+    server: Arc<ApiServer>,
+    purpose: ClientPurpose,
+    pools: Mutex<Option<ConnectionPools>>,
     lacks_http2: AtomicBool,
 }
 
 /// The connections that were made with one client certificate.
-struct Pools {
+struct ConnectionPools {
     certificate: Option<Arc<CertifiedKey>>,
-    http1: Pool,
-    http2: Pool,
+    http1: ConnectionPool,
+    http2: ConnectionPool,
     /// When `http1` was new, and the server's count of reconnections at that time.
     renewed: (Instant, u64),
 }
 
 /// Asks for new connections if a request is dropped after a long wait, as at a timeout.
-struct Waiting<'a>(Option<(&'a Server, Instant)>);
+struct ReconnectGuard<'a>(Option<(&'a ApiServer, Instant)>);
 
-impl Drop for Waiting<'_> {
+impl Drop for ReconnectGuard<'_> {
     fn drop(&mut self) {
         if let Some((server, _)) = self.0.filter(|(_, start)| start.elapsed() > LONG_WAIT) {
             server.reconnect();
@@ -90,8 +90,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Transport {
-    pub(super) fn new(server: Arc<Server>, purpose: Purpose) -> Self {
+impl HttpTransport {
+    pub(super) fn new(server: Arc<ApiServer>, purpose: ClientPurpose) -> Self {
         let is_plain = server.config.cluster_url.scheme() == Some(&Scheme::HTTP);
         Self { server, purpose, pools: Mutex::default(), lacks_http2: is_plain.into() }
     }
@@ -105,7 +105,7 @@ impl Transport {
             request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.clone());
         }
         let is_watch = parameters(request.uri()).any(|it| it == "watch=true");
-        let is_shared = is_watch || self.purpose == Purpose::Watches;
+        let is_shared = is_watch || self.purpose == ClientPurpose::Watches;
         let is_long = is_shared && !self.lacks_http2.load(Ordering::Relaxed);
         if is_watch && !is_long {
             request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -114,7 +114,7 @@ impl Transport {
             }
         }
         let uri = request.uri().clone();
-        let mut waiting = Waiting(Some((&self.server, Instant::now())));
+        let mut waiting = ReconnectGuard(Some((&self.server, Instant::now())));
         let response = self.pool(&credentials.certificate, is_long).request(request).await;
         waiting.0 = None;
         let response = response.map_err(|error| ConnectError::of(&error))?;
@@ -122,14 +122,14 @@ impl Transport {
             credentials.on_refusal();
         }
         let silence = if !is_watch {
-            Silence::Fails(TIME_LIMIT)
+            IdleTimeout::Fails(TIME_LIMIT)
         } else if !is_long {
-            Silence::Fails(SHORT_SILENCE)
+            IdleTimeout::Fails(SHORT_SILENCE)
         } else if response.version() == Version::HTTP_2 {
-            Silence::Ends(LONG_SILENCE)
+            IdleTimeout::Ends(LONG_SILENCE)
         } else {
             self.lacks_http2.store(true, Ordering::Relaxed);
-            Silence::Ends(SHORT_SILENCE)
+            IdleTimeout::Ends(SHORT_SILENCE)
         };
         let mut response = response.map(|body| LimitedBody::new(body, silence, is_watch));
         if !response.status().is_success() {
@@ -155,7 +155,9 @@ impl Transport {
         let prefix = self.server.config.cluster_url.path().trim_end_matches('/');
         let path = uri.path().strip_prefix(prefix).unwrap_or(uri.path());
         let mut body = response.body_mut().take().await?;
-        if let Refusal::Replaced(code, text) = Refusal::of(response.status(), path, &body) {
+        if let ErrorResponse::Replaced(code, text) =
+            ErrorResponse::of(response.status(), path, &body)
+        {
             (*response.status_mut(), body) = (code, text.into_bytes());
             response.headers_mut().remove(CONTENT_LENGTH);
         }
@@ -163,12 +165,12 @@ impl Transport {
         Ok(())
     }
 
-    fn pool(&self, certificate: &Option<Arc<CertifiedKey>>, is_http2: bool) -> Pool {
+    fn pool(&self, certificate: &Option<Arc<CertifiedKey>>, is_http2: bool) -> ConnectionPool {
         let mut pools = self.pools.lock();
         // The server checks the certificate of a connection at each request, so a new one needs new pools.
         let chain = certificate.as_ref().map(|it| &it.cert);
         pools.take_if(|it| it.certificate.as_ref().map(|it| &it.cert) != chain);
-        let new = || Pools::new(&self.server, certificate.clone());
+        let new = || ConnectionPools::new(&self.server, certificate.clone());
         let pools = pools.get_or_insert_with(new);
         if is_http2 {
             return pools.http2.clone();
@@ -177,15 +179,15 @@ impl Transport {
         if count != self.server.reconnections.load(Ordering::Relaxed)
             && time.elapsed() > SHORTEST_USE
         {
-            let Pools { http1, renewed, .. } = new();
+            let ConnectionPools { http1, renewed, .. } = new();
             (pools.http1, pools.renewed) = (http1, renewed);
         }
         pools.http1.clone()
     }
 }
 
-impl Pools {
-    fn new(server: &Server, certificate: Option<Arc<CertifiedKey>>) -> Self {
+impl ConnectionPools {
+    fn new(server: &ApiServer, certificate: Option<Arc<CertifiedKey>>) -> Self {
         let tls = server.tls.with_certificate(certificate.clone());
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
@@ -194,9 +196,9 @@ impl Pools {
         tcp.set_keepalive(Some(KEEPALIVE));
         tcp.set_keepalive_interval(Some(KEEPALIVE));
         tcp.set_keepalive_retries(Some(2));
-        let connector: Connector = match &server.proxy {
+        let connector: BoxedConnector = match &server.proxy {
             None => BoxCloneSyncService::new(tcp.map_response(Into::into).map_err(BoxError::from)),
-            Some(Proxy::Http(proxy)) => {
+            Some(ApiServerProxy::Http(proxy)) => {
                 let mut tunnel = Tunnel::new(proxy.uri().clone(), tls.wrap(tcp, &[]));
                 if let Some(login) = proxy.basic_auth() {
                     tunnel = tunnel.with_auth(login.clone());
@@ -204,7 +206,7 @@ impl Pools {
                 let uri = proxy.uri().clone();
                 BoxCloneSyncService::new(tunnel.map_err(move |it| proxy_error(&uri, it.into())))
             }
-            Some(Proxy::Socks(proxy)) => {
+            Some(ApiServerProxy::Socks(proxy)) => {
                 let mut socks = SocksV5::new(proxy.uri().clone(), tcp);
                 if let Some((user, password)) = proxy.raw_auth() {
                     socks = socks.with_auth(user.to_owned(), password.to_owned());

@@ -10,11 +10,11 @@ use kube::client::Body;
 use kube::runtime::watcher::Event;
 use serde_json::value::RawValue;
 
-use crate::api::managed_fields::Lean;
-use crate::api::objects::Object;
-use crate::api::parse::{self, Line};
+use crate::api::managed_fields::WithoutManagedFields;
+use crate::api::objects::ApiObject;
+use crate::api::parse::{self, WatchLine};
 
-pub(crate) struct Changes<K> {
+pub(crate) struct WatchEventStream<K> {
     pub(super) is_http2: bool,
     body: BodyDataStream<Body>,
     /// Received bytes. Those before `start` are parsed, and no line ends between `start` and `searched`.
@@ -24,14 +24,14 @@ pub(crate) struct Changes<K> {
     kind: PhantomData<fn() -> K>,
 }
 
-pub(crate) struct Change<K> {
+pub(crate) struct ParsedWatchEvent<K> {
     /// None for a bookmark, and for an object that cannot be parsed. A PV takes over 3 kB.
     pub(crate) event: Option<Box<Event<K>>>,
     pub(super) version: Option<String>,
     pub(super) is_bookmark: bool,
 }
 
-impl<K: Object> Changes<K> {
+impl<K: ApiObject> WatchEventStream<K> {
     pub(crate) fn new(response: Response<Body>) -> Self {
         let is_http2 = response.version() == Version::HTTP_2;
         let body = response.into_body().into_data_stream();
@@ -39,13 +39,13 @@ impl<K: Object> Changes<K> {
     }
 
     /// None at the end of the response. It is safe to cancel.
-    pub(crate) async fn next(&mut self) -> kube::Result<Option<Change<K>>> {
+    pub(crate) async fn next(&mut self) -> kube::Result<Option<ParsedWatchEvent<K>>> {
         loop {
             if let Some(length) = self.buffer[self.searched..].iter().position(|it| *it == b'\n') {
                 let line = &self.buffer[self.start..self.searched + length];
                 self.start = self.searched + length + 1;
                 self.searched = self.start;
-                return Change::parse(line).map(Some);
+                return ParsedWatchEvent::parse(line).map(Some);
             }
             self.buffer.drain(..self.start);
             (self.start, self.searched) = (0, self.buffer.len());
@@ -62,11 +62,12 @@ impl<K: Object> Changes<K> {
     }
 }
 
-impl<K: Object> Change<K> {
+impl<K: ApiObject> ParsedWatchEvent<K> {
     fn parse(line: &[u8]) -> kube::Result<Self> {
         let line = str::from_utf8(line).map_err(|_| parse::foreign())?;
         // Most lines need only this one pass.
-        if let Ok(Line { change, object: Lean(object) }) = parse::line::<Lean<K>>(line)
+        if let Ok(WatchLine { change, object: WithoutManagedFields(object) }) =
+            parse::line::<WithoutManagedFields<K>>(line)
             && matches!(&*change, "ADDED" | "MODIFIED" | "DELETED")
         {
             let version = object.resource_version();
@@ -103,7 +104,7 @@ impl<K: Object> Change<K> {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::PersistentVolumeClaim as Claim;
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim as Pvc;
     use serde_json::json;
 
     use super::*;
@@ -121,7 +122,8 @@ mod tests {
             line("ADDED", "3", json!([])),
             "{\"type\":".to_owned(),
         ];
-        let mut changes = Changes::<Claim>::new(Response::new(text.concat().into_bytes().into()));
+        let mut changes =
+            WatchEventStream::<Pvc>::new(Response::new(text.concat().into_bytes().into()));
         let mut next = async || {
             let change = changes.next().await.ok()??;
             Some((change.version?, change.event.map(|it| matches!(*it, Event::Delete(_)))))

@@ -18,8 +18,8 @@ use serde::de::IgnoredAny;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::client::Server;
-use crate::api::error::Error;
+use crate::api::client::ApiServer;
+use crate::api::error::ReconcileError;
 use crate::api::{objects, parse};
 
 const CHECK_LIMIT: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ const RESYNC_TIME_PER_OBJECT: Duration = Duration::from_millis(100);
 
 /// How much a session may ask of the API server.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct WatchIntervals {
     /// The time between two checks of the connection.
     check_interval: Duration,
     /// The time between two checks while something fails.
@@ -38,7 +38,7 @@ pub(crate) struct Pace {
     pub(super) watch_seconds: u32,
 }
 
-impl Pace {
+impl WatchIntervals {
     /// For the one process that works for the whole cluster.
     pub(crate) const CLUSTER: Self = Self {
         check_interval: Duration::from_secs(5),
@@ -55,11 +55,11 @@ impl Pace {
 
 /// Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Session(Arc<Shared>);
+pub(crate) struct WatchSession(Arc<SessionState>);
 
-struct Shared {
-    server: Arc<Server>,
-    pace: Pace,
+struct SessionState {
+    server: Arc<ApiServer>,
+    pace: WatchIntervals,
     connection: watch::Sender<Client>,
     resync_period: Duration,
     shortest_resync: Mutex<Duration>,
@@ -75,12 +75,12 @@ pub(crate) struct WatchHealth {
     pub(crate) subject: String,
     /// Whether the controller cannot work without it.
     is_essential: bool,
-    state: Mutex<State>,
+    state: Mutex<WatchHealthState>,
 }
 
 #[derive(Default)]
-struct State {
-    problem: Option<Problem>,
+struct WatchHealthState {
+    problem: Option<WatchFailure>,
     /// The path for a check, once a watch has used the shared connection or has failed to.
     path: Option<String>,
     /// Without HTTP/2, each watch gets a new connection after 35 s, which needs no check.
@@ -91,16 +91,20 @@ struct State {
 
 /// Why a watch is not current.
 #[derive(Clone, Debug)]
-pub(crate) struct Problem {
+pub(crate) struct WatchFailure {
     pub(crate) since: Instant,
     pub(crate) text: String,
     /// Whether the controller cannot work because of it.
     pub(crate) is_blocking: bool,
 }
 
-impl Session {
-    pub(crate) fn new(server: Arc<Server>, pace: Pace, resync_period: Duration) -> Self {
-        Self(Arc::new(Shared {
+impl WatchSession {
+    pub(crate) fn new(
+        server: Arc<ApiServer>,
+        pace: WatchIntervals,
+        resync_period: Duration,
+    ) -> Self {
+        Self(Arc::new(SessionState {
             connection: watch::Sender::new(server.client_for_watches()),
             server,
             pace,
@@ -133,7 +137,7 @@ impl Session {
     /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
     pub(crate) async fn keep_checking(&self) -> Infallible {
         let own = self.register("connection", true);
-        let Pace { check_interval, recheck_interval, .. } = self.0.pace;
+        let WatchIntervals { check_interval, recheck_interval, .. } = self.0.pace;
         let mut turn = 0;
         loop {
             // All nodes lose their connections at the same time.
@@ -149,7 +153,7 @@ impl Session {
             };
             let (start, client) = (Instant::now(), self.0.connection.borrow().clone());
             match self.check(&client, &path, version).await {
-                Err(error @ Error::Unreachable(_)) => {
+                Err(error @ ReconcileError::Unreachable(_)) => {
                     if own.fail(start, &error) {
                         tracing::warn!("the watches may be stale, reconnecting: {error}");
                     }
@@ -161,7 +165,7 @@ impl Session {
         }
     }
 
-    pub(super) fn pace(&self) -> Pace {
+    pub(super) fn pace(&self) -> WatchIntervals {
         self.0.pace
     }
 
@@ -195,11 +199,14 @@ impl Session {
         client: &Client,
         path: &str,
         seen: Option<u64>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ReconcileError> {
         let query = ListParams::default().fields("metadata.name=csi-identity-check").limit(1);
         let read = objects::send(client, Request::new(path).list(&query));
         let late = format!("API server: no response to a read within {CHECK_LIMIT:?}");
-        let text = match timeout(CHECK_LIMIT, read).await.map_err(|_| Error::Unreachable(late))? {
+        let text = match timeout(CHECK_LIMIT, read)
+            .await
+            .map_err(|_| ReconcileError::Unreachable(late))?
+        {
             // New connections would only add to the server's load.
             Err(kube::Error::Api(status)) if status.code == 429 => return Ok(()),
             text => text?,
@@ -236,7 +243,7 @@ impl Session {
 }
 
 impl WatchHealth {
-    pub(crate) fn problem(&self) -> Option<Problem> {
+    pub(crate) fn problem(&self) -> Option<WatchFailure> {
         self.state.lock().problem.clone()
     }
 
@@ -245,22 +252,26 @@ impl WatchHealth {
     }
 
     /// Records an attempt that has not shown anything since `start`. Returns whether the error is new.
-    pub(crate) fn fail(&self, start: Instant, error: &Error) -> bool {
+    pub(crate) fn fail(&self, start: Instant, error: &ReconcileError) -> bool {
         // Without its API, there are no objects to work on.
-        self.record(start, error, self.is_essential && !matches!(error, Error::MissingApi(_)))
+        self.record(
+            start,
+            error,
+            self.is_essential && !matches!(error, ReconcileError::MissingApi(_)),
+        )
     }
 
     /// Like `fail`, if the controller can work anyway.
-    pub(super) fn degrade(&self, start: Instant, error: &Error) -> bool {
+    pub(super) fn degrade(&self, start: Instant, error: &ReconcileError) -> bool {
         self.record(start, error, false)
     }
 
-    fn record(&self, start: Instant, error: &Error, is_blocking: bool) -> bool {
+    fn record(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
         let (mut state, text) = (self.state.lock(), error.to_string());
         let old = state.problem.take();
         let is_new = old.as_ref().is_none_or(|old| old.text != text);
         let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
-        state.problem = Some(Problem { since, text, is_blocking });
+        state.problem = Some(WatchFailure { since, text, is_blocking });
         is_new
     }
 

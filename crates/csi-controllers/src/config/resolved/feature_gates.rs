@@ -4,7 +4,7 @@ use crate::api::well_known_names::parse_bool;
 
 /// All are on by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Features {
+pub(crate) struct FeatureGates {
     pub(crate) topology: bool,
     pub(crate) attributes_classes: bool,
     pub(crate) group_snapshots: bool,
@@ -17,7 +17,7 @@ pub(crate) struct Features {
     pub(crate) release_on_exit: bool,
 }
 
-impl Features {
+impl FeatureGates {
     /// Reads `NAME=BOOL`. Also returns a warning for each gate that is not obeyed.
     pub(super) fn parse(gates: &[String]) -> (Self, Vec<String>) {
         let mut features = Self {
@@ -67,16 +67,16 @@ mod tests {
 
     #[test]
     fn gates() {
-        let (all, _) = Features::parse(&[]);
+        let (all, _) = FeatureGates::parse(&[]);
         for (gates, expected, warnings) in [
             ("", all, 0),
             ("Topology=false,Topology=True,", all, 0),
-            (" Topology = F", Features { topology: false, ..all }, 0),
-            ("Other=true,AnnotateFsResize=0", Features { annotate_resize: false, ..all }, 1),
+            (" Topology = F", FeatureGates { topology: false, ..all }, 0),
+            ("Other=true,AnnotateFsResize=0", FeatureGates { annotate_resize: false, ..all }, 1),
             ("Topology,Topology=no,CrossNamespaceVolumeDataSource=true", all, 3),
         ] {
             let gates: Vec<_> = gates.split(',').map(str::to_owned).collect();
-            let (features, found) = Features::parse(&gates);
+            let (features, found) = FeatureGates::parse(&gates);
             assert_eq!((features, found.len()), (expected, warnings), "{gates:?}");
         }
     }

@@ -7,9 +7,9 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Client, ResourceExt};
 use tokio::time::sleep;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::config::resolved::Config;
+use crate::config::resolved::ResolvedConfig;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn find(
     client: &Client,
     namespace: &str,
-    config: &Config,
+    config: &ResolvedConfig,
 ) -> Option<OwnerReference> {
     let (pod, levels) = (pod(config), config.capacity_owner);
     let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
@@ -27,9 +27,9 @@ pub(super) async fn find(
         return None;
     };
     loop {
-        match climb(client, namespace, pod.clone(), levels).await.map_err(Error::from) {
+        match climb(client, namespace, pod.clone(), levels).await.map_err(ReconcileError::from) {
             Ok(owner) => return owner,
-            Err(Error::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
+            Err(ReconcileError::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
             Err(error) => {
                 tracing::warn!("cannot find the owner for the CSIStorageCapacity objects: {error}");
                 return None;
@@ -39,7 +39,7 @@ pub(super) async fn find(
 }
 
 /// The pod of the driver. Its UID is empty if it is not set.
-fn pod(config: &Config) -> Option<OwnerReference> {
+fn pod(config: &ResolvedConfig) -> Option<OwnerReference> {
     Some(OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),

@@ -8,26 +8,26 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, 
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams};
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::quantity::{from_bytes, to_bytes};
-use crate::api::watch_index::Index;
-use crate::volumes::driver_info::Driver;
+use crate::api::watch_index::WatchIndex;
+use crate::volumes::driver_info::DriverInfo;
 
 /// What one object is about: a StorageClass, and the labels of a topology segment.
-pub(super) type Subject = (String, Vec<(String, String)>);
+pub(super) type CapacityKey = (String, Vec<(String, String)>);
 
-pub(super) struct Objects<'a> {
+pub(super) struct PublishedCapacities<'a> {
     api: &'a Api<CSIStorageCapacity>,
-    driver: &'a Driver,
+    driver: &'a DriverInfo,
     owner: Option<&'a OwnerReference>,
-    known: BTreeMap<Subject, CapacityObject>,
+    known: BTreeMap<CapacityKey, PublishedCapacity>,
     /// Names of objects that have to go.
     stale: Vec<String>,
 }
 
-struct CapacityObject {
+struct PublishedCapacity {
     name: String,
     version: Option<String>,
     /// Capacity and largest volume. The API server may write the same size in another way.
@@ -35,13 +35,13 @@ struct CapacityObject {
     has_owner: bool,
 }
 
-impl<'a> Objects<'a> {
+impl<'a> PublishedCapacities<'a> {
     /// Reads the objects of this driver or node. Without an `owner`, they keep the one that they have.
     pub(super) async fn read(
         api: &'a Api<CSIStorageCapacity>,
-        driver: &'a Driver,
+        driver: &'a DriverInfo,
         owner: Option<&'a OwnerReference>,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, ReconcileError> {
         let mut objects = Self { api, driver, owner, known: BTreeMap::new(), stale: Vec::new() };
         pagination::for_each(api, ListParams::default().labels(&driver.selector()), |object| {
             let twin = objects.remember(object);
@@ -51,12 +51,12 @@ impl<'a> Objects<'a> {
         Ok(objects)
     }
 
-    pub(super) fn has(&self, subject: &Subject) -> bool {
+    pub(super) fn has(&self, subject: &CapacityKey) -> bool {
         self.known.contains_key(subject)
     }
 
     /// Whether there are exactly the objects that we know, in the same versions.
-    pub(super) fn have(&self, versions: &Index<String>) -> bool {
+    pub(super) fn have(&self, versions: &WatchIndex<String>) -> bool {
         versions.is_complete()
             && versions.values().len() == self.known.len()
             && self.known.values().all(|it| versions.get(&it.name) == it.version)
@@ -65,8 +65,8 @@ impl<'a> Objects<'a> {
     /// Deletes all others.
     pub(super) async fn retain(
         &mut self,
-        is_wanted: impl Fn(&Subject) -> bool,
-    ) -> Result<(), Error> {
+        is_wanted: impl Fn(&CapacityKey) -> bool,
+    ) -> Result<(), ReconcileError> {
         self.stale.extend(self.known.extract_if(.., |it, _| !is_wanted(it)).map(|(_, it)| it.name));
         while let Some(name) = self.stale.pop() {
             self.api.delete(&name, &DeleteParams::default()).await?;
@@ -76,17 +76,17 @@ impl<'a> Objects<'a> {
 
     pub(super) async fn set(
         &mut self,
-        subject: &Subject,
+        subject: &CapacityKey,
         free: GetCapacityResponse,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ReconcileError> {
         let bytes = [Some(free.available_capacity), free.maximum_volume_size];
         let mut object = match self.known.get(subject) {
             Some(known) if known.bytes == bytes && known.has_owner => return Ok(()),
             // Charts allow to list them, but not all allow to get one.
-            Some(CapacityObject { name, .. }) => {
+            Some(PublishedCapacity { name, .. }) => {
                 let query = ListParams::default().fields(&format!("metadata.name={name}"));
                 let mut found = self.api.list(&query).await?.items.into_iter();
-                found.find(|it| it.name_any() == *name).ok_or(Error::Conflict)?
+                found.find(|it| it.name_any() == *name).ok_or(ReconcileError::Conflict)?
             }
             None => self.new_object(subject.clone()),
         };
@@ -102,7 +102,7 @@ impl<'a> Objects<'a> {
         Ok(())
     }
 
-    fn new_object(&self, (storage_class_name, labels): Subject) -> CSIStorageCapacity {
+    fn new_object(&self, (storage_class_name, labels): CapacityKey) -> CSIStorageCapacity {
         let match_labels = Some(labels.into_iter().collect());
         CSIStorageCapacity {
             metadata: ObjectMeta {
@@ -117,8 +117,8 @@ impl<'a> Objects<'a> {
     }
 
     /// Returns what was known about the same subject.
-    fn remember(&mut self, object: CSIStorageCapacity) -> Option<CapacityObject> {
-        let known = CapacityObject {
+    fn remember(&mut self, object: CSIStorageCapacity) -> Option<PublishedCapacity> {
+        let known = PublishedCapacity {
             name: object.name_any(),
             version: object.resource_version(),
             bytes: [&object.capacity, &object.maximum_volume_size].map(|it| to_bytes(it.as_ref()?)),

@@ -10,23 +10,27 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
 use tonic::Code;
 
-use super::{Claims, source_node};
-use crate::api::error::Error;
+use super::{PvcReconciler, source_node};
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::provisioner::create_request::{CreateRequest, requested_bytes};
-use crate::provisioner::unfinished_volumes::ClaimState;
+use crate::provisioner::create_request::{ProvisioningRequest, requested_bytes};
+use crate::provisioner::unfinished_volumes::PvcState;
 use crate::provisioner::{pv_references, selected_node};
 use crate::runtime::call_tracking;
-use crate::runtime::context::Context;
-use crate::runtime::driver_client::UNCERTAIN;
-use crate::volumes::capacity_changes::Change;
-use crate::volumes::ownership::Owner;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
+use crate::volumes::capacity_changes::CapacityChange;
+use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::{csi_conversion, secrets};
 
-impl Claims {
+impl PvcReconciler {
     /// Returns whether the PVC has a new volume. Otherwise another node takes care of it.
-    pub(super) async fn create(&self, request: &Arc<CreateRequest>) -> Result<bool, Error> {
-        let Context { client, plugin, driver, config, events, presence, .. } = &self.context;
+    pub(super) async fn create(
+        &self,
+        request: &Arc<ProvisioningRequest>,
+    ) -> Result<bool, ReconcileError> {
+        let ControllerContext { client, plugin, driver, config, events, presence, .. } =
+            &self.context;
         presence.check_ready()?;
         let mut call = request.to_csi(driver, config)?;
         let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await;
@@ -50,28 +54,26 @@ impl Claims {
     /// longer needs this volume.
     async fn recover(
         &self,
-        request: &CreateRequest,
-        error: Error,
+        request: &ProvisioningRequest,
+        error: ReconcileError,
         is_retry: bool,
-    ) -> Result<(), Error> {
-        let Context { client, driver, config, events, space, .. } = &self.context;
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, config, events, space, .. } = &self.context;
         let (id, node) = (request.id(), request.node.as_deref().filter(|_| driver.has_topology()));
-        let outcome = Outcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
-        if outcome == Outcome::Uncertain {
+        let outcome = CreateErrorOutcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
+        if outcome == CreateErrorOutcome::Uncertain {
             return Err(format!("{error} (retrying)").into());
         }
         // Many drivers return a final error although an earlier call has created the volume.
-        if is_retry
-            && request.earlier.is_empty()
-            && self.unfinished.state(&id) >= ClaimState::Deleted
+        if is_retry && request.earlier.is_empty() && self.unfinished.state(&id) >= PvcState::Deleted
         {
             let reason =
                 format!("its PVC no longer needs it, and CreateVolume now returns {error}");
             return self.report_leak(request, None, &reason).await;
         }
         self.protection.abandon(request).await?;
-        if outcome == Outcome::NoSpace {
-            space.add(Change::Class(request.class.name_any()));
+        if outcome == CreateErrorOutcome::NoSpace {
+            space.add(CapacityChange::Class(request.class.name_any()));
         }
         // The driver was asked first, because some can copy from other nodes.
         let is_elsewhere =
@@ -87,7 +89,7 @@ impl Claims {
         // written for external-provisioner may copy anywhere.
         let mut can_leave = config.node_deployment;
         let reason = match source_node {
-            Ok(None) if outcome != Outcome::NoSpace => return Err(error),
+            Ok(None) if outcome != CreateErrorOutcome::NoSpace => return Err(error),
             Ok(None) => {
                 can_leave = true;
                 error.to_string()
@@ -103,13 +105,13 @@ impl Claims {
                 events.normal(request.claim.clone(), "SourceNodeSelected", &note);
                 return Ok(());
             }
-            Err(why @ Error::Forbidden(_)) => {
+            Err(why @ ReconcileError::Forbidden(_)) => {
                 can_leave = true;
                 format!("{error} (cannot find the node of the source: {why})")
             }
             Err(why) => format!("{error} (cannot use the node of the source: {why})"),
         };
-        match node.filter(|_| can_leave && outcome == Outcome::NoSpace) {
+        match node.filter(|_| can_leave && outcome == CreateErrorOutcome::NoSpace) {
             Some(node) => Err(selected_node::reschedule(client, &id, node, reason).await),
             None => Err(reason.into()),
         }
@@ -118,19 +120,19 @@ impl Claims {
     /// Saves a new volume in the API server, where Kubernetes binds it to the PVC.
     pub(super) async fn save(
         &self,
-        request: &Arc<CreateRequest>,
+        request: &Arc<ProvisioningRequest>,
         created: Volume,
-    ) -> Result<bool, Error> {
-        let Context { client, driver, events, space, .. } = &self.context;
+    ) -> Result<bool, ReconcileError> {
+        let ControllerContext { client, driver, events, space, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
         let claim = request.id();
         let state = self.unfinished.state(&claim);
-        if state == ClaimState::Bound {
+        if state == PvcState::Bound {
             return self.settle(request, id).await.map(|()| false);
         }
         // The new PV would delete the volume. A node never knows whether its watch has shown all PVs.
-        if state == ClaimState::Deleted
+        if state == PvcState::Deleted
             && driver.node().is_some()
             && let Some(other) = pv_references::find(&self.context, &id).await?.first()
         {
@@ -149,12 +151,12 @@ impl Claims {
                 return Err(reason.into());
             }
         };
-        space.add(Change::of(&volume));
+        space.add(CapacityChange::of(&volume));
         let created = Some(Arc::new(created));
-        let may_have_pv = Arc::new(CreateRequest {
+        let may_have_pv = Arc::new(ProvisioningRequest {
             never_had_pv: false,
             created,
-            ..CreateRequest::clone(request)
+            ..ProvisioningRequest::clone(request)
         });
         self.unfinished.add(may_have_pv).await?;
         match Api::<PersistentVolume>::all(client.clone()).add(volume).await {
@@ -165,9 +167,9 @@ impl Claims {
                 return self.settle(request, id).await.map(|()| false);
             }
             Err(error) => {
-                return Err(match Error::of_change(error) {
-                    Error::Unreachable(error) => {
-                        Error::Unreachable(format!("cannot create the PV: {error}"))
+                return Err(match ReconcileError::of_change(error) {
+                    ReconcileError::Unreachable(error) => {
+                        ReconcileError::Unreachable(format!("cannot create the PV: {error}"))
                     }
                     error => format!("cannot create the PV: {error}").into(),
                 });
@@ -183,10 +185,10 @@ impl Claims {
     /// Fails if the PVC cannot use the volume.
     fn new_pv(
         &self,
-        request: &CreateRequest,
+        request: &ProvisioningRequest,
         created: Volume,
     ) -> Result<Box<PersistentVolume>, String> {
-        let Context { driver, config, .. } = &self.context;
+        let ControllerContext { driver, config, .. } = &self.context;
         check(request, &created)?;
         let mut volume = request.volume(driver, config, created);
         if let Some(kind) = driver.replaces(&request.class.provisioner) {
@@ -197,14 +199,18 @@ impl Claims {
     }
 
     /// Ends a request whose PVC has a PV already.
-    async fn settle(&self, request: &CreateRequest, id: String) -> Result<(), Error> {
+    async fn settle(
+        &self,
+        request: &ProvisioningRequest,
+        id: String,
+    ) -> Result<(), ReconcileError> {
         let Some(saved) = self.saved(&request.name).await? else {
-            if self.unfinished.state(&request.id()) != ClaimState::Bound {
-                return Err(Error::Conflict);
+            if self.unfinished.state(&request.id()) != PvcState::Bound {
+                return Err(ReconcileError::Conflict);
             }
             return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
         };
-        if self.context.driver.owner_of_volume(&saved) != Owner::OtherNode {
+        if self.context.driver.owner_of_volume(&saved) != ObjectOwner::OtherNode {
             if !pv_references::refers_to(&self.context.driver, &saved, &id) {
                 return self
                     .report_leak(request, Some(&id), "its PV refers to another volume")
@@ -225,11 +231,11 @@ impl Claims {
     /// Ends a request, and leaves its volume to the operator.
     pub(super) async fn report_leak(
         &self,
-        request: &CreateRequest,
+        request: &ProvisioningRequest,
         volume_id: Option<&str>,
         reason: &str,
-    ) -> Result<(), Error> {
-        let Context { driver, events, .. } = &self.context;
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { driver, events, .. } = &self.context;
         let id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
         let node = driver.node().map(|node| format!(" on node {}", node.name)).unwrap_or_default();
         let text = format!(
@@ -243,8 +249,12 @@ impl Claims {
 
     /// Deletes a volume, unless it may have had a PV. After a failure, the request is still
     /// unfinished, so the next attempt gets the volume again.
-    async fn discard(&self, request: &CreateRequest, volume_id: String) -> Result<(), Error> {
-        let Context { client, plugin, .. } = &self.context;
+    async fn discard(
+        &self,
+        request: &ProvisioningRequest,
+        volume_id: String,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, plugin, .. } = &self.context;
         if !request.never_had_pv
             || !pv_references::find(&self.context, &volume_id).await?.is_empty()
         {
@@ -260,7 +270,7 @@ impl Claims {
 }
 
 /// Fails if a new volume is not what the PVC asks for.
-fn check(request: &CreateRequest, created: &Volume) -> Result<(), String> {
+fn check(request: &ProvisioningRequest, created: &Volume) -> Result<(), String> {
     let (size, wanted) = (created.capacity_bytes, requested_bytes(&request.spec)?);
     if size != 0 && size < wanted {
         return Err(format!("the volume has {size} bytes instead of {wanted}"));
@@ -286,7 +296,7 @@ fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
 
 /// What an error of CreateVolume means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum CreateErrorOutcome {
     /// The volume may have been created, or still be.
     Uncertain,
     /// There is no volume. The next attempt may succeed, also after INVALID_ARGUMENT: some drivers
@@ -296,12 +306,12 @@ enum Outcome {
     NoSpace,
 }
 
-impl Outcome {
+impl CreateErrorOutcome {
     fn of(code: Code, can_move: bool) -> Self {
         match code {
             Code::ResourceExhausted if can_move => Self::NoSpace,
             Code::ResourceExhausted => Self::Failed,
-            code if UNCERTAIN.contains(&code) => Self::Uncertain,
+            code if UNKNOWN_OUTCOME_CODES.contains(&code) => Self::Uncertain,
             _ => Self::Failed,
         }
     }
@@ -316,27 +326,33 @@ mod tests {
     #[test]
     fn errors_of_create_volume() {
         for (code, expected) in [
-            (Code::Cancelled, Outcome::Uncertain),
-            (Code::DeadlineExceeded, Outcome::Uncertain),
-            (Code::Unavailable, Outcome::Uncertain),
-            (Code::Aborted, Outcome::Uncertain),
-            (Code::InvalidArgument, Outcome::Failed),
-            (Code::Unknown, Outcome::Failed),
-            (Code::NotFound, Outcome::Failed),
-            (Code::AlreadyExists, Outcome::Failed),
-            (Code::PermissionDenied, Outcome::Failed),
-            (Code::FailedPrecondition, Outcome::Failed),
-            (Code::OutOfRange, Outcome::Failed),
-            (Code::Unimplemented, Outcome::Failed),
-            (Code::Internal, Outcome::Failed),
-            (Code::DataLoss, Outcome::Failed),
-            (Code::Unauthenticated, Outcome::Failed),
+            (Code::Cancelled, CreateErrorOutcome::Uncertain),
+            (Code::DeadlineExceeded, CreateErrorOutcome::Uncertain),
+            (Code::Unavailable, CreateErrorOutcome::Uncertain),
+            (Code::Aborted, CreateErrorOutcome::Uncertain),
+            (Code::InvalidArgument, CreateErrorOutcome::Failed),
+            (Code::Unknown, CreateErrorOutcome::Failed),
+            (Code::NotFound, CreateErrorOutcome::Failed),
+            (Code::AlreadyExists, CreateErrorOutcome::Failed),
+            (Code::PermissionDenied, CreateErrorOutcome::Failed),
+            (Code::FailedPrecondition, CreateErrorOutcome::Failed),
+            (Code::OutOfRange, CreateErrorOutcome::Failed),
+            (Code::Unimplemented, CreateErrorOutcome::Failed),
+            (Code::Internal, CreateErrorOutcome::Failed),
+            (Code::DataLoss, CreateErrorOutcome::Failed),
+            (Code::Unauthenticated, CreateErrorOutcome::Failed),
         ] {
             for can_move in [true, false] {
-                assert_eq!(Outcome::of(code, can_move), expected, "{code:?}");
+                assert_eq!(CreateErrorOutcome::of(code, can_move), expected, "{code:?}");
             }
         }
-        assert_eq!(Outcome::of(Code::ResourceExhausted, true), Outcome::NoSpace);
-        assert_eq!(Outcome::of(Code::ResourceExhausted, false), Outcome::Failed);
+        assert_eq!(
+            CreateErrorOutcome::of(Code::ResourceExhausted, true),
+            CreateErrorOutcome::NoSpace
+        );
+        assert_eq!(
+            CreateErrorOutcome::of(Code::ResourceExhausted, false),
+            CreateErrorOutcome::Failed
+        );
     }
 }

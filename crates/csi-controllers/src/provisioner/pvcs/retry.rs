@@ -14,44 +14,46 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
 use tonic::Code;
 
-use super::{Claims, Step, needs_volume, next_step};
-use crate::api::error::Error;
-use crate::api::well_known_names::SELECTED_NODE;
-use crate::provisioner::create_request::CreateRequest;
-use crate::provisioner::unfinished_volumes::ClaimState;
+use super::{ProvisioningStep, PvcReconciler, needs_volume, next_step};
+use crate::api::error::ReconcileError;
+use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
+use crate::provisioner::create_request::ProvisioningRequest;
+use crate::provisioner::unfinished_volumes::PvcState;
 use crate::runtime::call_tracking;
-use crate::runtime::context::Context;
-use crate::runtime::queue::Attempts;
-use crate::volumes::ownership::Owner;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::queue::RetryState;
+use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::secrets;
 
 /// A user can change the selected node again and again.
 const MAX_EARLIER_CALLS: usize = 4;
 
-impl Claims {
+impl PvcReconciler {
     /// Returns whether a volume was created.
     pub(super) async fn retry(
         &self,
-        mut request: CreateRequest,
-        attempts: &mut Attempts,
-    ) -> Result<bool, Error> {
-        let Context { client, driver, .. } = &self.context;
+        mut request: ProvisioningRequest,
+        attempts: &mut RetryState,
+    ) -> Result<bool, ReconcileError> {
+        let ControllerContext { client, driver, .. } = &self.context;
         let class = self.classes.get(&request.class.name_any()).await.ok();
         let claim = self.read_claim(&request).await?.filter(|claim| needs_volume(claim, driver));
         if claim.is_none() || class.is_none() {
             call_tracking::ignore();
         }
         let state = self.unfinished.state(&request.id());
-        let node = claim.as_ref().and_then(|claim| claim.annotations().get(SELECTED_NODE).cloned());
+        let node = claim
+            .as_ref()
+            .and_then(|claim| claim.annotations().get(SELECTED_NODE_ANNOTATION).cloned());
         let node = node.or_else(|| request.node.clone());
         // A new step does not wait for the backoff of the last step.
-        let step = if state == ClaimState::Bound { "finish" } else { "create" };
+        let step = if state == PvcState::Bound { "finish" } else { "create" };
         attempts.begin(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
         let owner = self.saved(&request.name).await?.map(|volume| driver.owner_of_volume(&volume));
         match decide(state, owner, !request.never_had_pv) {
-            Decision::Retry => {}
-            Decision::Finish => return self.protection.finish(&request).await.map(|()| false),
-            Decision::Report(reason) => {
+            RetryDecision::Retry => {}
+            RetryDecision::Finish => return self.protection.finish(&request).await.map(|()| false),
+            RetryDecision::Report(reason) => {
                 return self.report_leak(&request, None, reason).await.map(|()| false);
             }
         }
@@ -63,9 +65,10 @@ impl Claims {
         }
         // A namespace that is being deleted has lost PVC and secret, and waits for the source.
         if request.source.as_ref().is_some_and(|it| it.is_here)
-            && let Err(error @ Error::Failed(_)) =
+            && let Err(error @ ReconcileError::Failed(_)) =
                 secrets::read(client, request.secrets.provisioner.as_ref()).await
-            && let Err(Error::Gone) = request.id().read::<PersistentVolumeClaim>(client).await
+            && let Err(ReconcileError::Gone) =
+                request.id().read::<PersistentVolumeClaim>(client).await
         {
             return self.protection.unprotect(request).await.and(Err(error));
         }
@@ -73,7 +76,7 @@ impl Claims {
         if let Some(class) =
             class.filter(|it| it.uid() != request.class.uid() || node != request.node)
             && let Some(claim) = claim
-            && matches!(next_step(&claim, &class), Step::Create)
+            && matches!(next_step(&claim, &class), ProvisioningStep::Create)
         {
             let (new, mut earlier) =
                 (self.collect(Box::new(claim), class, attempts).await?, take(&mut request.earlier));
@@ -85,14 +88,14 @@ impl Claims {
             let never_had_pv = request.never_had_pv;
             earlier.truncate(MAX_EARLIER_CALLS - 1);
             earlier.push(request);
-            request = CreateRequest { never_had_pv, earlier, ..new };
+            request = ProvisioningRequest { never_had_pv, earlier, ..new };
         }
         loop {
             let result = self.create(&Arc::new(request.clone())).await;
             let is_refused = result.is_err() && !self.unfinished.has(&request.id());
             let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
             // The refusal says nothing about the call before, which may have left a volume.
-            request = CreateRequest {
+            request = ProvisioningRequest {
                 earlier: request.earlier,
                 never_had_pv: request.never_had_pv,
                 ..before
@@ -100,39 +103,39 @@ impl Claims {
             self.protection.begin(&Arc::new(request.clone())).await?;
             self.unfinished.observe(&request.id(), state);
             // It has worked after all, and only the same call gets its volume.
-            if !matches!(result, Err(Error::Driver(Code::AlreadyExists, _))) {
+            if !matches!(result, Err(ReconcileError::Driver(Code::AlreadyExists, _))) {
                 return result;
             }
         }
     }
 
-    /// Reads the PVC, and updates its [`ClaimState`]. None if the PVC is deleted.
+    /// Reads the PVC, and updates its [`PvcState`]. None if the PVC is deleted.
     async fn read_claim(
         &self,
-        request: &CreateRequest,
-    ) -> Result<Option<PersistentVolumeClaim>, Error> {
+        request: &ProvisioningRequest,
+    ) -> Result<Option<PersistentVolumeClaim>, ReconcileError> {
         let id = &request.id();
         let (read, state) = (id.read(&self.context.client).await, self.unfinished.state(id));
         match read {
             Ok(claim) => {
-                self.unfinished.observe(id, ClaimState::of(&claim, false));
+                self.unfinished.observe(id, PvcState::of(&claim, false));
                 Ok(Some(claim))
             }
-            Err(Error::Gone) => {
+            Err(ReconcileError::Gone) => {
                 // Only this node writes the PV of a local volume.
                 let never_had_pv = self.context.driver.node().is_some() && request.never_had_pv;
-                if state == ClaimState::Pending || never_had_pv {
-                    self.unfinished.observe(id, ClaimState::Deleted);
+                if state == PvcState::Pending || never_had_pv {
+                    self.unfinished.observe(id, PvcState::Deleted);
                 }
                 Ok(None)
             }
-            Err(_) if state == ClaimState::Deleted => Ok(None),
+            Err(_) if state == PvcState::Deleted => Ok(None),
             Err(error) => Err(error),
         }
     }
 }
 
-enum Decision {
+enum RetryDecision {
     Retry,
     /// The volume has its PV.
     Finish,
@@ -141,18 +144,18 @@ enum Decision {
 }
 
 /// `pv` is the owner of the PV with the volume's name, if that PV exists.
-fn decide(claim: ClaimState, pv: Option<Owner>, may_have_had_pv: bool) -> Decision {
+fn decide(claim: PvcState, pv: Option<ObjectOwner>, may_have_had_pv: bool) -> RetryDecision {
     match (pv, claim) {
-        (Some(Owner::OtherNode), _) if may_have_had_pv => {
-            Decision::Report("its PV belongs to another node")
+        (Some(ObjectOwner::OtherNode), _) if may_have_had_pv => {
+            RetryDecision::Report("its PV belongs to another node")
         }
         // The PVC got a volume on another node. The retry returns the ID of our unused volume.
-        (Some(Owner::OtherNode), _) => Decision::Retry,
-        (Some(_), _) => Decision::Finish,
-        (None, ClaimState::Pending | ClaimState::Deleted) => Decision::Retry,
-        (None, ClaimState::Bound) => Decision::Report("its PVC was bound to another PV"),
-        (None, ClaimState::Unknown) => {
-            Decision::Report("its PVC was deleted while this provisioner was not active")
+        (Some(ObjectOwner::OtherNode), _) => RetryDecision::Retry,
+        (Some(_), _) => RetryDecision::Finish,
+        (None, PvcState::Pending | PvcState::Deleted) => RetryDecision::Retry,
+        (None, PvcState::Bound) => RetryDecision::Report("its PVC was bound to another PV"),
+        (None, PvcState::Unknown) => {
+            RetryDecision::Report("its PVC was deleted while this provisioner was not active")
         }
     }
 }

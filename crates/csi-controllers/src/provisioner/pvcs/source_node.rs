@@ -13,24 +13,24 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::snapshot_types::VolumeSnapshot;
-use crate::api::well_known_names::MANAGED_BY;
-use crate::provisioner::data_source::{Kind, Source, content_of, volume_of};
+use crate::api::well_known_names::MANAGED_BY_LABEL;
+use crate::provisioner::data_source::{ResolvedSource, SourceKind, content_of, volume_of};
 use crate::provisioner::selected_node;
-use crate::runtime::context::Context;
+use crate::runtime::context::ControllerContext;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::topology::allows;
 
 /// None if the source is not on one node. Fails if that node cannot make a copy now, or if a PVC of
 /// this class must not move there from the `selected` one.
 pub(super) async fn find(
-    context: &Context,
-    source: &Source,
+    context: &ControllerContext,
+    source: &ResolvedSource,
     class: &StorageClass,
     selected: Option<&str>,
-) -> Result<Option<String>, Error> {
+) -> Result<Option<String>, ReconcileError> {
     if let Some(node) = context.driver.node().filter(|_| source.is_here) {
         return Ok(Some(node.name.clone()));
     }
@@ -55,14 +55,17 @@ pub(super) async fn find(
     Ok(Some(node))
 }
 
-async fn node_of_source(context: &Context, source: &Source) -> Result<Option<String>, Error> {
+async fn node_of_source(
+    context: &ControllerContext,
+    source: &ResolvedSource,
+) -> Result<Option<String>, ReconcileError> {
     let client = &context.client;
     let (claim, handle) = match source.kind {
-        Kind::Claim => (Some(source.key.name.clone()), None),
-        Kind::Snapshot => {
+        SourceKind::Claim => (Some(source.key.name.clone()), None),
+        SourceKind::Snapshot => {
             let snapshot = source.id().read::<VolumeSnapshot>(client).await?;
             let content = content_of(client, &snapshot).await?;
-            if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY)) {
+            if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY_LABEL)) {
                 return Ok(Some(node.clone()));
             }
             let claim = snapshot.spec["source"]["persistentVolumeClaimName"].as_str();

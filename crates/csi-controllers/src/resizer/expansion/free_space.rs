@@ -10,20 +10,20 @@ use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 
 use super::pvc_status::{OLD_SIZE, actual, capacity, has_expanded};
-use crate::api::error::Error;
-use crate::api::object_id::Id;
+use crate::api::error::ReconcileError;
+use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::quantity::{from_bytes, to_bytes};
-use crate::runtime::context::Context;
+use crate::runtime::context::ControllerContext;
 
 /// Why a volume cannot get a size.
 pub(super) async fn find_obstacle(
-    context: &Context,
+    context: &ControllerContext,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     size: &Quantity,
-) -> Result<Option<String>, Error> {
-    let Context { client, driver, plugin, .. } = context;
+) -> Result<Option<String>, ReconcileError> {
+    let ControllerContext { client, driver, plugin, .. } = context;
     let request = NodeGetCapabilitiesRequest {};
     let answer = plugin.call(plugin.node().node_get_capabilities(request)).await?;
     let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
@@ -60,14 +60,14 @@ pub(super) async fn find_obstacle(
 }
 
 /// What a volume may still grow, because the kubelet has not expanded it yet.
-async fn promised_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, Error> {
+async fn promised_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, ReconcileError> {
     let old = volume.annotations().get(OLD_SIZE).and_then(|size| to_bytes(&Quantity(size.clone())));
     let new = capacity(volume).and_then(to_bytes);
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let (Some(old), Some(new), Some(claim)) = (old, new, claim) else { return Ok(0) };
-    match Id::from(claim).read(client).await {
+    match ObjectId::from(claim).read(client).await {
         Ok(claim) if !has_expanded(&claim, volume) => Ok((new - old).max(0)),
-        Ok(_) | Err(Error::Gone) => Ok(0),
+        Ok(_) | Err(ReconcileError::Gone) => Ok(0),
         Err(error) => Err(error),
     }
 }

@@ -6,7 +6,7 @@ use kube::ResourceExt;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
-use crate::api::pvc_conditions::{self, Condition};
+use crate::api::pvc_conditions::{self, PvcCondition};
 use crate::api::quantity::to_bytes;
 
 /// On a PersistentVolume that is larger than its volume: the old size.
@@ -25,7 +25,7 @@ const CONDITIONS: [&str; 4] = [RESIZING, RESIZE_ERROR, FILE_SYSTEM_PENDING, "Nod
 
 /// How far an expansion has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress<'a> {
+pub(super) enum ExpansionProgress<'a> {
     Begun,
     /// It has failed, and may succeed later.
     Failed(&'a str),
@@ -131,30 +131,32 @@ pub(super) fn next_size<'a>(
 pub(super) fn patch(
     claim: &PersistentVolumeClaim,
     size: &Quantity,
-    progress: Progress<'_>,
+    progress: ExpansionProgress<'_>,
 ) -> Value {
-    let condition = |type_, message| Condition { type_, reason: None, message };
+    let condition = |type_, message| PvcCondition { type_, reason: None, message };
     let resizing = || condition(RESIZING, None);
     let (state, new) = match progress {
-        Progress::Begun => (Some("ControllerResizeInProgress"), vec![resizing()]),
-        Progress::Failed(reason) => (
+        ExpansionProgress::Begun => (Some("ControllerResizeInProgress"), vec![resizing()]),
+        ExpansionProgress::Failed(reason) => (
             Some("ControllerResizeInProgress"),
             vec![resizing(), condition(RESIZE_ERROR, Some(reason))],
         ),
-        Progress::Infeasible(reason) => (
+        ExpansionProgress::Infeasible(reason) => (
             Some("ControllerResizeInfeasible"),
             vec![resizing(), condition(RESIZE_ERROR, Some(reason))],
         ),
-        Progress::NodePending => {
+        ExpansionProgress::NodePending => {
             let pending = condition(FILE_SYSTEM_PENDING, Some(PENDING));
             (Some("NodeResizePending"), vec![resizing(), pending])
         }
-        Progress::Finished => (None, vec![]),
+        ExpansionProgress::Finished => (None, vec![]),
     };
-    let is_finished = progress == Progress::Finished;
+    let is_finished = progress == ExpansionProgress::Finished;
     // The driver may have rounded the size up. Quotas count the size that was requested.
     let requested = match progress {
-        Progress::NodePending | Progress::Finished => allocated(claim).unwrap_or(size),
+        ExpansionProgress::NodePending | ExpansionProgress::Finished => {
+            allocated(claim).unwrap_or(size)
+        }
         _ => size,
     };
     // The kubelet's error holds as long as the size is the same.
@@ -269,7 +271,9 @@ mod tests {
             let size = Quantity(size.to_owned());
             assert_eq!(is_refused_by_node(&claim, &size), stays);
             // The result of a call belongs to the allocated size, also if the driver has rounded it.
-            for (progress, stays) in [(Progress::Begun, stays), (Progress::NodePending, true)] {
+            for (progress, stays) in
+                [(ExpansionProgress::Begun, stays), (ExpansionProgress::NodePending, true)]
+            {
                 assert_eq!(
                     patch(&claim, &size, progress).to_string().contains("NodeResizeError"),
                     stays
@@ -290,23 +294,23 @@ mod tests {
         claim.status.as_mut().unwrap().conditions = from_value(old).unwrap();
         let size = Quantity("400Mi".to_owned());
         for (progress, state, conditions) in [
-            (Progress::Begun, json!("ControllerResizeInProgress"), "Resizing"),
+            (ExpansionProgress::Begun, json!("ControllerResizeInProgress"), "Resizing"),
             (
-                Progress::Failed("disk is broken"),
+                ExpansionProgress::Failed("disk is broken"),
                 json!("ControllerResizeInProgress"),
                 "Resizing, ControllerResizeError disk is broken",
             ),
             (
-                Progress::Infeasible("disk is full"),
+                ExpansionProgress::Infeasible("disk is full"),
                 json!("ControllerResizeInfeasible"),
                 "Resizing, ControllerResizeError disk is full",
             ),
             (
-                Progress::NodePending,
+                ExpansionProgress::NodePending,
                 json!("NodeResizePending"),
                 &format!("Resizing, FileSystemResizePending {PENDING}"),
             ),
-            (Progress::Finished, Value::Null, ""),
+            (ExpansionProgress::Finished, Value::Null, ""),
         ] {
             let mut patch = patch(&claim, &size, progress);
             let Value::Array(written) = patch["status"]["conditions"].take() else { panic!() };
@@ -320,7 +324,7 @@ mod tests {
                 })
                 .collect();
             assert_eq!(written.join(", "), conditions);
-            let is_finished = progress == Progress::Finished;
+            let is_finished = progress == ExpansionProgress::Finished;
             let mut expected = json!({
                 "metadata": {
                     "resourceVersion": "7",

@@ -4,8 +4,8 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::api::pvc_conditions::{self, Condition};
-use crate::runtime::driver_client::UNCERTAIN;
+use crate::api::pvc_conditions::{self, PvcCondition};
+use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 
 const MODIFYING: &str = "ModifyingVolume";
 const MODIFY_ERROR: &str = "ModifyVolumeError";
@@ -13,7 +13,7 @@ const IN_PROGRESS: &str = "InProgress";
 
 /// What has to be done for a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step<'a> {
+pub(super) enum ModificationStep<'a> {
     Nothing,
     /// The user no longer wants the change that has failed.
     Cancel,
@@ -23,7 +23,7 @@ pub(super) enum Step<'a> {
 
 /// How far a change has come.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Progress<'a> {
+pub(super) enum ModificationProgress<'a> {
     /// Its class cannot be used yet.
     Pending,
     Begun,
@@ -32,36 +32,43 @@ pub(super) enum Progress<'a> {
     Finished,
 }
 
-pub(super) fn next_step(claim: &PersistentVolumeClaim) -> Step<'_> {
-    let (Some(spec), Some(status)) = (&claim.spec, &claim.status) else { return Step::Nothing };
+pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
+    let (Some(spec), Some(status)) = (&claim.spec, &claim.status) else {
+        return ModificationStep::Nothing;
+    };
     let wanted = spec.volume_attributes_class_name.as_deref().unwrap_or_default();
     let current = status.current_volume_attributes_class_name.as_deref().unwrap_or_default();
     let Some(change) = &status.modify_volume_status else {
         let is_bound = status.phase.as_deref() == Some("Bound");
         let is_new = is_bound && !wanted.is_empty() && wanted != current;
-        return if is_new { Step::Change(wanted) } else { Step::Nothing };
+        return if is_new { ModificationStep::Change(wanted) } else { ModificationStep::Nothing };
     };
     // Until the driver has surely failed, the volume may be half way.
     let error = pvc_conditions::find(claim, MODIFY_ERROR).and_then(|it| it.reason.as_deref());
-    let has_failed = error.is_some_and(|reason| UNCERTAIN.iter().all(|it| name(*it) != reason));
+    let has_failed =
+        error.is_some_and(|reason| UNKNOWN_OUTCOME_CODES.iter().all(|it| name(*it) != reason));
     let target = change.target_volume_attributes_class_name.as_deref().unwrap_or_default();
     if change.status == IN_PROGRESS && !target.is_empty() && (wanted.is_empty() || !has_failed) {
-        Step::Change(target)
+        ModificationStep::Change(target)
     } else if !wanted.is_empty() {
-        Step::Change(wanted)
+        ModificationStep::Change(wanted)
     } else if pvc_conditions::find(claim, MODIFYING).is_some() {
-        Step::Cancel
+        ModificationStep::Cancel
     } else {
-        Step::Nothing
+        ModificationStep::Nothing
     }
 }
 
 /// Changes the status of a claim. Fails if somebody else has changed the claim.
-pub(super) fn patch(claim: &PersistentVolumeClaim, class: &str, progress: Progress<'_>) -> Value {
+pub(super) fn patch(
+    claim: &PersistentVolumeClaim,
+    class: &str,
+    progress: ModificationProgress<'_>,
+) -> Value {
     let conditions = |message: String, error: Option<&Status>| {
-        let modifying = Condition { type_: MODIFYING, reason: None, message: Some(&message) };
+        let modifying = PvcCondition { type_: MODIFYING, reason: None, message: Some(&message) };
         let reason = error.map(|status| name(status.code()));
-        let error = error.map(|status| Condition {
+        let error = error.map(|status| PvcCondition {
             type_: MODIFY_ERROR,
             reason: reason.as_deref(),
             message: Some(status.message()),
@@ -76,13 +83,13 @@ pub(super) fn patch(claim: &PersistentVolumeClaim, class: &str, progress: Progre
     };
     let change = |state| json!({"status": state, "targetVolumeAttributesClassName": class});
     let status = match progress {
-        Progress::Pending => json!({"modifyVolumeStatus": {"status": "Pending"}}),
-        Progress::Begun => json!({
+        ModificationProgress::Pending => json!({"modifyVolumeStatus": {"status": "Pending"}}),
+        ModificationProgress::Begun => json!({
             "modifyVolumeStatus": change(IN_PROGRESS),
             "conditions": conditions(format!("Modifying volume to {class:?} is in progress."), None),
         }),
-        Progress::Failed(status) => {
-            let end = if UNCERTAIN.contains(&status.code()) {
+        ModificationProgress::Failed(status) => {
+            let end = if UNKNOWN_OUTCOME_CODES.contains(&status.code()) {
                 "is still in progress."
             } else {
                 "failed. Waiting for retry."
@@ -94,10 +101,10 @@ pub(super) fn patch(claim: &PersistentVolumeClaim, class: &str, progress: Progre
                 "conditions": conditions(message, Some(status)),
             })
         }
-        Progress::Cancelled => {
+        ModificationProgress::Cancelled => {
             json!({"conditions": pvc_conditions::replace(claim, &[MODIFYING], [])})
         }
-        Progress::Finished => json!({
+        ModificationProgress::Finished => json!({
             "currentVolumeAttributesClassName": class,
             "modifyVolumeStatus": null,
             "conditions": pvc_conditions::replace(claim, &[MODIFYING, MODIFY_ERROR], []),
@@ -145,7 +152,7 @@ mod tests {
     /// What external-resizer does, also after its own restart.
     #[test]
     fn steps() {
-        use Step::{Cancel, Change, Nothing};
+        use ModificationStep::{Cancel, Change, Nothing};
         for (wanted, current, state, error, expected) in [
             ("", "", "", "", Nothing),
             ("gold", "gold", "", "", Nothing),
@@ -175,18 +182,18 @@ mod tests {
         let claim = claim("gold", "silver", "InProgress gold", "Internal");
         let (invalid, late) = (Status::invalid_argument("no"), Status::deadline_exceeded("late"));
         for (progress, state, conditions) in [
-            (Progress::Begun, json!("InProgress"), "ModifyingVolume is in progress."),
+            (ModificationProgress::Begun, json!("InProgress"), "ModifyingVolume is in progress."),
             (
-                Progress::Failed(&invalid),
+                ModificationProgress::Failed(&invalid),
                 json!("Infeasible"),
                 "ModifyingVolume failed. Waiting for retry., ModifyVolumeError no",
             ),
             (
-                Progress::Failed(&late),
+                ModificationProgress::Failed(&late),
                 json!("InProgress"),
                 "ModifyingVolume is still in progress., ModifyVolumeError late",
             ),
-            (Progress::Finished, Value::Null, ""),
+            (ModificationProgress::Finished, Value::Null, ""),
         ] {
             let patch = patch(&claim, "gold", progress);
             assert_eq!(patch["metadata"]["resourceVersion"], "7");

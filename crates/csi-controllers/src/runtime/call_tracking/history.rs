@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use tonic::Code;
 
-use crate::api::error::Error;
+use crate::api::error::ReconcileError;
 use crate::api::health_report::Outage;
 
 const MIN_OBJECTS: usize = 3;
@@ -19,16 +19,16 @@ const TIME_FOR_RETRIES: SignedDuration = SignedDuration::from_secs(20);
 const LONGEST_CALL: SignedDuration = SignedDuration::from_secs(120);
 
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct CallHistory {
     /// When each method that was called has last succeeded.
     pub(crate) last_success: BTreeMap<&'static str, Option<Timestamp>>,
     /// The objects whose latest call runs or has failed, by the number of their `Subject`.
-    objects: BTreeMap<u64, Object>,
+    objects: BTreeMap<u64, ObjectCalls>,
 }
 
 /// What a call is made for.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Purpose {
+pub(super) struct CallContext {
     /// The namespace of the PVC or VolumeSnapshot, which stands for a team.
     pub(super) namespace: String,
     /// The node of an attach or detach.
@@ -38,18 +38,18 @@ pub(super) struct Purpose {
 }
 
 #[derive(Debug, Default)]
-struct Object {
+struct ObjectCalls {
     method: &'static str,
-    purpose: Purpose,
+    purpose: CallContext,
     running_since: Option<Timestamp>,
-    failure: Option<Failure>,
+    failure: Option<CallFailure>,
 }
 
 /// The failed calls for one object.
 #[derive(Clone, Debug)]
-struct Failure {
+struct CallFailure {
     /// The most informative error.
-    kind: ErrorKind,
+    kind: CallErrorKind,
     text: String,
     /// Whether the code is one that CSI has for a missing or full node.
     may_blame_node: bool,
@@ -62,7 +62,7 @@ struct Failure {
 
 /// How much an error says about its cause, the least first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum ErrorKind {
+enum CallErrorKind {
     /// ABORTED: the driver is still busy with an earlier call.
     Busy,
     NoResponse,
@@ -71,18 +71,19 @@ enum ErrorKind {
     Other,
 }
 
-impl History {
+impl CallHistory {
     pub(super) fn begin(
         &mut self,
         number: u64,
         method: &'static str,
-        purpose: Purpose,
+        purpose: CallContext,
         now: Timestamp,
     ) {
         self.last_success.entry(method).or_default();
         let earlier = self.objects.remove(&number).filter(|object| object.method == method);
         let failure = earlier.and_then(|object| object.failure);
-        self.objects.insert(number, Object { method, purpose, running_since: Some(now), failure });
+        self.objects
+            .insert(number, ObjectCalls { method, purpose, running_since: Some(now), failure });
     }
 
     pub(super) fn succeed(&mut self, number: u64, method: &'static str, now: Timestamp) {
@@ -94,30 +95,30 @@ impl History {
     pub(super) fn fail(
         &mut self,
         number: u64,
-        error: &Error,
+        error: &ReconcileError,
         has_response: bool,
         now: Timestamp,
     ) -> Option<String> {
         let object = self.objects.get_mut(&number)?;
         object.running_since = None;
         let kind = match error.code() {
-            Some(Code::Aborted) => ErrorKind::Busy,
-            Some(Code::DeadlineExceeded) if has_response => ErrorKind::Timeout,
-            Some(Code::DeadlineExceeded) => ErrorKind::NoResponse,
-            _ => ErrorKind::Other,
+            Some(Code::Aborted) => CallErrorKind::Busy,
+            Some(Code::DeadlineExceeded) if has_response => CallErrorKind::Timeout,
+            Some(Code::DeadlineExceeded) => CallErrorKind::NoResponse,
+            _ => CallErrorKind::Other,
         };
-        if object.purpose.is_copy && kind != ErrorKind::Other {
+        if object.purpose.is_copy && kind != CallErrorKind::Other {
             object.failure = None;
             return None;
         }
         let may_blame_node = matches!(error.code(), Some(Code::NotFound | Code::ResourceExhausted));
-        let new = Failure { may_blame_node, ..Failure::new(kind, error.to_string(), now) };
+        let new = CallFailure { may_blame_node, ..CallFailure::new(kind, error.to_string(), now) };
         let failure = object.failure.get_or_insert(new.clone());
         if kind >= failure.kind {
-            *failure = Failure { first: failure.first, ..new };
+            *failure = CallFailure { first: failure.first, ..new };
         }
         failure.latest = now;
-        let hides_error = kind != ErrorKind::Busy && kind < failure.kind;
+        let hides_error = kind != CallErrorKind::Busy && kind < failure.kind;
         failure.is_outdated |= hides_error;
         hides_error.then(|| failure.text.clone())
     }
@@ -153,7 +154,7 @@ impl History {
         (now.duration_since(since) >= TIME_FOR_RETRIES).then(|| Outage {
             instance: String::new(),
             method: method.to_owned(),
-            hanging: best.kind != ErrorKind::Other,
+            hanging: best.kind != CallErrorKind::Other,
             since,
             objects: failures.len(),
             last_success,
@@ -163,20 +164,21 @@ impl History {
     }
 }
 
-impl Failure {
-    fn new(kind: ErrorKind, text: String, time: Timestamp) -> Self {
+impl CallFailure {
+    fn new(kind: CallErrorKind, text: String, time: Timestamp) -> Self {
         Self { kind, text, may_blame_node: false, is_outdated: false, first: time, latest: time }
     }
 }
 
-impl Object {
+impl ObjectCalls {
     /// Returns the recorded failure. A call that hangs counts as a timeout, from the time when it began.
-    fn failure(&self, now: Timestamp) -> Option<Failure> {
+    fn failure(&self, now: Timestamp) -> Option<CallFailure> {
         let began = self.running_since.filter(|began| now.duration_since(*began) >= LONGEST_CALL);
         let Some(began) = began else { return self.failure.clone() };
-        let hanging = Failure::new(ErrorKind::NoResponse, "no response yet".to_owned(), began);
+        let hanging =
+            CallFailure::new(CallErrorKind::NoResponse, "no response yet".to_owned(), began);
         let failure = self.failure.clone().unwrap_or(hanging);
-        (!self.purpose.is_copy).then_some(Failure { latest: began, ..failure })
+        (!self.purpose.is_copy).then_some(CallFailure { latest: began, ..failure })
     }
 }
 
@@ -194,20 +196,20 @@ mod tests {
     }
 
     /// Each ten objects have their own namespace. The objects from 100 on are clones.
-    fn purpose(number: u64) -> Purpose {
-        Purpose { namespace: (number / 10).to_string(), node: None, is_copy: number >= 100 }
+    fn purpose(number: u64) -> CallContext {
+        CallContext { namespace: (number / 10).to_string(), node: None, is_copy: number >= 100 }
     }
 
     /// One call ends in each second, from second 1 on.
-    fn after(calls: &[(u64, Code)]) -> History {
-        let mut history = History::default();
+    fn after(calls: &[(u64, Code)]) -> CallHistory {
+        let mut history = CallHistory::default();
         for (second, (number, code)) in (1..).zip(calls) {
             history.begin(*number, CREATE, purpose(*number), at(second - 1));
             match code {
                 Code::Ok => history.succeed(*number, CREATE, at(second)),
                 code => drop(history.fail(
                     *number,
-                    &Error::Driver(*code, String::new()),
+                    &ReconcileError::Driver(*code, String::new()),
                     true,
                     at(second),
                 )),
@@ -270,7 +272,7 @@ mod tests {
         let mut history = after(&calls.concat());
         let outage = history.outage(CREATE, at(900)).unwrap();
         assert_eq!(outage.error, "RESOURCE_EXHAUSTED:  (later calls timed out)");
-        let timeout = Error::Driver(DeadlineExceeded, String::new());
+        let timeout = ReconcileError::Driver(DeadlineExceeded, String::new());
         assert_eq!(history.fail(1, &timeout, true, at(10)).unwrap(), "RESOURCE_EXHAUSTED: ");
         assert_eq!(history.fail(2, &timeout, true, at(10)), None);
         // The driver's own text at the deadline says more than no response.
@@ -285,11 +287,11 @@ mod tests {
             ("a", Internal, true),
             ("b", ResourceExhausted, true),
         ] {
-            let mut history = History::default();
+            let mut history = CallHistory::default();
             for (number, node) in [(1, "a"), (10, "a"), (20, last_node)] {
-                let purpose = Purpose { node: Some(node.to_owned()), ..purpose(number) };
+                let purpose = CallContext { node: Some(node.to_owned()), ..purpose(number) };
                 history.begin(number, CREATE, purpose, at(0));
-                history.fail(number, &Error::Driver(code, String::new()), true, at(1));
+                history.fail(number, &ReconcileError::Driver(code, String::new()), true, at(1));
             }
             assert_eq!(history.outage(CREATE, at(900)).is_some(), is_outage, "{code:?}");
         }
@@ -298,7 +300,7 @@ mod tests {
     #[test]
     fn calls_without_a_response_count_after_two_minutes_unless_they_copy() {
         for (numbers, is_outage) in [([1, 2, 10], true), ([100, 101, 110], false)] {
-            let mut history = History::default();
+            let mut history = CallHistory::default();
             numbers
                 .iter()
                 .for_each(|number| history.begin(*number, CREATE, purpose(*number), at(0)));

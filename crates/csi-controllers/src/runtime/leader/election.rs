@@ -17,7 +17,7 @@ const SUCCESSOR: &str = "csi-identity/successor";
 /// many of its durations, and leaves it to others for one.
 const TURNS_WITHOUT_DRIVER: u32 = 4;
 
-pub(super) struct Election {
+pub(super) struct ElectionState {
     /// Unique for each process.
     pub(super) identity: String,
     duration: Duration,
@@ -32,7 +32,7 @@ pub(super) struct Election {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum LeaseAction {
     /// Write nothing.
     Wait,
     /// Write the Lease, to ask its holder for it.
@@ -43,7 +43,7 @@ pub(super) enum Action {
     HandOver,
 }
 
-impl Election {
+impl ElectionState {
     pub(super) fn new(identity: String, duration: Duration) -> Self {
         Self {
             identity,
@@ -65,7 +65,7 @@ impl Election {
     }
 
     /// Decides what to do, and changes the Lease for that.
-    pub(super) fn step(&mut self, lease: &mut Lease, is_ready: bool, now: Instant) -> Action {
+    pub(super) fn step(&mut self, lease: &mut Lease, is_ready: bool, now: Instant) -> LeaseAction {
         let spec = lease.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.unwrap_or_default();
         let version = (holder.clone(), spec.renew_time);
@@ -83,23 +83,23 @@ impl Election {
             let is_offered = annotations.get(NOT_READY) == Some(&holder) && holder != self.identity;
             if is_ready && is_offered && !annotations.contains_key(SUCCESSOR) {
                 annotations.insert(SUCCESSOR.to_owned(), self.identity.clone());
-                return Action::Apply;
+                return LeaseAction::Apply;
             }
-            return Action::Wait;
+            return LeaseAction::Wait;
         }
         if !is_ours && (!is_ready || self.steps_back) && free_for < Some(self.duration) {
-            return Action::Wait;
+            return LeaseAction::Wait;
         }
         (self.has_resigned, self.steps_back) = (false, false);
         let has_successor = annotations.get(SUCCESSOR).is_some_and(|it| *it != self.identity);
         let action = match self.not_ready_since.map(|since| now - since) {
             Some(time) if has_successor || time >= self.duration * TURNS_WITHOUT_DRIVER => {
-                Action::HandOver
+                LeaseAction::HandOver
             }
             _ => {
                 annotations.retain(|key, _| key != SUCCESSOR && key != NOT_READY);
                 annotations.extend((!is_ready).then(|| (NOT_READY.into(), self.identity.clone())));
-                Action::Hold
+                LeaseAction::Hold
             }
         };
         let spec = lease.spec.get_or_insert_default();
@@ -126,11 +126,11 @@ impl Election {
 mod tests {
     use k8s_openapi::api::coordination::v1::LeaseSpec;
 
-    use super::Action::*;
+    use super::LeaseAction::*;
     use super::*;
 
-    fn replica(name: &str) -> Election {
-        Election::new(name.to_owned(), Duration::from_secs(15))
+    fn replica(name: &str) -> ElectionState {
+        ElectionState::new(name.to_owned(), Duration::from_secs(15))
     }
 
     #[test]

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::api::error::Error;
-use crate::runtime::call_tracking::Subject;
+use crate::api::error::ReconcileError;
+use crate::runtime::call_tracking::TrackedObject;
 
 const RETRY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
 /// The other writer may change the object again at once.
@@ -20,14 +20,14 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Backoff {
+pub(super) struct BackoffRange {
     pub(super) first: Duration,
     pub(super) longest: Duration,
 }
 
 /// The failed attempts to do what one object needs.
 #[derive(Debug)]
-pub(crate) struct Attempts {
+pub(crate) struct RetryState {
     step: &'static str,
     /// A hash of what the step was done with.
     input: u64,
@@ -42,10 +42,10 @@ pub(crate) struct Attempts {
     /// The driver's latest error in this step, and its time. Forgotten when a pause is skipped.
     driver_error: Option<(Code, Instant)>,
     /// Keeps the failed calls on record for as long as the object waits.
-    pub(super) subject: Option<Arc<Subject>>,
+    pub(super) subject: Option<Arc<TrackedObject>>,
 }
 
-impl Default for Attempts {
+impl Default for RetryState {
     fn default() -> Self {
         let now = Instant::now();
         Self {
@@ -63,15 +63,19 @@ impl Default for Attempts {
     }
 }
 
-impl Attempts {
+impl RetryState {
     /// Fails during the backoff after the same step with the same input. Another may begin at once.
-    pub(crate) fn begin(&mut self, step: &'static str, input: &impl Hash) -> Result<(), Error> {
+    pub(crate) fn begin(
+        &mut self,
+        step: &'static str,
+        input: &impl Hash,
+    ) -> Result<(), ReconcileError> {
         let input = hash(input);
         if (self.step, self.input) != (step, input) {
             *self = Self { step, input, ..Self::default() };
         }
         if Instant::now() < self.paused_until {
-            return Err(Error::Paused);
+            return Err(ReconcileError::Paused);
         }
         self.reported = None;
         Ok(())
@@ -94,15 +98,15 @@ impl Attempts {
     }
 
     /// Fails until this step has a certain age.
-    pub(crate) fn delay(&mut self, age: Duration) -> Result<(), Error> {
+    pub(crate) fn delay(&mut self, age: Duration) -> Result<(), ReconcileError> {
         if self.age() < age { Err(self.wait(age.saturating_sub(self.age()))) } else { Ok(()) }
     }
 
     /// The error with which work ends that has to wait, although nothing is wrong.
-    pub(crate) fn wait(&mut self, time: Duration) -> Error {
+    pub(crate) fn wait(&mut self, time: Duration) -> ReconcileError {
         self.report_at = None;
         self.pause_for(time);
-        Error::Paused
+        ReconcileError::Paused
     }
 
     /// Keeps the same step from beginning for at least this time.
@@ -147,17 +151,24 @@ impl Attempts {
     }
 
     /// Sets the time of the next attempt. Returns whether the user has to see the error.
-    pub(super) fn fail(&mut self, error: &Error, began: Instant, backoff: Backoff) -> bool {
+    pub(super) fn fail(
+        &mut self,
+        error: &ReconcileError,
+        began: Instant,
+        backoff: BackoffRange,
+    ) -> bool {
         match error {
-            Error::Gone | Error::Paused => false,
-            Error::Conflict => self.fail_transiently(began, RETRY_AFTER_CONFLICT),
-            Error::Unreachable(_) => self.fail_transiently(began, RETRY_WITHOUT_API_SERVER),
-            Error::Pending(_)
-            | Error::Blocked(..)
-            | Error::Forbidden(_)
-            | Error::MissingApi(_)
-            | Error::Driver(..)
-            | Error::Failed(_) => {
+            ReconcileError::Gone | ReconcileError::Paused => false,
+            ReconcileError::Conflict => self.fail_transiently(began, RETRY_AFTER_CONFLICT),
+            ReconcileError::Unreachable(_) => {
+                self.fail_transiently(began, RETRY_WITHOUT_API_SERVER)
+            }
+            ReconcileError::Pending(_)
+            | ReconcileError::Blocked(..)
+            | ReconcileError::Forbidden(_)
+            | ReconcileError::MissingApi(_)
+            | ReconcileError::Driver(..)
+            | ReconcileError::Failed(_) => {
                 self.report_at = None;
                 if let Some(code) = error.code() {
                     self.driver_error = Some((code, Instant::now()));
@@ -172,7 +183,7 @@ impl Attempts {
                 let pause = pause.saturating_add(pause.mul_f64(fastrand::f64() / 10.0));
                 self.pause_for(pause.min(backoff.longest).min(self.limit));
                 self.failures += 1;
-                !matches!(error, Error::Pending(_))
+                !matches!(error, ReconcileError::Pending(_))
             }
         }
     }
@@ -200,12 +211,12 @@ mod tests {
 
     use super::*;
 
-    const BACKOFF: Backoff =
-        Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(6) };
+    const BACKOFF: BackoffRange =
+        BackoffRange { first: Duration::from_secs(1), longest: Duration::from_secs(6) };
 
     /// The seconds after each of 50 failures, and how many were reported.
-    async fn fail_often(error: Error) -> (Vec<u64>, usize) {
-        let (mut attempts, mut pauses, mut reports) = (Attempts::default(), Vec::new(), 0);
+    async fn fail_often(error: ReconcileError) -> (Vec<u64>, usize) {
+        let (mut attempts, mut pauses, mut reports) = (RetryState::default(), Vec::new(), 0);
         for _ in 0..50 {
             attempts.begin("expand", &()).unwrap();
             reports += usize::from(attempts.fail(&error, Instant::now(), BACKOFF));
@@ -219,16 +230,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn backoffs() {
         assert_eq!(fail_often("disk is full".into()).await, (vec![1, 2, 4, 6], 50));
-        assert_eq!(fail_often(Error::Pending("not ready yet")).await, (vec![1, 2, 4, 6], 0));
-        assert_eq!(fail_often(Error::Unreachable("refused".into())).await, (vec![2], 1));
-        assert_eq!(fail_often(Error::Conflict).await, (vec![0], 0));
+        assert_eq!(
+            fail_often(ReconcileError::Pending("not ready yet")).await,
+            (vec![1, 2, 4, 6], 0)
+        );
+        assert_eq!(fail_often(ReconcileError::Unreachable("refused".into())).await, (vec![2], 1));
+        assert_eq!(fail_often(ReconcileError::Conflict).await, (vec![0], 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_transient_error_is_reported_within_a_minute_however_long_each_attempt_takes() {
-        for error in [Error::Unreachable("timed out".into()), Error::Conflict] {
+        for error in [ReconcileError::Unreachable("timed out".into()), ReconcileError::Conflict] {
             for seconds in [0, 10, 17, 50] {
-                let mut attempts = Attempts::default();
+                let mut attempts = RetryState::default();
                 loop {
                     let began = attempts.paused_until;
                     sleep_until(began + Duration::from_secs(seconds)).await;
@@ -243,11 +257,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_other_input_or_a_recovery_ends_the_backoff() {
-        let (mut attempts, error) = (Attempts::default(), "disk is full".into());
+        let (mut attempts, error) = (RetryState::default(), "disk is full".into());
         attempts.begin("expand", &"10 GiB").unwrap();
         assert!(attempts.fail(&error, Instant::now(), BACKOFF));
         assert!(!attempts.fail(&error, Instant::now(), BACKOFF));
-        assert!(matches!(attempts.begin("expand", &"10 GiB"), Err(Error::Paused)));
+        assert!(matches!(attempts.begin("expand", &"10 GiB"), Err(ReconcileError::Paused)));
         attempts.begin("expand", &"5 GiB").unwrap();
         assert!(attempts.fail(&error, Instant::now(), BACKOFF));
         attempts.end_backoff();

@@ -9,43 +9,43 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
-use crate::api::object_id::Id;
+use super::attempts::RetryState;
+use crate::api::object_id::ObjectId;
 
 /// An edit that follows another edit sooner does not skip the backoff. A webhook that stamps each of
 /// our writes would otherwise cause retries without any pause.
 const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) struct Schedule {
+pub(super) struct QueueSchedule {
     by_uid: bool,
-    entries: BTreeMap<Arc<Id>, Entry>,
+    entries: BTreeMap<Arc<ObjectId>, QueueEntry>,
     /// The waiting entries that have not failed.
-    fresh: Line,
-    retries: Line,
+    fresh: DueTimes,
+    retries: DueTimes,
     /// Whether the last turn went to `fresh`.
     is_turn_of_retries: bool,
 }
 
 /// The keys of entries that wait, in the order of their turns.
-type Line = BTreeSet<(Instant, Arc<Id>)>;
+type DueTimes = BTreeSet<(Instant, Arc<ObjectId>)>;
 
-struct Entry {
+struct QueueEntry {
     /// The latest object with this key.
-    id: Arc<Id>,
-    state: State,
+    id: Arc<ObjectId>,
+    state: QueueEntryState,
     /// Of its labels and annotations, if a watch has shown them.
     fingerprint: Option<u64>,
     edited: Option<Instant>,
 }
 
-enum State {
-    Waiting { due: Instant, attempts: Option<Box<Attempts>> },
-    Running { has_changed: bool, afterwards: Option<fn(&mut Attempts)> },
+enum QueueEntryState {
+    Waiting { due: Instant, attempts: Option<Box<RetryState>> },
+    Running { has_changed: bool, afterwards: Option<fn(&mut RetryState)> },
 }
 
-impl State {
+impl QueueEntryState {
     /// Changes the backoff now, or after the running attempt.
-    fn shorten_backoff(&mut self, shorten: fn(&mut Attempts)) {
+    fn shorten_backoff(&mut self, shorten: fn(&mut RetryState)) {
         match self {
             Self::Running { afterwards, .. } => *afterwards = Some(shorten),
             Self::Waiting { attempts, .. } => attempts.as_deref_mut().into_iter().for_each(shorten),
@@ -53,40 +53,41 @@ impl State {
     }
 }
 
-impl Schedule {
+impl QueueSchedule {
     /// Without `by_uid`, objects with the same name count as one.
     pub(super) fn new(by_uid: bool) -> Self {
         let [fresh, retries] = Default::default();
         Self { by_uid, entries: BTreeMap::new(), fresh, retries, is_turn_of_retries: false }
     }
 
-    pub(super) fn add(&mut self, id: Id, now: Instant) {
+    pub(super) fn add(&mut self, id: ObjectId, now: Instant) {
         let id = Arc::new(id);
         if let Some((_, entry)) = self.find(&id) {
             entry.id = Arc::clone(&id);
             return self.wake(&id, now);
         }
         self.fresh.insert((now, Arc::clone(&id)));
-        let state = State::Waiting { due: now, attempts: None };
-        self.entries.insert(Arc::clone(&id), Entry { id, state, fingerprint: None, edited: None });
+        let state = QueueEntryState::Waiting { due: now, attempts: None };
+        self.entries
+            .insert(Arc::clone(&id), QueueEntry { id, state, fingerprint: None, edited: None });
     }
 
     /// Like `add`, and another fingerprint than the last skips the current pause.
-    pub(super) fn see(&mut self, id: Id, fingerprint: u64, now: Instant) {
+    pub(super) fn see(&mut self, id: ObjectId, fingerprint: u64, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id)
             && entry.fingerprint.replace(fingerprint).is_some_and(|old| old != fingerprint)
             && entry.edited.replace(now).is_none_or(|last| now - last >= MIN_EDIT_INTERVAL)
         {
-            entry.state.shorten_backoff(Attempts::skip_pause);
+            entry.state.shorten_backoff(RetryState::skip_pause);
         }
     }
 
-    pub(super) fn wake(&mut self, id: &Id, now: Instant) {
+    pub(super) fn wake(&mut self, id: &ObjectId, now: Instant) {
         let Some((key, entry)) = self.find(id) else { return };
         match &mut entry.state {
-            State::Running { has_changed, .. } => *has_changed = true,
-            State::Waiting { due, .. } if *due > now => {
+            QueueEntryState::Running { has_changed, .. } => *has_changed = true,
+            QueueEntryState::Waiting { due, .. } if *due > now => {
                 let old = (std::mem::replace(due, now), Arc::clone(&key));
                 for line in [&mut self.fresh, &mut self.retries] {
                     if line.remove(&old) {
@@ -94,7 +95,7 @@ impl Schedule {
                     }
                 }
             }
-            State::Waiting { .. } => {}
+            QueueEntryState::Waiting { .. } => {}
         }
     }
 
@@ -103,10 +104,10 @@ impl Schedule {
     }
 
     /// Like `add`, and the object's backoff ends.
-    pub(super) fn end_backoff(&mut self, id: Id, now: Instant) {
+    pub(super) fn end_backoff(&mut self, id: ObjectId, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id) {
-            entry.state.shorten_backoff(Attempts::end_backoff);
+            entry.state.shorten_backoff(RetryState::end_backoff);
         }
     }
 
@@ -114,14 +115,14 @@ impl Schedule {
     pub(super) fn end_backoffs(&mut self, now: Instant) {
         self.entries
             .values_mut()
-            .for_each(|entry| entry.state.shorten_backoff(Attempts::end_backoff));
+            .for_each(|entry| entry.state.shorten_backoff(RetryState::end_backoff));
         self.wake_all(now);
     }
 
     /// The latest version of an object needs no work. Returns whether it was waiting.
-    pub(super) fn cancel(&mut self, id: &Id) -> bool {
+    pub(super) fn cancel(&mut self, id: &ObjectId) -> bool {
         let Some((key, entry)) = self.find(id) else { return false };
-        let State::Waiting { due, .. } = entry.state else { return false };
+        let QueueEntryState::Waiting { due, .. } = entry.state else { return false };
         self.entries.remove(&key);
         let place = (due, key);
         self.fresh.remove(&place) || self.retries.remove(&place)
@@ -138,8 +139,8 @@ impl Schedule {
         &mut self,
         now: Instant,
         may_retry: bool,
-    ) -> Option<(Arc<Id>, Attempts, bool)> {
-        let is_due = |line: &Line| line.first().is_some_and(|(due, _)| *due <= now);
+    ) -> Option<(Arc<ObjectId>, RetryState, bool)> {
+        let is_due = |line: &DueTimes| line.first().is_some_and(|(due, _)| *due <= now);
         let is_retry = match (is_due(&self.fresh), may_retry && is_due(&self.retries)) {
             (false, false) => return None,
             (true, true) => self.is_turn_of_retries,
@@ -148,17 +149,19 @@ impl Schedule {
         self.is_turn_of_retries = !is_retry;
         let line = if is_retry { &mut self.retries } else { &mut self.fresh };
         let entry = self.entries.get_mut(&line.pop_first()?.1)?;
-        let running = State::Running { has_changed: false, afterwards: None };
-        let State::Waiting { attempts, .. } = std::mem::replace(&mut entry.state, running) else {
+        let running = QueueEntryState::Running { has_changed: false, afterwards: None };
+        let QueueEntryState::Waiting { attempts, .. } =
+            std::mem::replace(&mut entry.state, running)
+        else {
             unreachable!("only entries that wait have a turn");
         };
         Some((Arc::clone(&entry.id), *attempts.unwrap_or_default(), is_retry))
     }
 
     /// Ends a turn, with the attempts if there is more to do.
-    pub(super) fn end(&mut self, id: &Id, mut attempts: Option<Attempts>, now: Instant) {
+    pub(super) fn end(&mut self, id: &ObjectId, mut attempts: Option<RetryState>, now: Instant) {
         let Some((key, entry)) = self.find(id) else { return };
-        let State::Running { has_changed, afterwards } = entry.state else { return };
+        let QueueEntryState::Running { has_changed, afterwards } = entry.state else { return };
         if let Some((shorten, attempts)) = afterwards.zip(attempts.as_mut()) {
             shorten(attempts);
         }
@@ -167,8 +170,8 @@ impl Schedule {
             Some(attempts) => attempts.paused_until(),
             None => return drop(self.entries.remove(&key)),
         };
-        let has_failed = attempts.as_ref().is_some_and(Attempts::has_failed);
-        entry.state = State::Waiting { due, attempts: attempts.map(Box::new) };
+        let has_failed = attempts.as_ref().is_some_and(RetryState::has_failed);
+        entry.state = QueueEntryState::Waiting { due, attempts: attempts.map(Box::new) };
         let line = if has_failed { &mut self.retries } else { &mut self.fresh };
         line.insert((due, key));
     }
@@ -177,12 +180,12 @@ impl Schedule {
         self.entries.len()
     }
 
-    pub(super) fn ids(&self) -> Vec<Arc<Id>> {
+    pub(super) fn ids(&self) -> Vec<Arc<ObjectId>> {
         self.entries.keys().cloned().collect()
     }
 
-    fn find(&mut self, id: &Id) -> Option<(Arc<Id>, &mut Entry)> {
-        let first = Id { key: id.key.clone(), uid: None };
+    fn find(&mut self, id: &ObjectId) -> Option<(Arc<ObjectId>, &mut QueueEntry)> {
+        let first = ObjectId { key: id.key.clone(), uid: None };
         let mut same_name = self.entries.range_mut(first..).take_while(|(it, _)| it.key == id.key);
         let (key, entry) = same_name.find(|(it, _)| !self.by_uid || it.uid == id.uid)?;
         Some((Arc::clone(key), entry))
@@ -192,21 +195,21 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::queue::attempts::Backoff;
+    use crate::runtime::queue::attempts::BackoffRange;
 
-    fn id(name: &str, uid: &str) -> Id {
-        Id { uid: Some(uid.to_owned()), ..Id::named(name) }
+    fn id(name: &str, uid: &str) -> ObjectId {
+        ObjectId { uid: Some(uid.to_owned()), ..ObjectId::named(name) }
     }
 
-    fn begin_all(schedule: &mut Schedule, now: Instant) -> Vec<Id> {
-        std::iter::from_fn(|| Some(Id::clone(&schedule.begin(now, true)?.0))).collect()
+    fn begin_all(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
+        std::iter::from_fn(|| Some(ObjectId::clone(&schedule.begin(now, true)?.0))).collect()
     }
 
     #[test]
     fn an_object_has_one_turn_at_a_time() {
         let (old, new, now) = (id("data", "1"), id("data", "2"), Instant::now());
         for (by_uid, meanwhile, afterwards) in [(false, 0, &new), (true, 1, &old)] {
-            let mut schedule = Schedule::new(by_uid);
+            let mut schedule = QueueSchedule::new(by_uid);
             schedule.add(old.clone(), now);
             assert_eq!(begin_all(&mut schedule, now).len(), 1);
             schedule.add(old.clone(), now);
@@ -223,12 +226,12 @@ mod tests {
     fn new_objects_and_overdue_retries_take_turns() {
         let now = Instant::now();
         let later = now + Duration::from_secs(60);
-        let mut schedule = Schedule::new(false);
+        let mut schedule = QueueSchedule::new(false);
         for name in ["failed-1", "failed-2", "failed-3"] {
             schedule.add(id(name, ""), now);
             let (id, mut attempts, _) = schedule.begin(now, true).unwrap();
             let pause = Duration::from_secs(30);
-            attempts.fail(&"offline".into(), now, Backoff { first: pause, longest: pause });
+            attempts.fail(&"offline".into(), now, BackoffRange { first: pause, longest: pause });
             schedule.end(&id, Some(attempts), now);
         }
         assert!(schedule.begin(later, false).is_none() && schedule.next_due(false).is_none());
@@ -242,18 +245,18 @@ mod tests {
     fn turns_come_in_the_order_of_their_times() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let mut schedule = Schedule::new(false);
+        let mut schedule = QueueSchedule::new(false);
         for (name, second) in [("c", 0), ("b", 1), ("a", 2), ("c", 3), ("d", 3)] {
             schedule.add(id(name, ""), at(second));
         }
         assert!(schedule.cancel(&id("d", "")));
         assert_eq!(begin_all(&mut schedule, at(3)), ["c", "b", "a"].map(|it| id(it, "")));
         for name in ["a", "b"] {
-            let mut attempts = Attempts::default();
+            let mut attempts = RetryState::default();
             attempts.pause_for(Duration::from_secs(60));
             schedule.end(&id(name, ""), Some(attempts), at(3));
         }
-        schedule.wake(&Id::named("b"), at(4));
+        schedule.wake(&ObjectId::named("b"), at(4));
         assert_eq!(begin_all(&mut schedule, at(59)), [id("b", "")]);
         assert_eq!(begin_all(&mut schedule, at(120)), [id("a", "")]);
     }

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use kube::ResourceExt;
 
-use crate::api::well_known_names::{NODE_ID, OWN_PREFIX, SELECTED_NODE};
+use crate::api::well_known_names::{NODE_ID_ANNOTATION, OWN_KEY_PREFIX, SELECTED_NODE_ANNOTATION};
 
 /// Changes when somebody else edits the labels or annotations of an object.
 pub(super) fn fingerprint(object: &impl ResourceExt) -> u64 {
@@ -16,7 +16,7 @@ pub(super) fn fingerprint(object: &impl ResourceExt) -> u64 {
 
 /// Whether an attempt can write this key. If that ended the backoff, there would be none.
 fn is_ours(key: &str) -> bool {
-    key.starts_with(OWN_PREFIX)
+    key.starts_with(OWN_KEY_PREFIX)
         || key.ends_with("snapshot-being-created")
-        || [NODE_ID, SELECTED_NODE].contains(&key)
+        || [NODE_ID_ANNOTATION, SELECTED_NODE_ANNOTATION].contains(&key)
 }

@@ -55,7 +55,7 @@ pub(super) fn set_source(
     let partition = partition
         .map(|text| text.parse().map_err(|_| format!("expected a partition number, got {text:?}")));
     spec.gce_persistent_disk = Some(GCEPersistentDiskVolumeSource {
-        pd_name: require_name(Resource::parse(&source.volume_handle)?.name)?.into(),
+        pd_name: require_name(GceResourceId::parse(&source.volume_handle)?.name)?.into(),
         fs_type: source.fs_type,
         read_only: source.read_only,
         partition: partition.transpose()?,
@@ -64,22 +64,22 @@ pub(super) fn set_source(
 }
 
 pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, String> {
-    let disk = Resource::parse(handle)?;
+    let disk = GceResourceId::parse(handle)?;
     if disk.project != UNSPECIFIED {
         return Ok(handle.into());
     }
-    let node = Resource::parse(node_id)?;
+    let node = GceResourceId::parse(node_id)?;
     let location = match (disk.scope, disk.location) {
         ("zones", UNSPECIFIED) => node.location,
         ("regions", UNSPECIFIED) => zones::common_region(&[node.location], region_of)?,
         ("zones" | "regions", known) => known,
         _ => return Err(format!("expected the ID of a zonal or regional disk, got {handle:?}")),
     };
-    Ok(Resource { project: node.project, location, ..disk }.to_string())
+    Ok(GceResourceId { project: node.project, location, ..disk }.to_string())
 }
 
 /// The ID of a disk or a node. It is displayed as that of a disk.
-struct Resource<'a> {
+struct GceResourceId<'a> {
     project: &'a str,
     /// `zones` or `regions`.
     scope: &'a str,
@@ -87,7 +87,7 @@ struct Resource<'a> {
     name: &'a str,
 }
 
-impl<'a> Resource<'a> {
+impl<'a> GceResourceId<'a> {
     fn parse(id: &'a str) -> Result<Self, String> {
         match id.split('/').collect::<Vec<_>>()[..] {
             [_, project, scope, location, _, name, ..] => {
@@ -100,7 +100,7 @@ impl<'a> Resource<'a> {
     }
 }
 
-impl fmt::Display for Resource<'_> {
+impl fmt::Display for GceResourceId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "projects/{}/{}/{}/disks/{}", self.project, self.scope, self.location, self.name)
     }
@@ -120,7 +120,7 @@ fn handle(metadata: &ObjectMeta, name: &str) -> Result<String, String> {
         [zone] => ("zones", zone),
         _ => ("regions", zones::common_region(&zones, region_of)?),
     };
-    Ok(Resource { project: UNSPECIFIED, scope, location, name }.to_string())
+    Ok(GceResourceId { project: UNSPECIFIED, scope, location, name }.to_string())
 }
 
 fn require_name(name: &str) -> Result<&str, String> {
@@ -170,7 +170,7 @@ mod tests {
 
         #[test]
         fn a_handle_survives_parsing(id in "projects/[^/]{1,9}/(zones|regions)/[^/]{1,9}/disks/[^/]{1,9}") {
-            prop_assert_eq!(&Resource::parse(&id).unwrap().to_string(), &id);
+            prop_assert_eq!(&GceResourceId::parse(&id).unwrap().to_string(), &id);
         }
 
         #[test]

@@ -10,14 +10,16 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// One generation of the well-known labels.
-pub(super) struct Keys {
+pub(super) struct TopologyLabelKeys {
     pub(super) zone: &'static str,
     region: &'static str,
 }
 
-pub(super) const STABLE: Keys =
-    Keys { zone: "topology.kubernetes.io/zone", region: "topology.kubernetes.io/region" };
-pub(super) const BETA: Keys = Keys {
+pub(super) const STABLE: TopologyLabelKeys = TopologyLabelKeys {
+    zone: "topology.kubernetes.io/zone",
+    region: "topology.kubernetes.io/region",
+};
+pub(super) const BETA: TopologyLabelKeys = TopologyLabelKeys {
     zone: "failure-domain.beta.kubernetes.io/zone",
     region: "failure-domain.beta.kubernetes.io/region",
 };
@@ -25,7 +27,7 @@ pub(super) const BETA: Keys = Keys {
 pub(super) const SEPARATOR: &str = "__";
 
 /// Finds the region in the name of a zone.
-type RegionOf = fn(&str) -> Option<&str>;
+type ZoneToRegion = fn(&str) -> Option<&str>;
 
 /// Puts the zones of a class into its allowed topologies, under the driver's key.
 pub(super) fn class_to_csi(class: &mut StorageClass, driver_key: &str) -> Result<(), String> {
@@ -104,7 +106,7 @@ pub(super) fn volume_from_csi(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
     driver_key: &str,
-    region_of: RegionOf,
+    region_of: ZoneToRegion,
 ) -> Result<(), String> {
     let terms = terms(spec);
     let keys = keys_in_use(metadata, terms);
@@ -129,7 +131,10 @@ pub(super) fn volume_from_csi(
 }
 
 /// The region that contains all the zones.
-pub(super) fn common_region<'a>(zones: &[&'a str], region_of: RegionOf) -> Result<&'a str, String> {
+pub(super) fn common_region<'a>(
+    zones: &[&'a str],
+    region_of: ZoneToRegion,
+) -> Result<&'a str, String> {
     let mut regions = zones.iter().map(|zone| region_of(zone));
     let region =
         regions.next().flatten().filter(|&first| regions.all(|other| other == Some(first)));
@@ -140,7 +145,7 @@ pub(super) fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> 
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-fn keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> Keys {
+fn keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
     let of_affinity =
         [STABLE, BETA].into_iter().find(|keys| terms.iter().any(|term| has_key(term, keys.zone)));
     let of_labels = [STABLE, BETA].into_iter().find(|keys| label(metadata, keys.zone).is_some());

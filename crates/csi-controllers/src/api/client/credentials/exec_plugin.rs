@@ -21,14 +21,14 @@ use crate::api::client::error::ConnectError;
 /// The status of an ExecCredential.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Answer {
+pub(super) struct ExecCredentialStatus {
     pub(super) token: Option<String>,
     pub(super) client_certificate_data: Option<String>,
     pub(super) client_key_data: Option<String>,
     expiration_timestamp: Option<Time>,
 }
 
-impl Answer {
+impl ExecCredentialStatus {
     pub(super) fn lifetime(&self) -> Option<Duration> {
         let rest = self.expiration_timestamp.as_ref()?.0.duration_since(Timestamp::now());
         Some(rest.try_into().unwrap_or_default())
@@ -47,7 +47,10 @@ impl Answer {
 }
 
 /// The plugin is killed at the limit. Errors have neither its arguments nor its output, which are secret.
-pub(super) async fn run(exec: &ExecConfig, limit: Duration) -> Result<Answer, ConnectError> {
+pub(super) async fn run(
+    exec: &ExecConfig,
+    limit: Duration,
+) -> Result<ExecCredentialStatus, ConnectError> {
     let is_interactive = match (&exec.interactive_mode, io::stdin().is_terminal()) {
         (Some(ExecInteractiveMode::Never), _) => false,
         (Some(ExecInteractiveMode::Always), false) => {
@@ -77,10 +80,12 @@ pub(super) async fn run(exec: &ExecConfig, limit: Duration) -> Result<Answer, Co
     // Its stderr stays ours, for prompts and for its own errors.
     let output = timeout(limit, limited_output(command)).await;
     Err(ConnectError(match output {
-        Ok(Ok(output)) if output.status.success() => match Answer::parse(&output.stdout) {
-            Some(answer) => return Ok(answer),
-            None => "invalid output: expected an ExecCredential with a status".to_owned(),
-        },
+        Ok(Ok(output)) if output.status.success() => {
+            match ExecCredentialStatus::parse(&output.stdout) {
+                Some(answer) => return Ok(answer),
+                None => "invalid output: expected an ExecCredential with a status".to_owned(),
+            }
+        }
         Ok(Ok(output)) => format!("failed with {}", output.status),
         Ok(Err(error)) => match &exec.install_hint {
             Some(hint) if error.kind() == ErrorKind::NotFound => {
@@ -115,12 +120,15 @@ mod tests {
     #[test]
     fn answers() {
         let yaml = "kind: ExecCredential\nstatus:\n  token: a\n  expirationTimestamp: 2001-01-01T00:00:00Z";
-        let answer = Answer::parse(yaml.as_bytes()).unwrap();
+        let answer = ExecCredentialStatus::parse(yaml.as_bytes()).unwrap();
         assert_eq!((answer.lifetime(), answer.token), (Some(Duration::ZERO), Some("a".to_owned())));
-        assert_eq!(Answer::parse(br#"{"status": {"token": "a"}}"#).unwrap().lifetime(), None);
+        assert_eq!(
+            ExecCredentialStatus::parse(br#"{"status": {"token": "a"}}"#).unwrap().lifetime(),
+            None
+        );
         for wrong in ["", "[]", "{}", "Password:", r#"{"status": {"expirationTimestamp": "soon"}}"#]
         {
-            assert!(Answer::parse(wrong.as_bytes()).is_none(), "{wrong}");
+            assert!(ExecCredentialStatus::parse(wrong.as_bytes()).is_none(), "{wrong}");
         }
     }
 }
