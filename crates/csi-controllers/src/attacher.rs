@@ -31,8 +31,8 @@ use crate::api::event_cause::FailureCause;
 use crate::api::metadata::change_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::single_line::one_line;
-use crate::api::well_known_names::object_name;
+use crate::api::single_line::to_single_line;
+use crate::api::well_known_names::sanitize_name;
 use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::object_cache::{CacheLookup, ObjectCache};
@@ -53,20 +53,20 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
             watches,
         ),
     });
-    watches.needs_attachments = true;
+    watches.is_attachment_watch_essential = true;
     let queue = WorkQueue::start(context, watches, Arc::clone(&attachments));
     list_volumes_check::start(watches, Arc::clone(&attachments), queue.clone());
     pv_finalizer::start(context, watches);
-    watches.attachments.push(Box::new(move |event| {
+    watches.attachment_listeners.push(Box::new(move |event| {
         if let Event::Delete(attachment) = event {
             attachments.report_unless_detached(attachment);
-            queue.set(ObjectId::of(attachment), false);
+            queue.add_or_cancel(ObjectId::from_object(attachment), false);
         }
         let needs_work =
             |attachment: &_| attachments.next_step(attachment) != AttachmentStep::Nothing;
         let is_current = attachments.cache.lock().update(event, needs_work);
         if is_current && let Event::Apply(attachment) | Event::InitApply(attachment) = event {
-            queue.see(attachment, needs_work(attachment));
+            queue.on_watch_event(attachment, needs_work(attachment));
         }
     }));
 }
@@ -118,7 +118,7 @@ fn has_error(attachment: &VolumeAttachment) -> bool {
 /// Keeps a VolumeAttachment until its volume is detached, and a PersistentVolume as long as one needs
 /// it.
 fn finalizer(driver: &DriverInfo) -> String {
-    format!("external-attacher/{}", object_name(&driver.name))
+    format!("external-attacher/{}", sanitize_name(&driver.name))
 }
 
 struct AttachmentReconciler {
@@ -131,58 +131,70 @@ struct AttachmentReconciler {
 }
 
 impl Reconciler for AttachmentReconciler {
-    const NAME: &str = "attachments";
+    const QUEUE_NAME: &str = "attachments";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let cached = self.cache.lock().take(&id.key);
         let attachment = match cached {
             CacheLookup::NeedsWork(attachment) => attachment,
             CacheLookup::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
             _ => Box::new(self.attachments().get(&id.key.name).await?),
         };
-        call_tracking::set_node(&attachment.spec.node_name);
+        call_tracking::set_call_node(&attachment.spec.node_name);
         let finished = match self.next_step(&attachment) {
             AttachmentStep::Nothing => attachment,
             AttachmentStep::Attach => {
-                attempts.begin("attach", &attachment.metadata.uid)?;
+                attempts.begin_step("attach", &attachment.metadata.uid)?;
                 self.attach(&attachment).await?
             }
             AttachmentStep::Refresh => {
-                attempts.begin("attach", &attachment.metadata.uid)?;
+                attempts.begin_step("attach", &attachment.metadata.uid)?;
                 Box::pin(self.refresh(&attachment)).await?
             }
             AttachmentStep::Detach => {
-                attempts.begin("detach", &attachment.metadata.uid)?;
+                attempts.begin_step("detach", &attachment.metadata.uid)?;
                 self.detach(attachment).await?
             }
         };
         // The response to our write can show a deletion that came during the call.
         if next_step(&finished, &self.context.driver, None) != AttachmentStep::Detach {
-            self.cache.lock().finish(&finished);
+            self.cache.lock().mark_done(&finished);
         }
         self.findings.lock().remove(id);
         Ok(())
     }
 
     /// Kubernetes copies the error from the VolumeAttachment to the events of the pod.
-    async fn report(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
+    async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let ControllerContext { config, events, .. } = &self.context;
-        let code = error.code().filter(|_| config.features.error_codes).map(|code| code as i32);
+        let code = error
+            .grpc_code()
+            .filter(|_| config.features.attachment_error_codes)
+            .map(|code| code as i32);
         let (message, time) = (error.to_string(), Time(Timestamp::now()));
-        let value = json!({"message": one_line(&message), "time": time, "errorCode": code});
+        let value = json!({"message": to_single_line(&message), "time": time, "errorCode": code});
         let field = if step == "detach" { "detachError" } else { "attachError" };
         let saved = self.save(id, json!({field: value})).await;
         // What does not come from the driver needs an operator, and there may be no pod.
-        if !matches!(saved, Err(ReconcileError::Gone)) && (saved.is_err() || error.code().is_none())
+        if !matches!(saved, Err(ReconcileError::ObjectDeleted))
+            && (saved.is_err() || error.grpc_code().is_none())
         {
-            events.warning(id.reference::<VolumeAttachment>(&()), "AttachmentFailed", error);
+            events.emit_warning(
+                id.object_reference::<VolumeAttachment>(&()),
+                "AttachmentFailed",
+                error,
+            );
         }
     }
 }
 
 impl AttachmentReconciler {
     fn next_step(&self, attachment: &VolumeAttachment) -> AttachmentStep {
-        let finding = self.findings.lock().get(&ObjectId::of(attachment)).copied();
+        let finding = self.findings.lock().get(&ObjectId::from_object(attachment)).copied();
         next_step(attachment, &self.context.driver, finding)
     }
 
@@ -193,7 +205,7 @@ impl AttachmentReconciler {
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         match self.attach(attachment).await {
             Err(ReconcileError::Driver(..)) => {
-                self.save(&ObjectId::of(attachment), json!({"attachError": null})).await
+                self.save(&ObjectId::from_object(attachment), json!({"attachError": null})).await
             }
             result => result,
         }
@@ -204,16 +216,17 @@ impl AttachmentReconciler {
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        let ControllerContext { client, driver, plugin, config, presence, .. } = &self.context;
-        let (id, node) = (&ObjectId::of(attachment), &attachment.spec.node_name);
-        presence.check_ready()?;
-        if !driver.can(ControllerCapability::PublishUnpublishVolume) {
+        let ControllerContext { client, driver, driver_client, config, driver_watch, .. } =
+            &self.context;
+        let (id, node) = (&ObjectId::from_object(attachment), &attachment.spec.node_name);
+        driver_watch.check_ready()?;
+        if !driver.has_capability(ControllerCapability::PublishUnpublishVolume) {
             return self.save(id, json!({"attached": true, "attachError": null})).await;
         }
         // What fails before the VolumeAttachment is protected does not keep it from being deleted.
         let volume = self.volume(attachment, true).await?;
         let name = volume.name_any();
-        call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
+        call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
         }
@@ -228,26 +241,29 @@ impl AttachmentReconciler {
         let node_id = self.node_ids.get(&self.context, node).await?;
         let node_id =
             node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
-        let secrets =
-            secrets::read(client, csi.controller_publish_secret_ref.as_ref()).await.inspect_err(
-                |error| call_tracking::fail_without_secret("ControllerPublishVolume", error),
-            )?;
+        let secrets = secrets::read_secret(client, csi.controller_publish_secret_ref.as_ref())
+            .await
+            .inspect_err(|error| {
+                call_tracking::record_secret_failure("ControllerPublishVolume", error);
+            })?;
         let request = ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle,
-            volume_capability: Some(csi_conversion::capability(
+            volume_capability: Some(csi_conversion::volume_capability(
                 &volume,
                 driver,
                 &config.default_fstype,
             )?),
             node_id,
             readonly: csi.read_only == Some(true)
-                && driver.can(ControllerCapability::PublishReadonly),
+                && driver.has_capability(ControllerCapability::PublishReadonly),
             secrets,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
         self.protect(attachment, &DiskReference::of(&volume)?, &request.node_id).await?;
 
-        let response = plugin.call(plugin.controller().controller_publish_volume(request)).await?;
+        let response = driver_client
+            .call(driver_client.controller().controller_publish_volume(request))
+            .await?;
         // The patch is merged, so it has to remove the keys of an earlier response.
         let old = attachment.status.iter().flat_map(|it| it.attachment_metadata.iter().flatten());
         let mut context: BTreeMap<_, _> = old.map(|(key, _)| (key.clone(), None)).collect();
@@ -281,7 +297,7 @@ impl AttachmentReconciler {
             "annotations": annotations,
         }}));
         let saved = self.attachments().patch(&attachment.name_any(), &patch).await;
-        saved.map(drop).map_err(ReconcileError::of_change)
+        saved.map(drop).map_err(ReconcileError::from_write_error)
     }
 
     /// The volume that has to be attached. Without a name if a pod describes it.
@@ -316,7 +332,7 @@ impl AttachmentReconciler {
             let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
             match volumes.patch(name, &patch).await {
                 Ok(volume) => return Ok(Box::new(volume)),
-                Err(error) => refusal = Some(ReconcileError::of_change(error)),
+                Err(error) => refusal = Some(ReconcileError::from_write_error(error)),
             }
         }
         let missing = || {
@@ -325,7 +341,7 @@ impl AttachmentReconciler {
         };
         let volume = volumes.get_opt(name).await?.ok_or_else(missing)?;
         match refusal.filter(|_| !is_settled(&volume)) {
-            Some(ReconcileError::Gone) => Err(ReconcileError::Conflict),
+            Some(ReconcileError::ObjectDeleted) => Err(ReconcileError::Conflict),
             Some(error) => Err(error),
             None => Ok(Box::new(volume)),
         }
@@ -338,7 +354,7 @@ impl AttachmentReconciler {
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let saved = self.attachments().patch_status(&id.key.name, &patch).await;
-        saved.map(Box::new).map_err(ReconcileError::of_change)
+        saved.map(Box::new).map_err(ReconcileError::from_write_error)
     }
 
     fn attachments(&self) -> Api<VolumeAttachment> {

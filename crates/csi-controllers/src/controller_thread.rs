@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use crate::api::client::{
     ApiServer, FEW_CONCURRENT_REQUESTS, MANY_CONCURRENT_REQUESTS, RateLimiter,
 };
-use crate::api::error::with_causes;
+use crate::api::error::format_with_causes;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::provisioner::Provisioner;
 use crate::runtime::driver_client::DriverClient;
@@ -39,7 +39,7 @@ pub enum StartError {
     #[error("controllers need the service account of a pod")]
     InCluster(#[from] kube::config::InClusterError),
     /// The address or the certificate of the API server cannot be used.
-    #[error("cannot prepare the connection to the API server: {}", with_causes(.0))]
+    #[error("cannot prepare the connection to the API server: {}", format_with_causes(.0))]
     Client(kube::Error),
     /// The provisioner of local volumes has no state directory.
     #[error("the provisioner needs a directory that outlives its container; set --state-dir")]
@@ -76,7 +76,7 @@ impl Controllers {
             setting.send_if_modified(|old| std::mem::replace(old, new) != *old);
         }
         set(&self.config.gate_on_readiness, settings.gate_on_readiness);
-        set(&self.config.identity, settings.identity.clone());
+        set(&self.config.identity_options, settings.identity.clone());
         self.thread.is_some()
     }
 
@@ -125,7 +125,7 @@ pub async fn start_with(
     let stop = watch::Sender::new(false);
     let config = configure(plugin, options, settings)?;
     let has_controllers = !config.controllers.is_empty();
-    if !has_controllers && config.identity.borrow().is_idle() {
+    if !has_controllers && config.identity_options.borrow().is_idle() {
         return Ok(Controllers { stop, config, thread: None });
     }
     let server = match api_server(&config) {
@@ -133,7 +133,7 @@ pub async fn start_with(
         // The driver should not start with controllers that can never work.
         Err(error) if has_controllers => return Err(error),
         Err(error) => {
-            let cause = with_causes(error.source().unwrap_or(&error));
+            let cause = format_with_causes(error.source().unwrap_or(&error));
             tracing::warn!(
                 cause,
                 "no API server: --publish-identity and --startup-taint need the service account of a pod"
@@ -141,28 +141,28 @@ pub async fn start_with(
             return Ok(Controllers { stop, config, thread: None });
         }
     };
-    match server.check().await {
+    match server.check_credentials().await {
         Ok(()) => {}
         Err(error) if has_controllers => return Err(error.into()),
-        Err(error) => tracing::warn!("cannot log in, retrying: {}", with_causes(&error)),
+        Err(error) => tracing::warn!("cannot log in, retrying: {}", format_with_causes(&error)),
     }
-    let (plugin, stats, stopped) =
+    let (plugin, metrics, stopped) =
         (plugin.clone(), ControllerMetrics::new(&monitor.metrics()), stop.clone());
     let shared = Arc::clone(&config);
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
         let run = || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let stop = stopped.subscribe();
-            runtime.block_on(run_until(&config, &server, &monitor, &stats, &plugin, stop))
+            runtime.block_on(run_until(&config, &server, &monitor, &metrics, &plugin, stop))
         };
         while !*stopped.borrow() {
             let reason = match catch_unwind(AssertUnwindSafe(run)) {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => format!("controllers failed: {}", with_causes(&error)),
+                Ok(Err(error)) => format!("controllers failed: {}", format_with_causes(&error)),
                 Err(_) => "controllers panicked".to_owned(),
             };
             tracing::error!("{reason}; restarting them");
-            config.controllers.iter().for_each(|it| stats.set_stuck(it.name(), true));
+            config.controllers.iter().for_each(|it| metrics.set_stuck(it.name(), true));
             monitor.set_controller_problem(Some(reason));
             thread::sleep(BACKOFF);
         }
@@ -200,13 +200,13 @@ pub async fn run_with(
     settings: Settings,
 ) -> Result<Infallible, StartError> {
     let config = configure(plugin, options, settings)?;
-    if config.controllers.is_empty() && config.identity.borrow().is_idle() {
+    if config.controllers.is_empty() && config.identity_options.borrow().is_idle() {
         return pending().await;
     }
     let server = api_server(&config)?;
-    server.check().await?;
-    let (stats, never) = (ControllerMetrics::new(&monitor.metrics()), watch::Sender::new(false));
-    run_until(&config, &server, &monitor, &stats, plugin, never.subscribe()).await?;
+    server.check_credentials().await?;
+    let (metrics, never) = (ControllerMetrics::new(&monitor.metrics()), watch::Sender::new(false));
+    run_until(&config, &server, &monitor, &metrics, plugin, never.subscribe()).await?;
     pending().await
 }
 
@@ -222,11 +222,11 @@ fn configure(
 ) -> Result<Arc<ResolvedConfig>, StartError> {
     let config = ResolvedConfig::new(&plugin.agent, options, settings);
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if config.deployment == DeploymentMode::Node {
-        if config.runs(Controller::Attacher) {
+    if config.deployment == DeploymentMode::PerNode {
+        if config.runs_controller(Controller::Attacher) {
             return Err(StartError::AttacherOnNode);
         }
-        let needs_dir = config.runs(Controller::Provisioner) && !config.node_deployment;
+        let needs_dir = config.runs_controller(Controller::Provisioner) && !config.node_deployment;
         if needs_dir && config.state_dir.is_none() {
             return Err(StartError::NoStateDir);
         }
@@ -239,17 +239,17 @@ async fn run_until(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
     monitor: &Monitor,
-    stats: &ControllerMetrics,
+    metrics: &ControllerMetrics,
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    monitor.allow_slow_probes(config.start_timeout());
+    monitor.allow_slow_probes(config.startup_timeout());
     let identity = run_identity(config, server, monitor, plugin, stop.clone());
     let controllers = async {
         if config.controllers.is_empty() {
             return Ok(());
         }
-        run_controllers(config, server, monitor, stats, plugin, stop.clone()).await
+        run_controllers(config, server, monitor, metrics, plugin, stop.clone()).await
     };
     tokio::select! {
         never = keep_probing(config, monitor) => match never {},
@@ -260,7 +260,7 @@ async fn run_until(
 /// Calls Probe while a setting needs its result.
 async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible {
     let mut gate = config.gate_on_readiness.subscribe();
-    let mut identity = config.identity.subscribe();
+    let mut identity = config.identity_options.subscribe();
     loop {
         tokio::select! {
             never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
@@ -278,16 +278,19 @@ async fn run_identity(
     plugin: &csi_identity::Options,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let mut changes = config.identity.subscribe();
+    let mut changes = config.identity_options.subscribe();
     while !*stop.borrow() {
         let options = changes.borrow_and_update().clone();
         let (end, has_ended) = watch::channel(false);
         let run = async {
             if !options.is_idle() {
                 // A separate client, so that news of an outage does not queue behind the controllers' requests.
-                let client = server.client(FEW_CONCURRENT_REQUESTS, None)?;
+                let client = server.new_client(FEW_CONCURRENT_REQUESTS, None)?;
                 let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
-                node_status::run(&options, node, pod, client, monitor, plugin, has_ended).await;
+                node_status::run_node_status(
+                    &options, node, pod, client, monitor, plugin, has_ended,
+                )
+                .await;
             }
             Ok::<_, StartError>(())
         };
@@ -307,45 +310,52 @@ async fn run_controllers(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
     monitor: &Monitor,
-    stats: &ControllerMetrics,
+    metrics: &ControllerMetrics,
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let at_once = if config.deployment == DeploymentMode::Node {
+    let at_once = if config.deployment == DeploymentMode::PerNode {
         FEW_CONCURRENT_REQUESTS
     } else {
         MANY_CONCURRENT_REQUESTS
     };
     let throttle = RateLimiter::new(config.kube_api_qps, config.kube_api_burst);
-    let connect = || server.client(at_once, throttle.clone());
+    let connect = || server.new_client(at_once, throttle.clone());
     let capacity_client = match config.kube_api_capacity_qps {
         None => connect()?,
-        rate => server.client(at_once, RateLimiter::new(rate, config.kube_api_capacity_burst))?,
+        rate => {
+            server.new_client(at_once, RateLimiter::new(rate, config.kube_api_capacity_burst))?
+        }
     };
     let plugin =
-        DriverClient::new(plugin.endpoint.clone(), config.start_timeout(), monitor.metrics());
-    let (presence, follow) = DriverWatch::follow(&plugin, config, monitor);
+        DriverClient::new(plugin.endpoint.clone(), config.startup_timeout(), monitor.metrics());
+    let (driver_watch, follow) = DriverWatch::start(&plugin, config, monitor);
     let provisioner = Provisioner::open(config, capacity_client)?;
-    let health = StuckDetector::new(monitor.clone(), stats.clone(), Arc::clone(server));
-    health.set(&config.controllers, None);
+    let stuck_detector = StuckDetector::new(monitor.clone(), metrics.clone(), Arc::clone(server));
+    stuck_detector.set_stuck_reason(&config.controllers, None);
     let replica = ControllerSupervisor {
         config: Arc::clone(config),
-        server: Arc::clone(server),
-        health,
+        api_server: Arc::clone(server),
+        stuck_detector,
         shared_client: connect()?,
         controller_clients: [connect()?, connect()?, connect()?, connect()?],
-        lease_client: server.client(at_once, None)?,
-        plugin: plugin.clone(),
-        presence,
-        stats: stats.clone(),
+        lease_client: server.new_client(at_once, None)?,
+        driver_client: plugin.clone(),
+        driver_watch,
+        metrics: metrics.clone(),
         provisioner,
-        space: Arc::default(),
+        capacity_changes: Arc::default(),
         stop,
     };
     // The report must not queue behind the requests for the objects that it is about.
-    let client = server.client(FEW_CONCURRENT_REQUESTS, None)?;
-    let reporter =
-        HealthReporter { client, config, plugin: &plugin, presence: &replica.presence, stats };
+    let client = server.new_client(FEW_CONCURRENT_REQUESTS, None)?;
+    let reporter = HealthReporter {
+        client,
+        config,
+        driver_client: &plugin,
+        driver_watch: &replica.driver_watch,
+        metrics,
+    };
     tokio::select! {
         never = follow => match never {},
         () = reporter.run_during(Box::pin(replica.run())) => Ok(()),

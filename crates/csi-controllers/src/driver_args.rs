@@ -136,9 +136,9 @@ impl<R: VolumeScope> clap::Args for Args<R> {
             .value_parser(clap::value_parser!(PathBuf))
             .help("Use this kubeconfig [default: the pod's service account]");
         let controllers = |part: Command| {
-            let part = part.next_help_heading(FlagGroup::General.heading());
-            part.args(selection_flags::general(binary))
-                .args(selection_flags::cluster(binary))
+            let part = part.next_help_heading(FlagGroup::General.help_heading());
+            part.args(selection_flags::general_flags(binary))
+                .args(selection_flags::cluster_flags(binary))
                 .arg(kubeconfig)
         };
         let settings = if R::IS_LOCAL {
@@ -163,7 +163,7 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
         let mut controllers = Options::from_arg_matches(matches)?;
         let mut settings = Settings::from_arg_matches(matches)?;
         let cluster = ClusterOptions::from_arg_matches(matches)?;
-        cluster.copy_to(&mut settings);
+        cluster.copy_deprecated_fields_to(&mut settings);
         controllers.cluster = (!R::IS_LOCAL).then_some(cluster);
         let plugin = csi_identity::Options::from_arg_matches(matches)?;
         // Some controllers have another default, so `--timeout=10s` is a change.
@@ -248,7 +248,7 @@ mod tests {
         for (flags, expected) in [("", 60), ("--timeout=10s", 10), ("--timeout=2m", 120)] {
             let args = parse::<Shared>(flags);
             let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
-            assert_eq!(config.timeout(Controller::Snapshotter).as_secs(), expected, "{flags}");
+            assert_eq!(config.call_timeout(Controller::Snapshotter).as_secs(), expected, "{flags}");
         }
     }
 

@@ -45,8 +45,8 @@ pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) ->
 /// Fails at an object that cannot be parsed, because its volume would look unused.
 async fn for_each<K: ApiObject>(objects: &Api<K>, mut handle: impl FnMut(K)) -> kube::Result<()> {
     let mut pages = PaginatedList::new(objects, ListParams::default());
-    while let Some(mut page) = pages.next().await? {
-        if let Some(unreadable) = page.unreadable.pop() {
+    while let Some(mut page) = pages.next_page().await? {
+        if let Some(unreadable) = page.unparsable.pop() {
             return Err(unreadable.into());
         }
         page.items.into_iter().for_each(&mut handle);
@@ -75,7 +75,7 @@ fn of_content(SnapshotContent { metadata, spec, status }: SnapshotContent) -> Cl
         handle: handle.unwrap_or_default(),
         name: metadata.name.unwrap_or_default(),
         is_snapshot: true,
-        user: full_name(spec.user),
+        user: full_name(spec.snapshot_ref),
     }
 }
 

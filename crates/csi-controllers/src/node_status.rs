@@ -45,7 +45,7 @@ impl IdentityOptions {
 }
 
 /// Runs until `stop` is set, and then removes the annotation. The caller keeps `monitor` probing.
-pub(crate) async fn run(
+pub(crate) async fn run_node_status(
     options: &IdentityOptions,
     node_name: Option<&str>,
     pod_name: Option<&str>,

@@ -39,7 +39,8 @@ pub(crate) struct Provisioner {
 
 impl Provisioner {
     pub(crate) fn open(config: &ResolvedConfig, capacity_client: Client) -> io::Result<Self> {
-        let dir = config.state_dir.as_ref().filter(|_| config.runs(Controller::Provisioner));
+        let dir =
+            config.state_dir.as_ref().filter(|_| config.runs_controller(Controller::Provisioner));
         let unfinished = UnfinishedVolumes::open(dir.map(|dir| dir.join(PROVISIONER_STATE_DIR)))?;
         Ok(Self { unfinished, capacity_client })
     }
@@ -50,12 +51,16 @@ impl Provisioner {
     }
 
     /// Whether a PVC was deleted while its CreateVolume was unfinished. No other replica knows that PVC.
-    pub(crate) fn has_orphans(&self) -> bool {
+    pub(crate) fn has_orphaned_volumes(&self) -> bool {
         !self.unfinished.deleted_claims().is_empty()
     }
 
     /// Creates PVs for such volumes, so that the leader deletes them. This needs no Lease.
-    pub(crate) fn finish_orphans(&self, context: &ControllerContext, watches: &mut SharedWatches) {
+    pub(crate) fn finish_orphaned_volumes(
+        &self,
+        context: &ControllerContext,
+        watches: &mut SharedWatches,
+    ) {
         let protection = SourceProtection::new(context, &self.unfinished, false);
         pvcs::finish_orphans(context, watches, &self.unfinished, protection);
     }

@@ -11,8 +11,9 @@ use crate::runtime::shared_watches::SharedWatches;
 
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let limited = |limit: Option<Duration>| {
-        let plugin = limit.map_or(context.plugin.clone(), |it| context.plugin.with_time_limit(it));
-        ControllerContext { plugin, ..context.clone() }
+        let driver_client = limit
+            .map_or(context.driver_client.clone(), |it| context.driver_client.with_timeout(it));
+        ControllerContext { driver_client, ..context.clone() }
     };
     expansion::start(&limited(context.config.resize_timeout), watches);
     modification::start(&limited(context.config.modify_timeout), watches);

@@ -34,12 +34,12 @@ const POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_se
 
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let ControllerContext { driver, config, .. } = context;
-    let has_snapshots = driver.can(ControllerCapability::CreateDeleteSnapshot);
+    let has_snapshots = driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
     if !has_snapshots {
         tracing::warn!("the driver cannot make snapshots: it does not have CREATE_DELETE_SNAPSHOT");
     }
     // One process can tell users that the driver lacks them. That is not worth a watch on each node.
-    let is_central = driver.node().is_none();
+    let is_central = driver.local_node().is_none();
     if has_snapshots || is_central {
         manage(context, watches, &[SnapshotKind::Single]);
     }
@@ -50,7 +50,7 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }
     if !config.features.group_snapshots {
         tracing::info!("group snapshots are turned off");
-    } else if driver.has_groups || is_central {
+    } else if driver.has_group_snapshots || is_central {
         manage(context, watches, &group_readiness::VERSIONS);
     }
 }
@@ -67,30 +67,35 @@ fn manage(
     let listener = move |event: &Event<SnapshotContent>| match event {
         Event::Apply(content) | Event::InitApply(content) => {
             if !matches!(content.next_step(&driver), SnapshotStep::Nothing | SnapshotStep::Adopt) {
-                queue.see(content, true);
+                queue.on_watch_event(content, true);
             }
         }
         // A content also leaves a watch when it gets a label, so the worker has to read it.
-        Event::Delete(content) => queue.wake(&ObjectId::of(content)),
+        Event::Delete(content) => queue.wake(&ObjectId::from_object(content)),
         Event::Init | Event::InitDone => {}
     };
     // csi-snapshotter has no right to read volumes or nodes.
-    let adopts = context.driver.node().is_some() && !context.config.node_deployment;
+    let adopts = context.driver.local_node().is_some() && !context.config.node_deployment;
     let adoption = adopts.then(|| node_adoption::start(watches, Arc::clone(&snapshots)));
-    let peers = adopts.then(|| watches.peers());
+    let node_count = adopts.then(|| watches.node_count());
     // Many charts have no permissions for groups.
-    let has_snapshots = context.driver.can(ControllerCapability::CreateDeleteSnapshot);
+    let has_snapshots = context.driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
     let (session, is_essential) =
         (watches.session.clone(), has_snapshots && versions == [SnapshotKind::Single]);
     watches.spawn(async move {
-        let vitals = session.register(&SnapshotContent::plural(&versions[0]), is_essential);
-        let kind = wait_for_crds(&snapshots.context, versions, peers, vitals).await;
+        let vitals = session.register_watch(&SnapshotContent::plural(&versions[0]), is_essential);
+        let kind = wait_for_crds(&snapshots.context, versions, node_count, vitals).await;
         snapshots.set_kind(kind);
-        let watch = |labels, start, listener| {
-            let watch = WatchSpec { objects: snapshots.contents(), labels, start, is_essential };
+        let watch = |label_selector, initial_sync, listener| {
+            let watch = WatchSpec {
+                objects: snapshots.contents(),
+                label_selector,
+                initial_sync,
+                is_essential,
+            };
             watch.run(session.clone(), listener)
         };
-        let Some(node) = snapshots.context.driver.node() else {
+        let Some(node) = snapshots.context.driver.local_node() else {
             return watch(None, InitialSync::List, Box::new(listener)).await;
         };
         let [own, unlabelled] =
@@ -108,7 +113,7 @@ fn manage(
 async fn wait_for_crds(
     context: &ControllerContext,
     versions: &[SnapshotKind],
-    peers: Option<NodeCount>,
+    node_count: Option<NodeCount>,
     vitals: Arc<WatchHealth>,
 ) -> SnapshotKind {
     loop {
@@ -119,7 +124,7 @@ async fn wait_for_crds(
             {
                 Ok(_) => return *kind,
                 // The message names the newest version.
-                Err(error @ (ReconcileError::MissingApi(_) | ReconcileError::Gone)) => {
+                Err(error @ (ReconcileError::MissingApi(_) | ReconcileError::ObjectDeleted)) => {
                     _ = problem.get_or_insert(error);
                 }
                 Err(error) => {
@@ -128,7 +133,9 @@ async fn wait_for_crds(
                 }
             }
         }
-        if let Some(problem) = problem.as_ref().filter(|problem| vitals.fail(start, problem)) {
+        if let Some(problem) =
+            problem.as_ref().filter(|problem| vitals.record_failure(start, problem))
+        {
             let text = format!(
                 "not managing {} for now: {problem}",
                 SnapshotContent::plural(&versions[0])
@@ -144,11 +151,11 @@ async fn wait_for_crds(
         }
         let [interval, per_node] = POLL_INTERVAL;
         // Most clusters never get groups.
-        let is_blocking = vitals.problem().is_some_and(|problem| problem.is_blocking);
+        let is_blocking = vitals.failure().is_some_and(|problem| problem.is_blocking);
         let interval = if versions == [SnapshotKind::Single] { interval } else { interval * 6 };
         sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
-        if let Some(peers) = peers.as_ref().filter(|_| !is_blocking) {
-            sleep(peers.turn(per_node).await).await;
+        if let Some(node_count) = node_count.as_ref().filter(|_| !is_blocking) {
+            sleep(node_count.random_delay(per_node).await).await;
         }
     }
 }

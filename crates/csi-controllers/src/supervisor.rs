@@ -1,7 +1,7 @@
 //! Runs the controllers while the driver is there and this replica leads.
 //!
-//! To add a controller: write a [`Worker`](crate::runtime::queue::Reconciler), with a function `start`
-//! that feeds its [`Queue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`], and call that here.
+//! To add a controller: write a [`Reconciler`](crate::runtime::queue::Reconciler), with a function `start`
+//! that feeds its [`WorkQueue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`], and call that here.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -18,13 +18,13 @@ use tokio::time::sleep;
 use crate::api::client::ApiServer;
 use crate::api::events::EventRecorder;
 use crate::api::watch::{WatchIntervals, WatchSession};
-use crate::api::well_known_names::object_name;
+use crate::api::well_known_names::sanitize_name;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::provisioner::Provisioner;
 use crate::runtime::context::{ControllerContext, InFlightWork};
 use crate::runtime::driver_client::DriverClient;
 use crate::runtime::driver_watch::DriverWatch;
-use crate::runtime::leader::{LeaseCandidate, unique_identity};
+use crate::runtime::leader::{LeaseCandidate, unique_holder_identity};
 use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::runtime::stuck_detection::StuckDetector;
@@ -42,19 +42,19 @@ const IS_STUCK: &str = "the controller is stuck";
 /// What outlasts restarts of the driver and changes of the leader.
 pub(crate) struct ControllerSupervisor {
     pub(crate) config: Arc<ResolvedConfig>,
-    pub(crate) server: Arc<ApiServer>,
+    pub(crate) api_server: Arc<ApiServer>,
     /// For warning events, and for the lists of the watches.
     pub(crate) shared_client: Client,
     /// Indexed by [`Controller`], so that no controller waits for another controller's requests.
     pub(crate) controller_clients: [Client; 4],
     /// Leases have to be renewed in time, however busy the controllers are.
     pub(crate) lease_client: Client,
-    pub(crate) plugin: DriverClient,
-    pub(crate) presence: DriverWatch,
-    pub(crate) stats: ControllerMetrics,
-    pub(crate) health: StuckDetector,
+    pub(crate) driver_client: DriverClient,
+    pub(crate) driver_watch: DriverWatch,
+    pub(crate) metrics: ControllerMetrics,
+    pub(crate) stuck_detector: StuckDetector,
     pub(crate) provisioner: Provisioner,
-    pub(crate) space: Arc<CapacityChanges>,
+    pub(crate) capacity_changes: Arc<CapacityChanges>,
     pub(crate) stop: watch::Receiver<bool>,
 }
 
@@ -62,8 +62,8 @@ impl ControllerSupervisor {
     /// Runs until `stop` is set.
     pub(crate) async fn run(&self) {
         let controllers = &self.config.controllers;
-        if self.config.deployment == DeploymentMode::Replicas {
-            let identity = unique_identity(&self.config);
+        if self.config.deployment == DeploymentMode::LeaderElected {
+            let identity = unique_holder_identity(&self.config);
             let leads = controllers.iter().map(|controller| self.lead(controller, &identity));
             join_all(leads).await;
             return;
@@ -78,38 +78,38 @@ impl ControllerSupervisor {
 
     /// Runs a controller whenever this replica holds its Lease.
     async fn lead(&self, controller: &Controller, identity: &str) {
-        let Self { config, presence, health, .. } = self;
+        let Self { config, driver_watch, stuck_detector, .. } = self;
         let controllers = slice::from_ref(controller);
         let mut candidate =
-            LeaseCandidate::new(self.lease_client.clone(), identity, config, presence);
+            LeaseCandidate::new(self.lease_client.clone(), identity, config, driver_watch);
         loop {
             let driver = tokio::select! {
                 biased;
                 () = self.stopped() => return,
-                driver = presence.driver(|_| true) => driver,
+                driver = driver_watch.wait_for_matching_driver(|_| true) => driver,
             };
-            let lease = object_name(&controller.lease(&driver.name));
-            self.stats.set_leader(&lease, false);
+            let lease = sanitize_name(&controller.lease_name(&driver.name));
+            self.metrics.set_leader(&lease, false);
             let is_provisioner = *controller == Controller::Provisioner;
-            let has_orphans = is_provisioner && self.provisioner.has_orphans();
+            let has_orphans = is_provisioner && self.provisioner.has_orphaned_volumes();
             tokio::select! {
                 never = self.finish_orphans(&driver), if has_orphans => match never {},
-                () = candidate.acquire(&lease, |reason| health.set(controllers, reason)) => {}
-                () = presence.gone(&driver.name) => continue,
+                () = candidate.acquire(&lease, |reason| stuck_detector.set_stuck_reason(controllers, reason)) => {}
+                () = driver_watch.wait_until_gone(&driver.name) => continue,
                 () = self.stopped() => return,
             }
 
-            self.stats.set_leader(&lease, true);
-            let (busy, successor, is_stuck) =
+            self.metrics.set_leader(&lease, true);
+            let (in_flight, successor, is_stuck) =
                 (InFlightWork::default(), Notify::new(), Notify::new());
             let drained = async {
                 let reason = tokio::select! {
                     () = self.stopped() => "stopping",
-                    () = presence.gone(&driver.name) => "the driver is unreachable",
-                    () = self.can_hand_over(&successor, &busy) => "the driver is not ready",
+                    () = driver_watch.wait_until_gone(&driver.name) => "the driver is unreachable",
+                    () = self.can_hand_over(&successor, &in_flight) => "the driver is not ready",
                     () = is_stuck.notified() => IS_STUCK,
                 };
-                busy.drain().await;
+                in_flight.drain().await;
                 reason
             };
             let too_late = async {
@@ -119,18 +119,18 @@ impl ControllerSupervisor {
             };
             let reason = tokio::select! {
                 biased;
-                () = candidate.keep(&successor) => None,
+                () = candidate.keep_renewing(&successor) => None,
                 reason = drained => Some(reason),
                 () = too_late => return,
-                never = self.work(controllers, busy.clone(), &is_stuck) => match never {},
+                never = self.work(controllers, in_flight.clone(), &is_stuck) => match never {},
             };
-            self.stats.set_leader(&lease, false);
+            self.metrics.set_leader(&lease, false);
             if is_provisioner {
                 self.provisioner.on_handover();
             }
             let Some(reason) = reason else { continue };
             if reason == IS_STUCK {
-                candidate.step_back();
+                candidate.let_others_lead_first();
             }
             let limit = config.leader_election_renew_deadline;
             if !*self.stop.borrow() {
@@ -139,18 +139,18 @@ impl ControllerSupervisor {
                     () = self.stopped() => {}
                 }
             }
-            if config.features.release_on_exit {
+            if config.features.release_lease_on_exit {
                 candidate.release(reason, limit.min(RELEASE_LIMIT)).await;
             }
         }
     }
 
     /// Waits until another replica should lead.
-    async fn can_hand_over(&self, successor: &Notify, busy: &InFlightWork) {
+    async fn can_hand_over(&self, successor: &Notify, in_flight: &InFlightWork) {
         loop {
             successor.notified().await;
-            busy.drain().await;
-            if self.presence.check_ready().is_err() {
+            in_flight.drain().await;
+            if self.driver_watch.check_ready().is_err() {
                 return;
             }
         }
@@ -160,7 +160,7 @@ impl ControllerSupervisor {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.watches(driver);
         let context = self.context(Controller::Provisioner, driver, InFlightWork::default());
-        self.provisioner.finish_orphans(&context, &mut watches);
+        self.provisioner.finish_orphaned_volumes(&context, &mut watches);
         watches.run().await
     }
 
@@ -168,20 +168,20 @@ impl ControllerSupervisor {
     async fn work(
         &self,
         controllers: &[Controller],
-        busy: InFlightWork,
+        in_flight: InFlightWork,
         is_stuck: &Notify,
     ) -> Infallible {
-        let Self { presence, health, .. } = self;
+        let Self { driver_watch, stuck_detector, .. } = self;
         loop {
-            let driver = presence.driver(|_| true).await;
-            let node = driver.node().map(|node| &node.name);
+            let driver = driver_watch.wait_for_matching_driver(|_| true).await;
+            let node = driver.local_node().map(|node| &node.name);
             tracing::info!(?controllers, driver = driver.name, node, "controllers started");
-            if let Some(Err(limit)) = driver.in_tree().map(InTreePlugin::check)
+            if let Some(Err(limit)) = driver.in_tree_plugin().map(InTreePlugin::check_supported)
                 && controllers != [Controller::Snapshotter]
             {
                 tracing::warn!("{limit}");
             }
-            if driver.can(ControllerCapability::GetNodeInfo) {
+            if driver.has_capability(ControllerCapability::GetNodeInfo) {
                 tracing::warn!(
                     "the driver declares GET_NODE_INFO, but our controllers never call ControllerGetNodeInfo; \
                      they use the node ID and topology that the kubelet has registered"
@@ -190,7 +190,7 @@ impl ControllerSupervisor {
             let mut watches = self.watches(&driver);
             let session = watches.session.clone();
             for &controller in controllers {
-                let context = &self.context(controller, &driver, busy.clone());
+                let context = &self.context(controller, &driver, in_flight.clone());
                 match controller {
                     Controller::Attacher => attacher::start(context, &mut watches),
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
@@ -199,21 +199,25 @@ impl ControllerSupervisor {
                 }
             }
             let changed = async {
-                presence.driver(|new| *new != *driver).await;
-                busy.drain().await;
+                driver_watch.wait_for_matching_driver(|new| *new != *driver).await;
+                in_flight.drain().await;
             };
             tokio::select! {
                 never = watches.run() => match never {},
-                never = health.follow(controllers, &session, is_stuck) => match never {},
+                never = stuck_detector.monitor_watches(controllers, &session, is_stuck) => match never {},
                 () = changed => tracing::info!("the driver has changed"),
             }
         }
     }
 
     fn watches(&self, driver: &Arc<DriverInfo>) -> SharedWatches {
-        let pace =
-            if driver.node().is_some() { WatchIntervals::NODE } else { WatchIntervals::CLUSTER };
-        let session = WatchSession::new(Arc::clone(&self.server), pace, self.config.resync_period);
+        let pace = if driver.local_node().is_some() {
+            WatchIntervals::NODE
+        } else {
+            WatchIntervals::CLUSTER
+        };
+        let session =
+            WatchSession::new(Arc::clone(&self.api_server), pace, self.config.resync_period);
         SharedWatches::new(self.shared_client.clone(), session, Arc::clone(driver))
     }
 
@@ -221,11 +225,11 @@ impl ControllerSupervisor {
         &self,
         controller: Controller,
         driver: &Arc<DriverInfo>,
-        busy: InFlightWork,
+        in_flight: InFlightWork,
     ) -> ControllerContext {
         let client = self.controller_clients[controller as usize].clone();
-        let node = driver.node().map(|node| node.name.clone());
-        let instance = node.unwrap_or_else(|| self.config.replica());
+        let node = driver.local_node().map(|node| node.name.clone());
+        let instance = node.unwrap_or_else(|| self.config.replica_name());
         let events = EventRecorder::start(
             client.clone(),
             self.shared_client.clone(),
@@ -234,15 +238,15 @@ impl ControllerSupervisor {
         );
         ControllerContext {
             client,
-            plugin: self.plugin.with_time_limit(self.config.timeout(controller)),
-            workers: self.config.workers(controller),
+            driver_client: self.driver_client.with_timeout(self.config.call_timeout(controller)),
+            worker_count: self.config.worker_count(controller),
             driver: Arc::clone(driver),
-            presence: self.presence.clone(),
+            driver_watch: self.driver_watch.clone(),
             config: Arc::clone(&self.config),
             events,
-            stats: self.stats.clone(),
-            busy,
-            space: Arc::clone(&self.space),
+            metrics: self.metrics.clone(),
+            in_flight,
+            capacity_changes: Arc::clone(&self.capacity_changes),
         }
     }
 

@@ -455,12 +455,13 @@ async fn a_plugin_runs_again_only_after_a_refusal_or_the_expiry() {
 #[tokio::test]
 async fn the_clients_of_the_controllers_share_a_login() {
     let server = TlsServer::start("server", HTTP2).await;
-    let mut cluster = crate::shared_volumes::start(Controller::Provisioner).await;
+    let mut cluster = crate::shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     let user = serde_json::from_value(server.plugin(json!({"token": "fresh"}))).unwrap();
     cluster.options.api_server.as_mut().unwrap().auth_info = user;
     cluster.run_controllers();
-    crate::eventually("a list", || cluster.api.count("GET persistentvolumeclaims") > 0).await;
+    crate::eventually("a list", || cluster.api.request_count("GET persistentvolumeclaims") > 0)
+        .await;
     assert_eq!(cluster.api.last_headers()["authorization"], "Bearer fresh");
     assert_eq!(server.logins(), 1);
 }

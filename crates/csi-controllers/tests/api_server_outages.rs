@@ -12,62 +12,64 @@ use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
 fn always(request: &'static str, status: u16) -> InjectedFault {
-    InjectedFault { request, status, times: usize::MAX, is_late: false }
+    InjectedFault { request, status, times: usize::MAX, applies_request: false }
 }
 
 #[tokio::test]
 async fn a_404_that_names_no_object_drops_no_work() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    cluster.api.fail(InjectedFault { times: 2, ..always("GET persistentvolumes", 404) });
-    cluster.delete_with_volume("data").await;
+    cluster.api.inject_fault(InjectedFault { times: 2, ..always("GET persistentvolumes", 404) });
+    cluster.delete_pvc_and_wait("data").await;
 }
 
 #[tokio::test]
 async fn a_node_works_with_an_old_etcd() {
     let cluster = TestCluster::start().await;
     cluster.api.use_old_etcd();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    cluster.delete_with_volume("data").await;
+    cluster.delete_pvc_and_wait("data").await;
 }
 
 #[tokio::test]
 async fn a_resync_finds_what_a_watch_has_not_shown() {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
-    cluster.set("--resync=1s");
-    cluster.api.stall(Some("persistentvolumeclaims"));
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--resync=1s");
+    cluster.api.stall_watches(Some("persistentvolumeclaims"));
     cluster.run_controllers();
-    eventually("a watch", || cluster.api.count("WATCH persistentvolumeclaims") > 0).await;
-    cluster.create_claim("data", &[]);
+    eventually("a watch", || cluster.api.request_count("WATCH persistentvolumeclaims") > 0).await;
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
 }
 
 #[tokio::test]
 async fn work_goes_on_after_a_restore_of_etcd() {
-    let cluster = shared_volumes::start(Controller::Provisioner).await;
+    let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.run_controllers();
     for number in 0..100 {
         cluster.api.put("configmaps", json!({"metadata": {"name": number.to_string()}}));
     }
-    cluster.create_claim("before", &[]);
+    cluster.create_pvc("before", &[]);
     eventually("the claim is bound", || cluster.is_bound("before")).await;
-    cluster.api.fail(InjectedFault { times: 1, ..always("WATCH persistentvolumeclaims", 502) });
-    cluster.api.rewind(10);
-    cluster.create_claim("after", &[]);
+    cluster
+        .api
+        .inject_fault(InjectedFault { times: 1, ..always("WATCH persistentvolumeclaims", 502) });
+    cluster.api.rewind_resource_version(10);
+    cluster.create_pvc("after", &[]);
     eventually("the claim is bound", || cluster.is_bound("after")).await;
 }
 
 #[tokio::test]
 async fn a_leader_without_a_watch_gives_up_its_lease_and_says_so() {
     const HEALTH: &str = "/healthz/leader-election";
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
-    cluster.set("--leader-election-lease-duration=6s --leader-election-renew-deadline=5s");
-    cluster.api.fail(always("WATCH persistentvolumeclaims", 502));
+    cluster.set_flags("--leader-election-lease-duration=6s --leader-election-renew-deadline=5s");
+    cluster.api.inject_fault(always("WATCH persistentvolumeclaims", 502));
     let endpoints = cluster.run_with_agent().await;
     let holder =
         || cluster.api.get("leases", "disk-acme-io").unwrap()["spec"]["holderIdentity"].take();
@@ -85,41 +87,41 @@ async fn a_leader_without_a_watch_gives_up_its_lease_and_says_so() {
     endpoints.wait_for("/metrics", r#"csi_controller_stuck{controller="provisioner"} 1"#).await;
     assert!(endpoints.get("/livez").await.contains(" 200 "));
 
-    cluster.api.heal();
-    cluster.create_claim("data", &[]);
+    cluster.api.clear_faults();
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     endpoints.wait_for(HEALTH, " 200 ").await;
 }
 
 #[tokio::test]
 async fn an_attachment_that_the_watch_has_not_shown_keeps_its_volume() {
-    let cluster = shared_volumes::start(Controller::Provisioner).await;
+    let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let endpoints = cluster.run_with_agent().await;
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("a watch", || cluster.api.count("WATCH volumeattachments") > 0).await;
-    cluster.api.stall(Some("volumeattachments"));
-    let source = json!({"persistentVolumeName": cluster.claim("data")["spec"]["volumeName"]});
+    eventually("a watch", || cluster.api.request_count("WATCH volumeattachments") > 0).await;
+    cluster.api.stall_watches(Some("volumeattachments"));
+    let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});
     let spec = json!({"source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
-    cluster.delete_claim("data");
+    cluster.delete_pvc("data");
     endpoints.wait_for("/metrics", r#"waiting{controller="deletion""#).await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
     cluster.api.delete("volumeattachments", "a");
-    cluster.api.stall(None);
-    eventually("the volume is deleted", || cluster.driver.volumes().is_empty()).await;
+    cluster.api.stall_watches(None);
+    eventually("the volume is deleted", || cluster.driver.volume_ids().is_empty()).await;
 }
 
 #[tokio::test]
 async fn an_edit_ends_the_backoff_and_our_own_writes_do_not() {
     let mut cluster = start_with_attachment().await;
-    cluster.set("--retry-interval-start=5m");
-    cluster.driver.fail([Status::internal("wrong password")]);
+    cluster.set_flags("--retry-interval-start=5m");
+    cluster.driver.fail_next_calls([Status::internal("wrong password")]);
     cluster.run_controllers();
     eventually("an error", || !attachment(&cluster)["status"]["attachError"].is_null()).await;
     cluster.api.patch("volumeattachments", "a", &json!({"status": {"attached": false}}));
     sleep(Duration::from_millis(300)).await;
-    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+    assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
     let edit = json!({"metadata": {"annotations": {"example.com/retry": "now"}}});
     cluster.api.patch("volumeattachments", "a", &edit);
     eventually("it is attached", || cluster.driver.is_attached("data")).await;
@@ -128,9 +130,9 @@ async fn an_edit_ends_the_backoff_and_our_own_writes_do_not() {
 #[tokio::test]
 async fn an_edit_ends_the_backoff_of_a_claim() {
     let mut cluster = TestCluster::start().await;
-    cluster.set("--retry-interval-start=5m");
-    cluster.driver.fail([Status::internal("wrong password")]);
-    cluster.create_claim("data", &[]);
+    cluster.set_flags("--retry-interval-start=5m");
+    cluster.driver.fail_next_calls([Status::internal("wrong password")]);
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "wrong password").await;
     let edit = json!({"metadata": {"labels": {"retry": "now"}}});

@@ -12,11 +12,11 @@ use crate::{TestCluster, eventually, expansion, snapshots};
 async fn a_missing_right() {
     let claim = async || {
         let cluster = TestCluster::start().await;
-        cluster.create_claim("data", &[]);
+        cluster.create_pvc("data", &[]);
         cluster
     };
     let released = async || {
-        let cluster = shared_volumes::start(Controller::Provisioner).await;
+        let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
         let spec = json!({
             "csi": {"driver": crate::fake_driver::DRIVER_NAME, "volumeHandle": "old"},
             "claimRef": {"name": "gone"},
@@ -25,8 +25,11 @@ async fn a_missing_right() {
         cluster.api.put("persistentvolumes", json!({"metadata": {"name": "old"}, "spec": spec}));
         cluster
     };
-    let larger = async || expansion::start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
-    let snapshot = async || snapshots::start(|_| {}).await;
+    let larger = async || {
+        expansion::start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi")
+            .await
+    };
+    let snapshot = async || snapshots::start_snapshotter(|_| {}).await;
     for (mut cluster, request, event, call) in [
         (claim().await, "GET persistentvolumeclaims", "ProvisioningFailed", "CreateVolume"),
         (claim().await, "GET storageclasses", "ProvisioningFailed", "CreateVolume"),
@@ -46,21 +49,21 @@ async fn a_missing_right() {
             "ControllerPublishVolume",
         ),
     ] {
-        cluster.set("--retry-interval-max=50ms");
+        cluster.set_flags("--retry-interval-max=50ms");
         cluster.api.forbid(request);
         // The rest works without this right.
         cluster.api.forbid("GET volumegroupsnapshotcontents");
         cluster.run_controllers();
         cluster.wait_for_event(event, "API server: a fault").await;
-        cluster.api.heal();
-        eventually(call, || cluster.driver.count(call) > 0).await;
+        cluster.api.clear_faults();
+        eventually(call, || cluster.driver.call_count(call) > 0).await;
     }
 }
 
 #[tokio::test]
 async fn what_keeps_a_volume_from_being_attached_or_detached() {
     let mut cluster = start_with_attachment().await;
-    cluster.set("--retry-interval-max=200ms");
+    cluster.set_flags("--retry-interval-max=200ms");
     let message = |field: &str| attachment(&cluster)["status"][field]["message"].to_string();
     let modes = |modes| json!({"spec": {"accessModes": modes}});
     cluster.api.patch(
@@ -77,7 +80,7 @@ async fn what_keeps_a_volume_from_being_attached_or_detached() {
     cluster.api.patch("persistentvolumes", "data", &modes(json!(["ReadWriteOnce"])));
     eventually("the secret", || message("attachError").contains("not UTF-8")).await;
 
-    cluster.driver.fail([Status::permission_denied("x".repeat(1200))]);
+    cluster.driver.fail_next_calls([Status::permission_denied("x".repeat(1200))]);
     cluster.api.put("secrets", secret.clone());
     eventually("as much as fits", || message("attachError").contains("xx [...] xx")).await;
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;

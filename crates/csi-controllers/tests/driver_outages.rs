@@ -14,7 +14,7 @@ use crate::{
 
 /// Only the end of the outage can end a backoff in time.
 fn run_during_outage(cluster: &mut TestCluster) {
-    cluster.set("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
+    cluster.set_flags("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.run_controllers();
 }
@@ -22,18 +22,20 @@ fn run_during_outage(cluster: &mut TestCluster) {
 #[tokio::test]
 async fn work_waits_with_the_reason_and_goes_on_without_a_backoff() {
     let claim = TestCluster::start().await;
-    claim.create_claim("data", &[]);
-    let expansion = expansion::start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
+    claim.create_pvc("data", &[]);
+    let expansion =
+        expansion::start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi")
+            .await;
     for (mut cluster, event, call) in [
         (claim, "ProvisioningFailed", "CreateVolume"),
         (expansion, "VolumeResizeFailed", "ControllerExpandVolume"),
-        (snapshots::start(|_| {}).await, "SnapshotCreationFailed", "CreateSnapshot"),
+        (snapshots::start_snapshotter(|_| {}).await, "SnapshotCreationFailed", "CreateSnapshot"),
     ] {
         run_during_outage(&mut cluster);
         cluster.wait_for_event(event, "no route to it").await;
-        assert_eq!(cluster.driver.count(call), 0);
+        assert_eq!(cluster.driver.call_count(call), 0);
         cluster.driver.readiness.set("array", Readiness::Ready);
-        eventually(call, || cluster.driver.count(call) == 1).await;
+        eventually(call, || cluster.driver.call_count(call) == 1).await;
     }
 }
 
@@ -42,11 +44,12 @@ async fn volumes_are_detached_but_not_attached() {
     let mut cluster = start_with_attachment().await;
     run_during_outage(&mut cluster);
     eventually("the reason", || attachment(&cluster).to_string().contains("no route to it")).await;
-    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 0);
+    assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 0);
     let earlier = json!({"metadata": {"finalizers": ["external-attacher/disk-acme-io"]}});
     cluster.api.patch("volumeattachments", "a", &earlier);
     cluster.api.delete("volumeattachments", "a");
-    eventually("it is detached", || cluster.driver.count("ControllerUnpublishVolume") == 1).await;
+    eventually("it is detached", || cluster.driver.call_count("ControllerUnpublishVolume") == 1)
+        .await;
 }
 
 #[tokio::test]
@@ -54,7 +57,7 @@ async fn a_node_reports_no_free_space() {
     let mut cluster = TestCluster::start().await;
     run_during_outage(&mut cluster);
     let has =
-        |size| cluster.api.all("csistoragecapacities").iter().any(|it| it["capacity"] == size);
+        |size| cluster.api.list("csistoragecapacities").iter().any(|it| it["capacity"] == size);
     eventually("no space", || has("0")).await;
     cluster.driver.readiness.set("array", Readiness::Ready);
     eventually("all space", || has("100Gi")).await;
@@ -69,17 +72,17 @@ const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
 
 /// Starts a controller whose calls all fail with an error.
 async fn start_failing(controller: Controller, error: Status) -> TestCluster {
-    let mut cluster = shared_volumes::start(controller).await;
-    cluster.set("--retry-interval-max=1s");
-    cluster.driver.fail(vec![error; 10_000]);
+    let mut cluster = shared_volumes::start_shared_cluster(controller).await;
+    cluster.set_flags("--retry-interval-max=1s");
+    cluster.driver.fail_next_calls(vec![error; 10_000]);
     cluster
 }
 
 /// Creates a PVC with the name of its namespace.
 fn create_claim_in(cluster: &TestCluster, namespace: &str) {
-    cluster.create_claim("template", &[]);
-    let mut claim = cluster.claim("template");
-    cluster.delete_claim("template");
+    cluster.create_pvc("template", &[]);
+    let mut claim = cluster.pvc("template");
+    cluster.delete_pvc("template");
     let annotations = claim["metadata"]["annotations"].take();
     claim["metadata"] =
         json!({"namespace": namespace, "name": namespace, "annotations": annotations});
@@ -107,12 +110,12 @@ async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_th
         (Status::internal("no such pool"), delete_class),
         // The provisioner keeps repeating these calls, because they may have created a volume.
         (Status::deadline_exceeded("slow"), delete_class),
-        (Status::unavailable("down"), |cluster| cluster.delete_claim("shop")),
+        (Status::unavailable("down"), |cluster| cluster.delete_pvc("shop")),
         // These PVCs go back to the scheduler.
-        (Status::resource_exhausted("quota"), |cluster| cluster.delete_claim("shop")),
+        (Status::resource_exhausted("quota"), |cluster| cluster.delete_pvc("shop")),
     ];
     let (one_team, _) = start_with_failing_claims(Status::internal("too large"), &["shop"]).await;
-    let without_secret = shared_volumes::start(Controller::Provisioner).await;
+    let without_secret = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "deleted",
         "csi.storage.k8s.io/provisioner-secret-namespace": "default",
@@ -135,7 +138,7 @@ async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_th
         assert_eq!(status_of(&cluster).await.outages, Some(Vec::new()));
     }
     without_secret.wait_for_event("ControllerHealth", "CreateVolume has been failing").await;
-    assert_eq!(one_team.events("ControllerHealth"), [""; 0]);
+    assert_eq!(one_team.event_messages("ControllerHealth"), [""; 0]);
     let claims = status_of(&one_team).await.claims.unwrap();
     assert!(claims[0].stuck && claims[0].reason.contains("too large"), "{claims:?}");
 }
@@ -169,7 +172,7 @@ async fn attachments_and_detachments_count_in_the_namespaces_of_their_pvcs() {
 
 #[tokio::test]
 async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     let agent = cluster.run_with_agent().await;
     agent.wait_for("/metrics", r#"leader_election_master_status{name="disk-acme-io"} 1"#).await;
@@ -179,7 +182,7 @@ async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() 
 #[tokio::test]
 async fn a_driver_that_never_responds_is_a_pause() {
     let mut cluster = TestCluster::start().await;
-    let socket = cluster.plugin.endpoint.path();
+    let socket = cluster.plugin_options.endpoint.path();
     eventually("the socket exists", || socket.exists()).await;
     std::fs::remove_file(socket).unwrap();
     let _silent = tokio::net::UnixListener::bind(socket).unwrap();
@@ -203,20 +206,22 @@ async fn a_failing_probe_backs_off_and_is_reported_without_a_lease() {
 #[tokio::test]
 async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
     let mut cluster = TestCluster::start().await;
-    cluster.set("--retry-interval-start=5m");
-    let monitor = Monitor::new(cluster.plugin.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
+    cluster.set_flags("--retry-interval-start=5m");
+    let monitor =
+        Monitor::new(cluster.plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
     let (options, settings) = (cluster.options.clone(), cluster.settings.clone());
-    let running = csi_controllers::start_with(monitor.clone(), &cluster.plugin, options, settings)
-        .await
-        .unwrap();
-    cluster.create_claim("first", &[]);
+    let running =
+        csi_controllers::start_with(monitor.clone(), &cluster.plugin_options, options, settings)
+            .await
+            .unwrap();
+    cluster.create_pvc("first", &[]);
     eventually("the first PVC is bound", || cluster.is_bound("first")).await;
 
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.settings.gate_on_readiness = true;
     assert!(running.update(&cluster.settings));
     eventually("a Probe", || monitor.readiness().borrow().is_some()).await;
-    cluster.create_claim("second", &[]);
+    cluster.create_pvc("second", &[]);
     cluster.wait_for_event("ProvisioningFailed", "no route to it").await;
 
     cluster.settings.gate_on_readiness = false;
@@ -228,7 +233,7 @@ async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
 #[tokio::test]
 async fn a_restarted_container_withdraws_its_report() {
     let mut cluster = TestCluster::start().await;
-    cluster.set("--gate-on-readiness");
+    cluster.set_flags("--gate-on-readiness");
     cluster.driver.readiness.set("array", Readiness::waiting("down"));
     let killed = cluster.run_controllers();
     cluster.wait_for_event("ControllerHealth", "paused").await;

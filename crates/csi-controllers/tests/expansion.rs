@@ -5,17 +5,20 @@ use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{TestCluster, crash_everywhere, eventually, fake_driver};
+use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 /// A volume with 1 GiB, whose claim asks for another size. The kubelet has to expand it.
 async fn start(size: &str) -> TestCluster {
-    start_with(&[], size).await
+    start_resizer_with_capabilities(&[], size).await
 }
 
-pub(crate) async fn start_with(capabilities: &[ControllerCapability], size: &str) -> TestCluster {
-    let mut cluster = TestCluster::start_with(capabilities).await;
+pub(crate) async fn start_resizer_with_capabilities(
+    capabilities: &[ControllerCapability],
+    size: &str,
+) -> TestCluster {
+    let mut cluster = TestCluster::start_with_capabilities(capabilities).await;
     cluster.options.controllers = vec![Controller::Resizer];
     put_volume(&cluster, "data", size);
     cluster
@@ -76,7 +79,7 @@ async fn volumes_grow_whenever_the_controllers_are_stopped() {
         progress(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
             && volume["metadata"]["annotations"][OLD_SIZE] == "1Gi"
     };
-    crash_everywhere(async || start("2Gi").await, is_pending).await;
+    crash_at_each_request(async || start("2Gi").await, is_pending).await;
 
     let after_the_kubelet = async || {
         let cluster = start("2Gi").await;
@@ -86,7 +89,7 @@ async fn volumes_grow_whenever_the_controllers_are_stopped() {
         expand_on_node(&cluster, "data");
         cluster
     };
-    crash_everywhere(after_the_kubelet, |cluster| {
+    crash_at_each_request(after_the_kubelet, |cluster| {
         let volume = cluster.api.get("persistentvolumes", "data").unwrap();
         volume["metadata"]["annotations"] == json!({})
     })
@@ -121,7 +124,7 @@ async fn no_space_is_promised_twice() {
     let reason = "50Gi more needed, but only 40Gi free on node-1";
     let claim = cluster.api.get("persistentvolumeclaims", "more").unwrap();
     assert_eq!(claim["status"]["conditions"][1]["message"], reason);
-    eventually("an event", || cluster.events("VolumeResizeFailed") == [reason]).await;
+    eventually("an event", || cluster.event_messages("VolumeResizeFailed") == [reason]).await;
 
     // The first one is deleted, and so does not need its space.
     let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
@@ -145,8 +148,8 @@ async fn a_user_can_ask_for_less_after_asking_for_too_much() {
 #[tokio::test]
 async fn drivers_can_expand_volumes_themselves() {
     let expands_itself = [ControllerCapability::ExpandVolume];
-    let start = async || start_with(&expands_itself, "2Gi").await;
-    crash_everywhere(start, |cluster| {
+    let start = async || start_resizer_with_capabilities(&expands_itself, "2Gi").await;
+    crash_at_each_request(start, |cluster| {
         let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
         let annotation = "volume.kubernetes.io/node-expansion-not-required";
         progress(cluster, "data") == (Value::Null, json!("2Gi"))
@@ -156,13 +159,15 @@ async fn drivers_can_expand_volumes_themselves() {
     })
     .await;
 
-    let cluster = start_with(&expands_itself, "10Ti").await;
+    let cluster = start_resizer_with_capabilities(&expands_itself, "10Ti").await;
     cluster.run_controllers();
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
     eventually("the size is impossible", || progress(&cluster, "data") == refused).await;
-    eventually("an event", || cluster.events("VolumeResizeFailed") == ["OUT_OF_RANGE: too large"])
-        .await;
-    assert_eq!(cluster.driver.count("ControllerExpandVolume"), 1);
+    eventually("an event", || {
+        cluster.event_messages("VolumeResizeFailed") == ["OUT_OF_RANGE: too large"]
+    })
+    .await;
+    assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 1);
     let less = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
     let expanded = (Value::Null, json!("3Gi"));
@@ -171,7 +176,8 @@ async fn drivers_can_expand_volumes_themselves() {
 
 #[tokio::test]
 async fn a_size_that_is_corrected_during_the_call_counts() {
-    let cluster = start_with(&[ControllerCapability::ExpandVolume], "10Ti").await;
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "10Ti").await;
     // The claim was moved to this volume.
     let annotations = json!({"volume.kubernetes.io/storage-provisioner": "former.acme.io"});
     cluster.api.patch(
@@ -179,28 +185,31 @@ async fn a_size_that_is_corrected_during_the_call_counts() {
         "data",
         &json!({"metadata": {"annotations": annotations}}),
     );
-    cluster.driver.close();
+    cluster.driver.block_calls();
     cluster.run_controllers();
-    eventually("the call has begun", || cluster.driver.count("ControllerExpandVolume") == 1).await;
+    eventually("the call has begun", || cluster.driver.call_count("ControllerExpandVolume") == 1)
+        .await;
     let less = json!({"spec": {"resources": {"requests": {"storage": "5Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
-    cluster.driver.open();
+    cluster.driver.unblock_calls();
     eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("5Gi"))).await;
-    assert_eq!(cluster.driver.count("ControllerExpandVolume"), 2);
+    assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 2);
 }
 
 #[tokio::test]
 async fn a_volume_in_use_waits_for_its_pod() {
     for waits in [true, false] {
-        let mut cluster = start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
-        cluster.set(&format!("--retry-interval-start=20ms --handle-volume-inuse-error={waits}"));
+        let mut cluster =
+            start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
+        cluster
+            .set_flags(&format!("--retry-interval-start=20ms --handle-volume-inuse-error={waits}"));
         let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
         cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
-        cluster.driver.fail([Status::failed_precondition("in use")]);
+        cluster.driver.fail_next_calls([Status::failed_precondition("in use")]);
         cluster.run_controllers();
         if waits {
             cluster.wait_for_event("VolumeResizeFailed", "while pod job uses it").await;
-            assert_eq!(cluster.driver.count("ControllerExpandVolume"), 1);
+            assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 1);
             cluster.api.patch("pods", "job", &json!({"status": {"phase": "Succeeded"}}));
         }
         eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
@@ -211,12 +220,13 @@ async fn a_volume_in_use_waits_for_its_pod() {
 async fn a_refused_expansion_is_retried_after_the_longest_backoff_or_a_restart_although_its_pod_runs()
  {
     for restarts in [false, true] {
-        let mut cluster = start_with(&[ControllerCapability::ExpandVolume], "2Gi").await;
+        let mut cluster =
+            start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
         let longest = if restarts { "5m" } else { "500ms" };
-        cluster.set(&format!("--retry-interval-start=20ms --retry-interval-max={longest}"));
+        cluster.set_flags(&format!("--retry-interval-start=20ms --retry-interval-max={longest}"));
         let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
         cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
-        cluster.driver.fail([Status::failed_precondition("the volume has a snapshot")]);
+        cluster.driver.fail_next_calls([Status::failed_precondition("the volume has a snapshot")]);
         let controllers = cluster.run_controllers();
         if restarts {
             cluster.wait_for_event("VolumeResizeFailed", "while pod job uses it").await;
@@ -229,12 +239,13 @@ async fn a_refused_expansion_is_retried_after_the_longest_backoff_or_a_restart_a
 
 #[tokio::test]
 async fn a_short_expansion_is_an_error_until_the_user_lowers_the_request() {
-    let cluster = start_with(&[ControllerCapability::ExpandVolume], "5Gi").await;
-    cluster.driver.limit_size(2 << 30);
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
+    cluster.driver.limit_volume_size(2 << 30);
     cluster.run_controllers();
     cluster.wait_for_event("VolumeResizeFailed", "of 5Gi, but the driver reports 2Gi").await;
     assert_eq!(progress(&cluster, "data").1, "1Gi");
-    assert_eq!(cluster.claim("data")["status"]["capacity"]["storage"], "1Gi");
+    assert_eq!(cluster.pvc("data")["status"]["capacity"]["storage"], "1Gi");
     let less = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
     eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("2Gi"))).await;
@@ -243,8 +254,9 @@ async fn a_short_expansion_is_an_error_until_the_user_lowers_the_request() {
 #[tokio::test]
 async fn a_pv_gets_the_reported_size_if_that_is_smaller_and_the_requested_size_for_0() {
     for (reported, expected) in [(512 << 20, "512Mi"), (0, "5Gi")] {
-        let cluster = start_with(&[ControllerCapability::ExpandVolume], "5Gi").await;
-        cluster.driver.limit_size(reported);
+        let cluster =
+            start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
+        cluster.driver.limit_volume_size(reported);
         cluster.run_controllers();
         eventually(expected, || progress(&cluster, "data").1 == expected).await;
     }
@@ -252,7 +264,8 @@ async fn a_pv_gets_the_reported_size_if_that_is_smaller_and_the_requested_size_f
 
 #[tokio::test]
 async fn quotas_count_the_requested_size_if_the_driver_rounds_up() {
-    let cluster = start_with(&[ControllerCapability::ExpandVolume], "1500Mi").await;
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "1500Mi").await;
     cluster.run_controllers();
     eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("2Gi"))).await;
     let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
@@ -267,7 +280,8 @@ async fn a_modification_has_its_own_secret_or_the_secret_for_expansion() {
         "volume.kubernetes.io/controller-modify-secret-namespace": "default",
     });
     for (annotations, expected) in [(annotations, "modify"), (json!({}), "expand")] {
-        let cluster = start_with(&[ControllerCapability::ModifyVolume], "1Gi").await;
+        let cluster =
+            start_resizer_with_capabilities(&[ControllerCapability::ModifyVolume], "1Gi").await;
         for name in ["modify", "expand"] {
             let metadata = json!({"namespace": "default", "name": name});
             cluster.api.put("secrets", json!({"metadata": metadata, "data": {name: "c2VjcmV0"}}));
@@ -280,7 +294,10 @@ async fn a_modification_has_its_own_secret_or_the_secret_for_expansion() {
         let claim = json!({"spec": {"volumeAttributesClassName": "gold"}});
         cluster.api.patch("persistentvolumeclaims", "data", &claim);
         cluster.run_controllers();
-        eventually("the call", || cluster.driver.count("ControllerModifyVolume") > 0).await;
-        assert_eq!(cluster.driver.secrets(), [(expected.to_owned(), "secret".to_owned())].into());
+        eventually("the call", || cluster.driver.call_count("ControllerModifyVolume") > 0).await;
+        assert_eq!(
+            cluster.driver.last_secrets(),
+            [(expected.to_owned(), "secret".to_owned())].into()
+        );
     }
 }

@@ -55,9 +55,9 @@ struct ApiServerState {
 #[derive(Clone, Copy)]
 pub(crate) struct CrashPoint {
     /// How many requests they can finish before.
-    pub(crate) requests: usize,
+    pub(crate) remaining_requests: usize,
     /// Whether the next one is still carried out.
-    pub(crate) is_late: bool,
+    pub(crate) applies_last_request: bool,
 }
 
 /// A wrong answer to the next requests such as `POST persistentvolumes`.
@@ -66,7 +66,7 @@ pub(crate) struct InjectedFault {
     pub(crate) status: u16,
     pub(crate) times: usize,
     /// Whether the request is carried out, and only its answer is lost.
-    pub(crate) is_late: bool,
+    pub(crate) applies_request: bool,
 }
 
 impl FakeApiServer {
@@ -83,13 +83,18 @@ impl FakeApiServer {
         (server, address)
     }
 
-    pub(crate) fn fail(&self, fault: InjectedFault) {
+    pub(crate) fn inject_fault(&self, fault: InjectedFault) {
         self.lock().faults.push(fault);
     }
 
     /// Refuses a request from now on, as without the right for it.
     pub(crate) fn forbid(&self, request: &'static str) {
-        self.fail(InjectedFault { request, status: 403, times: usize::MAX, is_late: false });
+        self.inject_fault(InjectedFault {
+            request,
+            status: 403,
+            times: usize::MAX,
+            applies_request: false,
+        });
     }
 
     /// Behaves like a cluster without a resource such as `csinodes`, or without an API group.
@@ -97,18 +102,18 @@ impl FakeApiServer {
         self.lock().missing.push(name);
     }
 
-    pub(crate) fn stall(&self, plural: Option<&'static str>) {
+    pub(crate) fn stall_watches(&self, plural: Option<&'static str>) {
         self.lock().stalled = plural;
         self.changed.send_replace(());
     }
 
     /// Lets the stalled watches send their changes up to this version.
-    pub(crate) fn send_until(&self, version: usize) {
+    pub(crate) fn send_stalled_changes_until(&self, version: usize) {
         self.lock().stalled_at = version;
         self.changed.send_replace(());
     }
 
-    pub(crate) fn hang(&self, request: &'static str) {
+    pub(crate) fn hang_request(&self, request: &'static str) {
         self.lock().hanging = Some(request);
     }
 
@@ -121,12 +126,12 @@ impl FakeApiServer {
     }
 
     /// Goes back to an earlier resource version, as after a restore of etcd. The objects stay.
-    pub(crate) fn rewind(&self, version: usize) {
+    pub(crate) fn rewind_resource_version(&self, version: usize) {
         self.lock().log.truncate(version);
         self.end_watches(false);
     }
 
-    pub(crate) fn heal(&self) {
+    pub(crate) fn clear_faults(&self) {
         let mut store = self.lock();
         store.faults.clear();
         store.missing.clear();
@@ -145,12 +150,12 @@ impl FakeApiServer {
     }
 
     /// Answers no more requests from some moment on. Events do not count.
-    pub(crate) fn crash(&self, crash: Option<CrashPoint>) {
+    pub(crate) fn set_crash_point(&self, crash: Option<CrashPoint>) {
         self.lock().crash = crash;
     }
 
     pub(crate) fn has_crashed(&self) -> bool {
-        self.lock().crash.is_some_and(|crash| crash.requests == 0)
+        self.lock().crash.is_some_and(|crash| crash.remaining_requests == 0)
     }
 
     /// Ends all watches. If the server forgets the past, they cannot go on where they were.
@@ -165,18 +170,18 @@ impl FakeApiServer {
     }
 
     /// How often a request such as `POST persistentvolumes` came.
-    pub(crate) fn count(&self, request: &str) -> usize {
+    pub(crate) fn request_count(&self, request: &str) -> usize {
         self.lock().requests.iter().filter(|it| *it == request).count()
     }
 
-    pub(crate) fn all(&self, plural: &str) -> Vec<Value> {
+    pub(crate) fn list(&self, plural: &str) -> Vec<Value> {
         let store = self.lock();
         let objects = store.objects.iter().filter(|([it, ..], _)| it == plural);
         objects.map(|(_, object)| object.clone()).collect()
     }
 
     pub(crate) fn get(&self, plural: &str, name: &str) -> Option<Value> {
-        self.all(plural).into_iter().find(|object| object["metadata"]["name"] == name)
+        self.list(plural).into_iter().find(|object| object["metadata"]["name"] == name)
     }
 
     pub(crate) fn patch(&self, plural: &str, name: &str, patch: &Value) {
@@ -223,7 +228,7 @@ impl FakeApiServer {
         let (mut first, mut from) = (Vec::new(), from);
         if from == 0 {
             from = self.lock().log.len();
-            let existing = self.all(&plural).into_iter().filter(|it| matches(it, &labels));
+            let existing = self.list(&plural).into_iter().filter(|it| matches(it, &labels));
             first.extend(existing.map(|it| json!({"type": "ADDED", "object": it})));
             let metadata = json!({"resourceVersion": from.to_string()});
             let bookmark = json!({"kind": "", "apiVersion": "", "metadata": metadata});
@@ -349,7 +354,7 @@ async fn handle(
     let fault = store.faults.iter_mut().find(|it| it.request == request && it.times > 0);
     let fault = fault.map(|fault| {
         fault.times -= 1;
-        (fault.status, fault.is_late)
+        (fault.status, fault.applies_request)
     });
     store.requests.push(request);
     store.headers = headers.clone();
@@ -361,10 +366,14 @@ async fn handle(
     }
     let counts = !is_watch && plural != "events";
     let fault = match &mut store.crash {
-        Some(CrashPoint { requests: 0, .. }) if counts => Some((500, false)),
+        Some(CrashPoint { remaining_requests: 0, .. }) if counts => Some((500, false)),
         Some(crash) if counts => {
-            crash.requests -= 1;
-            if crash.requests == 0 { Some((500, crash.is_late)) } else { fault }
+            crash.remaining_requests -= 1;
+            if crash.remaining_requests == 0 {
+                Some((500, crash.applies_last_request))
+            } else {
+                fault
+            }
         }
         _ => fault,
     };
@@ -385,7 +394,7 @@ async fn handle(
     let answer = match (method.as_str(), object) {
         ("GET", None) if name.is_none() => {
             let version = server.lock().log.len().to_string();
-            let mut items = server.all(plural);
+            let mut items = server.list(plural);
             items.retain(|object| matches(object, &labels));
             json!({"metadata": {"resourceVersion": version}, "items": items})
         }

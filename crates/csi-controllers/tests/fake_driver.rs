@@ -56,11 +56,11 @@ impl FakeDriver {
         socket: &Path,
         more: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
-        Self::start_as(DRIVER_NAME, socket, more)
+        Self::start_with_name(DRIVER_NAME, socket, more)
     }
 
     /// Serves the driver of `node-1` until the sender is dropped. Some drivers can do `more`.
-    pub(crate) fn start_as(
+    pub(crate) fn start_with_name(
         name: &str,
         socket: &Path,
         more: &[ControllerCapability],
@@ -93,7 +93,7 @@ impl FakeDriver {
     }
 
     /// Lets the next calls fail. A deletion or detach takes only the error `cannot delete` or `cannot detach`.
-    pub(crate) fn fail(&self, errors: impl IntoIterator<Item = Status>) {
+    pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
 
@@ -102,23 +102,23 @@ impl FakeDriver {
     }
 
     /// Lets calls hang.
-    pub(crate) fn close(&self) {
+    pub(crate) fn block_calls(&self) {
         self.gate.send_replace(false);
     }
 
-    pub(crate) fn open(&self) {
+    pub(crate) fn unblock_calls(&self) {
         self.gate.send_replace(true);
     }
 
-    pub(crate) fn volumes(&self) -> Vec<String> {
+    pub(crate) fn volume_ids(&self) -> Vec<String> {
         self.lock().volumes.keys().cloned().collect()
     }
 
-    pub(crate) fn secrets(&self) -> HashMap<String, String> {
+    pub(crate) fn last_secrets(&self) -> HashMap<String, String> {
         self.lock().secrets.clone()
     }
 
-    pub(crate) fn attributes(&self) -> HashMap<String, String> {
+    pub(crate) fn last_mutable_parameters(&self) -> HashMap<String, String> {
         self.lock().attributes.clone()
     }
 
@@ -126,21 +126,21 @@ impl FakeDriver {
         self.lock().attached.contains_key(volume)
     }
 
-    pub(crate) fn detached(&self) -> Vec<[String; 2]> {
+    pub(crate) fn unpublish_calls(&self) -> Vec<[String; 2]> {
         self.lock().detached.clone()
     }
 
     /// Detaches a volume without updating its VolumeAttachment.
-    pub(crate) fn detach(&self, volume: &str) {
+    pub(crate) fn detach_without_call(&self, volume: &str) {
         self.lock().attached.remove(volume).unwrap();
     }
 
     /// Attaches a volume without a call, as a cloud does after the call's timeout.
-    pub(crate) fn attach(&self, volume: &str, node_id: &str) {
+    pub(crate) fn attach_without_call(&self, volume: &str, node_id: &str) {
         self.lock().attached.insert(volume.to_owned(), node_id.to_owned());
     }
 
-    pub(crate) fn limit_size(&self, bytes: i64) {
+    pub(crate) fn limit_volume_size(&self, bytes: i64) {
         self.lock().size_limit = Some(bytes);
     }
 
@@ -149,7 +149,7 @@ impl FakeDriver {
         self.lock().has_endless_list = true;
     }
 
-    pub(crate) fn snapshots(&self) -> Vec<String> {
+    pub(crate) fn snapshot_names(&self) -> Vec<String> {
         self.lock().snapshots.keys().cloned().collect()
     }
 
@@ -166,15 +166,15 @@ impl FakeDriver {
         self.lock().snapshots.entry(name.to_owned()).or_insert(snapshot);
     }
 
-    pub(crate) fn count(&self, call: &str) -> usize {
+    pub(crate) fn call_count(&self, call: &str) -> usize {
         self.lock().calls.iter().filter(|it| **it == call).count()
     }
 
-    pub(crate) fn seen(&self, field: &str) -> String {
+    pub(crate) fn last_request_value(&self, field: &str) -> String {
         self.lock().seen.get(field).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn put_into_group(&self, snapshot: &str) {
+    pub(crate) fn add_snapshot_to_group(&self, snapshot: &str) {
         self.lock().snapshots.get_mut(snapshot).unwrap().group_snapshot_id = "group".to_owned();
     }
 

@@ -4,7 +4,7 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{TestCluster, crash_everywhere, eventually, fake_driver, shared_volumes};
+use crate::{TestCluster, crash_at_each_request, eventually, fake_driver, shared_volumes};
 
 const CONTENTS: &str = "volumegroupsnapshotcontents";
 
@@ -13,7 +13,7 @@ fn key(name: &str) -> String {
 }
 
 async fn start(source: Value) -> TestCluster {
-    let cluster = shared_volumes::start(Controller::Snapshotter).await;
+    let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     let get = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
     let parameters = json!({get("name"): "attach", get("namespace"): "default"});
     let class = json!({"metadata": {"name": "disk"}, "parameters": parameters});
@@ -40,7 +40,7 @@ async fn start(source: Value) -> TestCluster {
 }
 
 fn status(cluster: &TestCluster) -> Value {
-    cluster.api.all(CONTENTS)[0]["status"].clone()
+    cluster.api.list(CONTENTS)[0]["status"].clone()
 }
 
 fn delete(cluster: &TestCluster) {
@@ -51,7 +51,7 @@ fn delete(cluster: &TestCluster) {
 
 #[tokio::test]
 async fn a_group_becomes_ready_whenever_the_controllers_are_stopped() {
-    crash_everywhere(
+    crash_at_each_request(
         async || start(json!({"volumeHandles": ["a", "b"]})).await,
         |cluster| {
             let status = status(cluster);
@@ -67,13 +67,13 @@ async fn a_group_becomes_ready_whenever_the_controllers_are_stopped() {
 #[tokio::test]
 async fn no_group_is_left_if_its_answer_is_lost() {
     let cluster = start(json!({"volumeHandles": ["a", "b"]})).await;
-    cluster.driver.fail([Status::deadline_exceeded("slow")]);
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
     cluster.run_controllers();
     cluster.wait_for_event("GroupSnapshotCreationFailed", "slow").await;
     delete(&cluster);
-    eventually("its object is gone", || cluster.api.all(CONTENTS).is_empty()).await;
-    assert_eq!(cluster.driver.snapshots(), [""; 0]);
-    assert_eq!(cluster.driver.secrets()["password"], "secret");
+    eventually("its object is gone", || cluster.api.list(CONTENTS).is_empty()).await;
+    assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
+    assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn an_imported_group_is_deleted_only_with_its_secret() {
     cluster.run_controllers();
     eventually("it is ready", || status(&cluster)["volumeGroupSnapshotHandle"] == "old").await;
     assert_eq!(
-        (&*cluster.driver.seen("snapshot_ids"), cluster.driver.secrets().len()),
+        (&*cluster.driver.last_request_value("snapshot_ids"), cluster.driver.last_secrets().len()),
         ("id of a", 1)
     );
 
@@ -94,16 +94,16 @@ async fn an_imported_group_is_deleted_only_with_its_secret() {
     cluster.api.delete("secrets", "data");
     delete(&cluster);
     cluster.wait_for_event("GroupSnapshotDeleteError", "secret default/data").await;
-    assert_eq!(cluster.driver.snapshots(), ["a"]);
+    assert_eq!(cluster.driver.snapshot_names(), ["a"]);
     cluster.api.put("secrets", secret);
-    eventually("its object is gone", || cluster.api.all(CONTENTS).is_empty()).await;
-    assert_eq!(cluster.driver.snapshots(), [""; 0]);
+    eventually("its object is gone", || cluster.api.list(CONTENTS).is_empty()).await;
+    assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
 }
 
 #[tokio::test]
 async fn one_failure_at_the_start_does_not_turn_groups_off() {
     let cluster = start(json!({"volumeHandles": ["a"]})).await;
-    cluster.driver.fail([Status::internal("not logged in yet")]);
+    cluster.driver.fail_next_calls([Status::internal("not logged in yet")]);
     cluster.run_controllers();
     eventually("it is ready", || status(&cluster)["readyToUse"] == true).await;
 }
@@ -111,10 +111,13 @@ async fn one_failure_at_the_start_does_not_turn_groups_off() {
 #[tokio::test]
 async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
     let mut cluster = start(json!({"volumeHandles": ["a"]})).await;
-    let socket = cluster.folder.path().join("simple.sock");
-    (cluster.driver, cluster.running) =
-        fake_driver::FakeDriver::start_as(fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS, &socket, &[]);
-    cluster.plugin.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
+    let socket = cluster.directory.path().join("simple.sock");
+    (cluster.driver, cluster.stop_driver) = fake_driver::FakeDriver::start_with_name(
+        fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS,
+        &socket,
+        &[],
+    );
+    cluster.plugin_options.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
     let (spec, group) = (
         json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS}),
         "volumeGroupSnapshotHandle",
@@ -129,12 +132,13 @@ async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
     let member = json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
     cluster.api.put("volumesnapshotcontents", member);
     let is_ready =
-        || cluster.api.all("volumesnapshotcontents")[0]["status"]["readyToUse"].as_bool();
+        || cluster.api.list("volumesnapshotcontents")[0]["status"]["readyToUse"].as_bool();
 
-    cluster.driver.close();
+    cluster.driver.block_calls();
     cluster.run_controllers();
-    eventually("a second attempt", || cluster.api.count("GET volumesnapshotcontents") >= 4).await;
+    eventually("a second attempt", || cluster.api.request_count("GET volumesnapshotcontents") >= 4)
+        .await;
     assert_eq!(is_ready(), None);
-    cluster.driver.open();
+    cluster.driver.unblock_calls();
     eventually("the member is ready", || is_ready() == Some(true)).await;
 }

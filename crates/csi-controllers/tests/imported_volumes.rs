@@ -9,24 +9,26 @@ use crate::{TestCluster, eventually, shared_volumes};
 
 /// A cluster with local volumes and a cluster with shared storage. Each has the PVC `data`.
 async fn clusters() -> [TestCluster; 2] {
-    [TestCluster::start().await, shared_volumes::start(Controller::Provisioner).await].map(
-        |mut cluster| {
-            cluster.set("--retry-interval-start=5m");
-            cluster.create_claim("data", &[]);
-            cluster
-        },
-    )
+    [
+        TestCluster::start().await,
+        shared_volumes::start_shared_cluster(Controller::Provisioner).await,
+    ]
+    .map(|mut cluster| {
+        cluster.set_flags("--retry-interval-start=5m");
+        cluster.create_pvc("data", &[]);
+        cluster
+    })
 }
 
 fn volume_name(cluster: &TestCluster) -> String {
-    format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap())
+    format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap())
 }
 
 /// Writes a PV for the volume of the PVC `data`.
-pub(crate) fn import(cluster: &TestCluster, claim: &str, policy: &str) {
+pub(crate) fn import_volume(cluster: &TestCluster, claim: &str, policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let spec = json!({
-        "claimRef": {"name": claim, "uid": cluster.claim(claim)["metadata"]["uid"]},
+        "claimRef": {"name": claim, "uid": cluster.pvc(claim)["metadata"]["uid"]},
         "csi": {"driver": DRIVER_NAME, "volumeHandle": format!("vol-{}", volume_name(cluster))},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
         "persistentVolumeReclaimPolicy": policy,
@@ -39,16 +41,16 @@ async fn binding_a_pvc_by_hand_ends_the_retries_also_if_the_pvc_is_then_deleted(
     for is_deleted in [false, true] {
         for cluster in clusters().await {
             let name = volume_name(&cluster);
-            cluster.driver.fail([Status::deadline_exceeded("slow")]);
+            cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
             cluster.run_controllers();
             cluster.wait_for_event("ProvisioningFailed", "slow").await;
             let bound = json!({"spec": {"volumeName": "by-hand"}});
             cluster.api.patch("persistentvolumeclaims", "data", &bound);
             if is_deleted {
-                cluster.delete_claim("data");
+                cluster.delete_pvc("data");
             }
             cluster.wait_for_event("PossibleLeak", &name).await;
-            assert_eq!(cluster.driver.count("CreateVolume"), 1);
+            assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
         }
     }
 }
@@ -57,16 +59,16 @@ async fn binding_a_pvc_by_hand_ends_the_retries_also_if_the_pvc_is_then_deleted(
 async fn a_volume_that_is_bound_by_hand_during_the_call_stays() {
     for stalled in [None, Some("persistentvolumeclaims")] {
         for cluster in clusters().await {
-            cluster.driver.close();
+            cluster.driver.block_calls();
             cluster.run_controllers();
-            eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
-            cluster.api.stall(stalled);
-            import(&cluster, "data", "Retain");
+            eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
+            cluster.api.stall_watches(stalled);
+            import_volume(&cluster, "data", "Retain");
             eventually("the PVC is bound", || cluster.is_bound("data")).await;
-            cluster.driver.open();
+            cluster.driver.unblock_calls();
             cluster.wait_for_event("PossibleLeak", "vol-pvc-").await;
-            eventually("one PV", || cluster.api.all("persistentvolumes").len() == 1).await;
-            assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+            eventually("one PV", || cluster.api.list("persistentvolumes").len() == 1).await;
+            assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
         }
     }
 }
@@ -76,13 +78,13 @@ async fn only_the_last_pv_of_a_volume_deletes_it() {
     for cluster in clusters().await {
         cluster.run_controllers();
         eventually("the PVC is bound", || cluster.is_bound("data")).await;
-        cluster.create_claim("second", &[("volumeName", json!("by-hand"))]);
-        import(&cluster, "second", "Delete");
-        cluster.delete_claim("data");
+        cluster.create_pvc("second", &[("volumeName", json!("by-hand"))]);
+        import_volume(&cluster, "second", "Delete");
+        cluster.delete_pvc("data");
         cluster.wait_for_event("PossibleLeak", "PV by-hand also refers to").await;
-        eventually("one PV", || cluster.api.all("persistentvolumes").len() == 1).await;
-        assert_eq!(cluster.driver.count("DeleteVolume"), 0);
-        cluster.delete_with_volume("second").await;
+        eventually("one PV", || cluster.api.list("persistentvolumes").len() == 1).await;
+        assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+        cluster.delete_pvc_and_wait("second").await;
     }
 }
 
@@ -91,18 +93,18 @@ async fn after_a_restart_a_volume_that_may_have_had_a_pv_stays() {
     let [local, mut shared] = clusters().await;
     local.api.forbid("POST persistentvolumes");
     // Another pod can write the PV for shared storage.
-    shared.options.state_dir = Some(shared.folder.path().to_owned());
-    shared.driver.fail([Status::deadline_exceeded("slow")]);
+    shared.options.state_dir = Some(shared.directory.path().to_owned());
+    shared.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
     for cluster in [local, shared] {
         let controllers = cluster.run_controllers();
-        eventually("a failure", || !cluster.events("ProvisioningFailed").is_empty()).await;
+        eventually("a failure", || !cluster.event_messages("ProvisioningFailed").is_empty()).await;
         controllers.abort();
-        cluster.api.heal();
-        cluster.delete_claim("data");
+        cluster.api.clear_faults();
+        cluster.delete_pvc("data");
         cluster.run_controllers();
         cluster.wait_for_event("PossibleLeak", "was not active").await;
-        eventually("the record is removed", || cluster.unfinished() == 0).await;
-        assert_eq!(cluster.driver.count("CreateVolume"), 1);
+        eventually("the record is removed", || cluster.unfinished_volume_count() == 0).await;
+        assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
     }
 }
 
@@ -119,14 +121,14 @@ async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
     ] {
         for times_out in [false, true] {
             let cluster = TestCluster::start().await;
-            cluster.create_claim("data", &[]);
-            import(&cluster, "other", "Retain");
+            cluster.create_pvc("data", &[]);
+            import_volume(&cluster, "other", "Retain");
             cluster.api.patch(
                 "persistentvolumes",
                 "by-hand",
                 &json!({"spec": {"nodeAffinity": affinity}}),
             );
-            cluster.driver.fail(times_out.then(|| Status::deadline_exceeded("slow")));
+            cluster.driver.fail_next_calls(times_out.then(|| Status::deadline_exceeded("slow")));
             let controllers = cluster.run_controllers();
             if times_out {
                 cluster.wait_for_event("ProvisioningFailed", "slow").await;
@@ -135,10 +137,12 @@ async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
             } else {
                 eventually("the PVC is bound", || cluster.is_bound("data")).await;
             }
-            cluster.delete_claim("data");
-            let deletions = || cluster.driver.count("DeleteVolume");
-            eventually("a decision", || deletions() + cluster.events("PossibleLeak").len() > 0)
-                .await;
+            cluster.delete_pvc("data");
+            let deletions = || cluster.driver.call_count("DeleteVolume");
+            eventually("a decision", || {
+                deletions() + cluster.event_messages("PossibleLeak").len() > 0
+            })
+            .await;
             assert_eq!(deletions() == 0, is_kept, "{affinity}");
         }
     }
@@ -149,25 +153,25 @@ async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
     let [_, cluster] = clusters().await;
     let spec = json!({"attacher": DRIVER_NAME, "source": {"persistentVolumeName": "by-hand"}});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
-    import(&cluster, "gone", "Delete");
+    import_volume(&cluster, "gone", "Delete");
     cluster.run_controllers();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    cluster.delete_claim("data");
+    cluster.delete_pvc("data");
     cluster.wait_for_event("PossibleLeak", "PV by-hand also refers to").await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
     cluster.api.delete("volumeattachments", "a");
-    eventually("the volume is deleted", || cluster.driver.volumes().is_empty()).await;
+    eventually("the volume is deleted", || cluster.driver.volume_ids().is_empty()).await;
 }
 
 #[tokio::test]
 async fn a_final_error_after_a_timeout_is_reported_if_the_pvc_is_gone() {
     let cluster = TestCluster::start().await;
-    cluster.driver.fail([Status::deadline_exceeded("slow"), Status::internal("broken")]);
-    cluster.driver.close();
-    cluster.create_claim("data", &[]);
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("slow"), Status::internal("broken")]);
+    cluster.driver.block_calls();
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
-    cluster.delete_claim("data");
-    cluster.driver.open();
+    eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
+    cluster.delete_pvc("data");
+    cluster.driver.unblock_calls();
     cluster.wait_for_event("PossibleLeak", "INTERNAL: broken").await;
 }

@@ -6,24 +6,24 @@ use csi_identity::Endpoint;
 use serde_json::json;
 
 use crate::fake_driver::FakeDriver;
-use crate::replaced_objects::{detach, force_delete};
+use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
 use crate::{TestCluster, eventually, shared_volumes};
 
 /// A driver that replaces a plugin, and a claim for that plugin.
 async fn start(driver: &str, plugin: &str) -> TestCluster {
-    let mut cluster = shared_volumes::start(Provisioner).await;
+    let mut cluster = shared_volumes::start_shared_cluster(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
-    let socket = cluster.folder.path().join("cloud.sock");
-    cluster.plugin.endpoint = Endpoint::from_path(&socket).unwrap();
-    (cluster.driver, cluster.running) =
-        FakeDriver::start_as(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
+    let socket = cluster.directory.path().join("cloud.sock");
+    cluster.plugin_options.endpoint = Endpoint::from_path(&socket).unwrap();
+    (cluster.driver, cluster.stop_driver) =
+        FakeDriver::start_with_name(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
     let zone = "topology.ebs.csi.aws.com/zone";
     cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
     let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
     let class = json!({"provisioner": plugin, "parameters": {"fsType": "xfs"}});
     cluster.api.patch("storageclasses", "disk", &class);
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     let annotations = json!({"volume.kubernetes.io/storage-provisioner": driver});
     cluster.api.patch(
         "persistentvolumeclaims",
@@ -36,7 +36,7 @@ async fn start(driver: &str, plugin: &str) -> TestCluster {
 
 async fn attach_and_expand(cluster: &TestCluster, driver: &str) {
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    let source = json!({"persistentVolumeName": cluster.claim("data")["spec"]["volumeName"]});
+    let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});
     let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     let spec = json!({"resources": {"requests": {"storage": "2Gi"}}});
@@ -48,16 +48,16 @@ async fn attach_and_expand(cluster: &TestCluster, driver: &str) {
 async fn a_disk_with_the_same_name_in_another_zone_is_reported_as_a_leak() {
     let driver = "pd.csi.storage.gke.io";
     let cluster = start(driver, driver).await;
-    cluster.driver.close();
-    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
-    let uid = cluster.claim("data")["metadata"]["uid"].take();
+    cluster.driver.block_calls();
+    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
+    let uid = cluster.pvc("data")["metadata"]["uid"].take();
     let name = format!("pvc-{}", uid.as_str().unwrap());
     let spec = json!({
         "claimRef": {"namespace": "default", "name": "data", "uid": uid},
         "csi": {"driver": driver, "volumeHandle": format!("zones/b/disks/vol-{name}")},
     });
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
-    cluster.driver.open();
+    cluster.driver.unblock_calls();
     cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
 }
 
@@ -65,13 +65,13 @@ async fn a_disk_with_the_same_name_in_another_zone_is_reported_as_a_leak() {
 async fn the_life_of_an_ebs_volume() {
     let cluster = start("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
     attach_and_expand(&cluster, "ebs.csi.aws.com").await;
-    let id = cluster.driver.volumes().concat();
-    let source = cluster.api.all("persistentvolumes")[0]["spec"]["awsElasticBlockStore"].take();
+    let id = cluster.driver.volume_ids().concat();
+    let source = cluster.api.list("persistentvolumes")[0]["spec"]["awsElasticBlockStore"].take();
     assert_eq!([&source["volumeID"], &source["fsType"]], [&*id, "xfs"]);
     eventually("it is attached", || cluster.driver.is_attached(&id)).await;
     cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
     cluster.api.delete("volumeattachments", "a");
-    cluster.delete_with_volume("data").await;
+    cluster.delete_pvc_and_wait("data").await;
     assert!(!cluster.driver.is_attached(&id));
 }
 
@@ -104,7 +104,7 @@ async fn the_attachment_of_a_replaced_ebs_pv_leaves_the_new_disk_alone() {
         cluster.api.patch("volumeattachments", name, &json!({"status": {"attached": false}}));
         cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
         let expected = is_recorded.then_some(["vol-old", "i-1"]);
-        assert_eq!(detach(&cluster, name).await, expected.as_slice());
+        assert_eq!(delete_attachment_and_wait(&cluster, name).await, expected.as_slice());
         assert!(!cluster.driver.is_attached("vol-new"));
     }
 }
@@ -119,7 +119,7 @@ async fn other_kinds_get_an_event_and_no_call() {
         "spec": {
             "capacity": {"storage": "1Gi"},
             "cinder": {"volumeID": "1"},
-            "claimRef": cluster.claim("data")["metadata"],
+            "claimRef": cluster.pvc("data")["metadata"],
             "persistentVolumeReclaimPolicy": "Delete",
         },
     });
@@ -128,11 +128,11 @@ async fn other_kinds_get_an_event_and_no_call() {
     cluster.wait_for_event("AttachmentFailed", "keep the upstream").await;
     cluster.wait_for_event("VolumeResizeFailed", "keep the upstream").await;
     cluster.api.delete("volumeattachments", "a");
-    cluster.delete_claim("data");
+    cluster.delete_pvc("data");
     cluster.wait_for_event("VolumeFailedDelete", "keep the upstream").await;
     for call in
         ["CreateVolume", "ControllerPublishVolume", "ControllerExpandVolume", "DeleteVolume"]
     {
-        assert_eq!(cluster.driver.count(call), 0);
+        assert_eq!(cluster.driver.call_count(call), 0);
     }
 }

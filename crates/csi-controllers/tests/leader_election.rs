@@ -17,10 +17,10 @@ const GATE: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-
 
 /// A cluster, and a second driver for the same API server.
 async fn start(flags: &str) -> [TestCluster; 2] {
-    let mut first = shared_volumes::start(Controller::Provisioner).await;
-    let mut second = shared_volumes::start(Controller::Provisioner).await;
+    let mut first = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    let mut second = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     first.options.cluster.as_mut().unwrap().leader_election = true;
-    first.set(flags);
+    first.set_flags(flags);
     // Both have the same host name.
     (second.options, second.settings) = (first.options.clone(), first.settings.clone());
     [first, second]
@@ -28,9 +28,10 @@ async fn start(flags: &str) -> [TestCluster; 2] {
 
 /// Starts a replica, and waits until it or another one leads.
 async fn run(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
-    let TestCluster { plugin, options, settings, .. } = replica;
-    let monitor = Monitor::new(plugin.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
-    let started = csi_controllers::start_with(monitor, plugin, options.clone(), settings.clone());
+    let TestCluster { plugin_options, options, settings, .. } = replica;
+    let monitor = Monitor::new(plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
+    let started =
+        csi_controllers::start_with(monitor, plugin_options, options.clone(), settings.clone());
     let controllers = started.await.unwrap();
     eventually("a leader", || !lease(cluster).is_null()).await;
     controllers
@@ -41,12 +42,12 @@ fn lease(cluster: &TestCluster) -> Value {
 }
 
 async fn wait_for_renewals(cluster: &TestCluster) {
-    let before = cluster.api.count("PUT leases");
-    eventually("renewals", || cluster.api.count("PUT leases") > before + 5).await;
+    let before = cluster.api.request_count("PUT leases");
+    eventually("renewals", || cluster.api.request_count("PUT leases") > before + 5).await;
 }
 
 async fn provision(cluster: &TestCluster, claim: &str) {
-    cluster.create_claim(claim, &[]);
+    cluster.create_pvc(claim, &[]);
     eventually("the claim is bound", || cluster.is_bound(claim)).await;
 }
 
@@ -55,14 +56,14 @@ async fn one_replica_works_at_a_time() {
     let [first, second] =
         start("--leader-election-lease-duration=137s --leader-election-labels=app:disk").await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
-    eventually("the second wants the Lease", || first.api.count("GET leases") > 2).await;
+    eventually("the second wants the Lease", || first.api.request_count("GET leases") > 2).await;
     provision(&first, "a").await;
     assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
     assert_eq!(lease(&first)["metadata"]["labels"], json!({"app": "disk"}));
 
     leader.stop().await;
     provision(&first, "b").await;
-    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [1, 1]);
+    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [1, 1]);
     other.stop().await;
     assert_eq!(lease(&first)["spec"]["holderIdentity"], "");
 }
@@ -71,18 +72,23 @@ async fn one_replica_works_at_a_time() {
 async fn neither_a_conflict_nor_a_stop_ends_a_call() {
     let [first, second] = start(FAST).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
-    first.driver.close();
-    first.create_claim("data", &[]);
-    eventually("the call has begun", || first.driver.count("CreateVolume") == 1).await;
-    first.api.fail(InjectedFault { request: "PUT leases", status: 409, times: 2, is_late: false });
+    first.driver.block_calls();
+    first.create_pvc("data", &[]);
+    eventually("the call has begun", || first.driver.call_count("CreateVolume") == 1).await;
+    first.api.inject_fault(InjectedFault {
+        request: "PUT leases",
+        status: 409,
+        times: 2,
+        applies_request: false,
+    });
     let stopped = tokio::spawn(leader.stop());
     wait_for_renewals(&first).await;
     assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
-    first.driver.open();
+    first.driver.unblock_calls();
     stopped.await.unwrap();
-    assert_eq!(first.api.all("persistentvolumes").len(), 1);
+    assert_eq!(first.api.list("persistentvolumes").len(), 1);
     other.stop().await;
-    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [1, 0]);
+    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [1, 0]);
 }
 
 #[tokio::test]
@@ -91,19 +97,19 @@ async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
     provision(&first, "data").await;
     let source = json!({"kind": "PersistentVolumeClaim", "name": "data"});
-    first.create_claim("clone", &[("dataSource", source)]);
+    first.create_pvc("clone", &[("dataSource", source)]);
     first.wait_for_event("ProvisioningFailed", "the driver cannot clone").await;
 
-    let socket = first.plugin.endpoint.path().to_owned();
-    first.running = oneshot::channel().0;
+    let socket = first.plugin_options.endpoint.path().to_owned();
+    first.stop_driver = oneshot::channel().0;
     eventually("the driver has stopped", || !socket.exists()).await;
-    (first.driver, first.running) =
+    (first.driver, first.stop_driver) =
         FakeDriver::start(&socket, &[ControllerCapability::CloneVolume]);
     eventually("the new capability counts", || first.is_bound("clone")).await;
     assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
 
     let stopped = Instant::now();
-    first.running = oneshot::channel().0;
+    first.stop_driver = oneshot::channel().0;
     eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     assert!(stopped.elapsed() > Duration::from_secs(9));
     provision(&first, "later").await;
@@ -117,11 +123,11 @@ async fn a_replica_with_a_ready_driver_takes_over() {
         replica.driver.readiness.set("array", Readiness::broken("down"));
     }
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
-    first.create_claim("data", &[]);
+    first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "down").await;
     second.driver.readiness.set("array", Readiness::Ready);
     eventually("the claim is bound", || first.is_bound("data")).await;
-    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [0, 1]);
+    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [0, 1]);
     tokio::join!(leader.stop(), other.stop());
 }
 
@@ -129,17 +135,17 @@ async fn a_replica_with_a_ready_driver_takes_over() {
 async fn the_volume_of_a_pvc_that_is_deleted_after_a_handover_is_only_reported() {
     let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
-    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
-    second.driver.fail([Status::unauthenticated("wrong password")]);
-    first.create_claim("data", &[]);
+    first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
+    second.driver.fail_next_calls([Status::unauthenticated("wrong password")]);
+    first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
     first.driver.readiness.set("array", Readiness::broken("down"));
     first.wait_for_event("ProvisioningFailed", "wrong password").await;
-    first.delete_claim("data");
+    first.delete_pvc("data");
     first.driver.readiness.set("array", Readiness::Ready);
     other.stop().await;
     first.wait_for_event("PossibleLeak", "was not active").await;
-    assert_eq!(first.driver.count("CreateVolume"), 1);
+    assert_eq!(first.driver.call_count("CreateVolume"), 1);
     leader.stop().await;
 }
 
@@ -147,16 +153,16 @@ async fn the_volume_of_a_pvc_that_is_deleted_after_a_handover_is_only_reported()
 async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
     let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
-    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
-    first.create_claim("data", &[]);
+    first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
+    first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
-    first.delete_claim("data");
+    first.delete_pvc("data");
     first.driver.readiness.set("array", Readiness::broken("down"));
     eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     provision(&first, "later").await;
     first.driver.readiness.set("array", Readiness::Ready);
-    eventually("the volume is deleted", || second.driver.count("DeleteVolume") == 1).await;
-    assert_eq!([&first, &second].map(|it| it.driver.count("CreateVolume")), [2, 1]);
+    eventually("the volume is deleted", || second.driver.call_count("DeleteVolume") == 1).await;
+    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [2, 1]);
     tokio::join!(leader.stop(), other.stop());
 }
 
@@ -164,17 +170,22 @@ async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
 async fn a_former_leader_that_saw_the_deletion_of_a_pvc_need_not_read_it() {
     let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
     let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
-    first.driver.fail([Status::deadline_exceeded("the array is slow")]);
-    first.create_claim("data", &[]);
+    first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
+    first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
-    first.delete_claim("data");
+    first.delete_pvc("data");
     // The watch shows the changes in their order.
     provision(&first, "later").await;
     let request = "GET persistentvolumeclaims";
-    first.api.fail(InjectedFault { request, status: 502, times: usize::MAX, is_late: false });
+    first.api.inject_fault(InjectedFault {
+        request,
+        status: 502,
+        times: usize::MAX,
+        applies_request: false,
+    });
     first.driver.readiness.set("array", Readiness::broken("down"));
     eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     first.driver.readiness.set("array", Readiness::Ready);
-    eventually("the call is repeated", || first.driver.count("CreateVolume") == 3).await;
+    eventually("the call is repeated", || first.driver.call_count("CreateVolume") == 3).await;
     tokio::join!(leader.stop(), other.stop());
 }

@@ -8,13 +8,15 @@ use crate::{TestCluster, eventually};
 
 /// The controllers are those of `node-1`.
 async fn start() -> TestCluster {
-    let cluster = TestCluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
+    let cluster =
+        TestCluster::start_with_capabilities(&[csi_identity::ControllerCapability::CloneVolume])
+            .await;
     ["node-1", "node-2"].into_iter().for_each(|node| cluster.add_node(node, node));
     cluster
 }
 
 async fn bind_on(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
-    let uid = cluster.claim(claim)["metadata"]["uid"].take();
+    let uid = cluster.pvc(claim)["metadata"]["uid"].take();
     let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
     let volume = json!({
         "metadata": {"name": format!("pvc-{}", uid.as_str().unwrap())},
@@ -32,12 +34,12 @@ async fn bind_on(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
 async fn refuse_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
     let mut cluster = start().await;
     cluster.options.cluster = is_central.then(Default::default);
-    cluster.set("--retry-interval-start=5m");
-    cluster.create_claim("source", &[]);
+    cluster.set_flags("--retry-interval-start=5m");
+    cluster.create_pvc("source", &[]);
     bind_on(&cluster, "source", home, "source").await;
     let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
-    cluster.create_claim("clone", &[("dataSource", source)]);
-    cluster.driver.fail([Status::new(code, "refused")]);
+    cluster.create_pvc("clone", &[("dataSource", source)]);
+    cluster.driver.fail_next_calls([Status::new(code, "refused")]);
     cluster
 }
 
@@ -63,7 +65,7 @@ async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
 async fn in_place_of_the_original_a_clone_leaves_a_full_node() {
     for home in ["node-1", "removed"] {
         let mut cluster = refuse_clone(home, false, Code::ResourceExhausted).await;
-        cluster.set("--node-deployment --retry-interval-start=5m");
+        cluster.set_flags("--node-deployment --retry-interval-start=5m");
         cluster.run_controllers();
         cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
         assert_eq!(cluster.selected_node("clone"), Value::Null);
@@ -73,8 +75,8 @@ async fn in_place_of_the_original_a_clone_leaves_a_full_node() {
 #[tokio::test]
 async fn a_clone_follows_soon_when_the_node_of_its_source_is_uncordoned() {
     let mut cluster = refuse_clone("node-2", false, Code::InvalidArgument).await;
-    cluster.set("--retry-interval-start=50ms");
-    cluster.driver.fail((0..20).map(|_| Status::invalid_argument("refused")));
+    cluster.set_flags("--retry-interval-start=50ms");
+    cluster.driver.fail_next_calls((0..20).map(|_| Status::invalid_argument("refused")));
     cluster.api.patch("nodes", "node-2", &json!({"spec": {"unschedulable": true}}));
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "node node-2 is cordoned").await;
@@ -111,12 +113,12 @@ async fn a_claim_leaves_another_node_only_if_that_is_gone() {
     // With fewer nodes, the turn of this one comes sooner.
     cluster.api.delete("csinodes", "node-1");
     for node in ["node-2", "removed"] {
-        cluster.create_claim(node, &[]);
+        cluster.create_pvc(node, &[]);
         cluster.select_node(node, Some(node));
     }
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "node removed does not exist").await;
-    eventually("both are checked", || cluster.api.count("GET nodes") >= 3).await;
+    eventually("both are checked", || cluster.api.request_count("GET nodes") >= 3).await;
     assert_eq!(
         ["node-2", "removed"].map(|it| cluster.selected_node(it)),
         [json!("node-2"), Value::Null]
@@ -127,21 +129,21 @@ async fn a_claim_leaves_another_node_only_if_that_is_gone() {
 async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
     for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
         let cluster = start().await;
-        cluster.driver.close();
+        cluster.driver.block_calls();
         let controllers = cluster.run_controllers();
-        cluster.create_claim("data", &[]);
-        eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+        cluster.create_pvc("data", &[]);
+        eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
         controllers.abort();
-        cluster.driver.open();
-        eventually("there is a volume", || cluster.driver.volumes().len() == 1).await;
+        cluster.driver.unblock_calls();
+        eventually("there is a volume", || cluster.driver.volume_ids().len() == 1).await;
         if is_imported {
-            crate::imported_volumes::import(&cluster, "other", "Retain");
+            crate::imported_volumes::import_volume(&cluster, "other", "Retain");
         }
-        let own = cluster.driver.volumes().concat();
+        let own = cluster.driver.volume_ids().concat();
         bind_on(&cluster, "data", "node-2", if has_same_id { &own } else { "other" }).await;
         cluster.run_controllers();
-        eventually("the request is finished", || cluster.unfinished() == 0).await;
-        assert_eq!(cluster.driver.volumes().len(), usize::from(has_same_id || is_imported));
+        eventually("the request is finished", || cluster.unfinished_volume_count() == 0).await;
+        assert_eq!(cluster.driver.volume_ids().len(), usize::from(has_same_id || is_imported));
     }
 }
 
@@ -149,7 +151,7 @@ async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
 async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
     let cluster = start().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
-    cluster.create_claim("large", &[("resources", json!({"requests": {"storage": "1Ei"}}))]);
+    cluster.create_pvc("large", &[("resources", json!({"requests": {"storage": "1Ei"}}))]);
     cluster.select_node("large", None);
     let annotations = json!({"csi-identity/unplaced-reporter": "node-2"});
     cluster.api.patch(
@@ -158,28 +160,28 @@ async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
         &json!({"metadata": {"annotations": annotations}}),
     );
     cluster.run_controllers();
-    eventually("both turns are over", || cluster.driver.count("GetCapacity") >= 2).await;
-    cluster.create_claim("data", &[]);
+    eventually("both turns are over", || cluster.driver.call_count("GetCapacity") >= 2).await;
+    cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningSucceeded", "volume").await;
-    assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
-    assert_eq!(cluster.api.count("PUT persistentvolumeclaims"), 0);
+    assert_eq!(cluster.event_messages("ProvisioningFailed"), [""; 0]);
+    assert_eq!(cluster.api.request_count("PUT persistentvolumeclaims"), 0);
 }
 
 #[tokio::test]
 async fn an_idle_node_reads_its_capacity_only_after_a_foreign_change() {
     let mut cluster = start().await;
-    cluster.set("--capacity-poll-interval=10ms");
+    cluster.set_flags("--capacity-poll-interval=10ms");
     cluster.run_controllers();
     let reads_after = async |polls| {
-        eventually("polls", || cluster.driver.count("GetCapacity") >= polls).await;
-        cluster.api.count("GET csistoragecapacities")
+        eventually("polls", || cluster.driver.call_count("GetCapacity") >= polls).await;
+        cluster.api.request_count("GET csistoragecapacities")
     };
     assert_eq!(reads_after(5).await, reads_after(8).await);
-    let mut object = cluster.api.all("csistoragecapacities").remove(0);
+    let mut object = cluster.api.list("csistoragecapacities").remove(0);
     object["capacity"] = json!("1Gi");
     cluster.api.put("csistoragecapacities", object);
     eventually("it is right again", || {
-        cluster.api.all("csistoragecapacities")[0]["capacity"] == "100Gi"
+        cluster.api.list("csistoragecapacities")[0]["capacity"] == "100Gi"
     })
     .await;
 }
@@ -202,5 +204,5 @@ async fn a_claim_learns_why_no_node_has_room_for_its_class() {
     cluster.run_controllers();
     let expected = "no node has capacity for StorageClass fast; on node node-1: no such pool";
     cluster.wait_for_event("ProvisioningFailed", expected).await;
-    assert_eq!(cluster.events("ProvisioningFailed").len(), 1);
+    assert_eq!(cluster.event_messages("ProvisioningFailed").len(), 1);
 }

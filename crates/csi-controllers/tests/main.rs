@@ -51,35 +51,42 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 struct TestCluster {
     api: FakeApiServer,
     driver: FakeDriver,
-    plugin: csi_identity::Options,
+    plugin_options: csi_identity::Options,
     options: Options,
     settings: Settings,
-    folder: TempDir,
-    running: oneshot::Sender<()>,
+    directory: TempDir,
+    stop_driver: oneshot::Sender<()>,
 }
 
 impl TestCluster {
     async fn start() -> Self {
-        Self::start_with(&[]).await
+        Self::start_with_capabilities(&[]).await
     }
 
     /// Starts with a driver that can do more than others.
-    async fn start_with(capabilities: &[ControllerCapability]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+    async fn start_with_capabilities(capabilities: &[ControllerCapability]) -> Self {
+        let directory = tempfile::tempdir().unwrap();
         let (api, address) = FakeApiServer::start().await;
-        let socket = folder.path().join("csi.sock");
-        let (driver, running) = FakeDriver::start(&socket, capabilities);
+        let socket = directory.path().join("csi.sock");
+        let (driver, stop_driver) = FakeDriver::start(&socket, capabilities);
         let endpoint = Endpoint::from_path(&socket).unwrap();
-        let plugin = csi_identity::Options { endpoint, ..Default::default() };
+        let plugin_options = csi_identity::Options { endpoint, ..Default::default() };
         let controllers = vec![Controller::Provisioner];
         let options = Options {
             controllers,
             api_server: Some(kube::Config::new(address.parse().unwrap())),
-            state_dir: Some(folder.path().to_owned()),
+            state_dir: Some(directory.path().to_owned()),
             ..Options::default()
         };
-        let cluster =
-            Self { api, driver, plugin, options, settings: Settings::default(), folder, running };
+        let cluster = Self {
+            api,
+            driver,
+            plugin_options,
+            options,
+            settings: Settings::default(),
+            directory,
+            stop_driver,
+        };
         cluster.api.put(
             "storageclasses",
             json!({
@@ -89,11 +96,11 @@ impl TestCluster {
                 "volumeBindingMode": "WaitForFirstConsumer",
             }),
         );
-        tokio::spawn(bind_claims(cluster.api.clone()));
+        tokio::spawn(bind_pvcs(cluster.api.clone()));
         cluster
     }
 
-    fn set(&mut self, flags: &str) {
+    fn set_flags(&mut self, flags: &str) {
         let command = Settings::augment_args(clap::Command::new("").no_binary_name(true));
         self.settings =
             Settings::from_arg_matches(&command.try_get_matches_from(flags.split(' ')).unwrap())
@@ -102,22 +109,26 @@ impl TestCluster {
 
     /// Runs the controllers until they are aborted, which is like a crash.
     fn run_controllers(&self) -> AbortHandle {
-        self.run_with(Monitor::new(self.plugin.endpoint.clone(), TEST_TIMEOUT, Metrics::default()))
+        self.run_with_monitor(Monitor::new(
+            self.plugin_options.endpoint.clone(),
+            TEST_TIMEOUT,
+            Metrics::default(),
+        ))
     }
 
     /// Runs the controllers next to an agent with health and metrics.
     async fn run_with_agent(&self) -> AgentHttpEndpoint {
         let http_endpoint = Some("127.0.0.1:0".into());
         let options = AgentOptions { http_endpoint, ..AgentOptions::default() };
-        let agent = Agent::bind(self.plugin.endpoint.clone(), options).await.unwrap();
+        let agent = Agent::bind(self.plugin_options.endpoint.clone(), options).await.unwrap();
         let address = agent.http_address().unwrap();
-        self.run_with(agent.monitor());
+        self.run_with_monitor(agent.monitor());
         tokio::spawn(agent.run_until(std::future::pending()));
         AgentHttpEndpoint(address)
     }
 
-    fn run_with(&self, monitor: Monitor) -> AbortHandle {
-        let (plugin, options) = (self.plugin.clone(), self.options.clone());
+    fn run_with_monitor(&self, monitor: Monitor) -> AbortHandle {
+        let (plugin, options) = (self.plugin_options.clone(), self.options.clone());
         let settings = self.settings.clone();
         let run = async move {
             let result = csi_controllers::run_with(monitor, &plugin, options, settings).await;
@@ -127,7 +138,7 @@ impl TestCluster {
     }
 
     /// Creates a claim for which the scheduler has chosen this node.
-    fn create_claim(&self, name: &str, changes: &[(&str, Value)]) {
+    fn create_pvc(&self, name: &str, changes: &[(&str, Value)]) {
         let mut spec = json!({
             "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": "1Gi"}},
@@ -144,15 +155,15 @@ impl TestCluster {
         self.api.put("persistentvolumeclaims", json!({"metadata": metadata, "spec": spec}));
     }
 
-    fn delete_claim(&self, name: &str) {
+    fn delete_pvc(&self, name: &str) {
         self.api.delete("persistentvolumeclaims", name);
     }
 
     /// Deletes the only claim, and waits until its volume has gone with it.
-    async fn delete_with_volume(&self, name: &str) {
-        self.delete_claim(name);
-        eventually("everything is gone", || self.api.all("persistentvolumes").is_empty()).await;
-        assert_eq!(self.driver.volumes().len(), 0);
+    async fn delete_pvc_and_wait(&self, name: &str) {
+        self.delete_pvc(name);
+        eventually("everything is gone", || self.api.list("persistentvolumes").is_empty()).await;
+        assert_eq!(self.driver.volume_ids().len(), 0);
     }
 
     fn is_bound(&self, claim: &str) -> bool {
@@ -161,23 +172,25 @@ impl TestCluster {
     }
 
     /// Notes of the events with this reason.
-    fn events(&self, reason: &str) -> Vec<String> {
-        let mut events = self.api.all("events");
+    fn event_messages(&self, reason: &str) -> Vec<String> {
+        let mut events = self.api.list("events");
         events.retain(|event| event["reason"] == reason);
         events.iter().map(|event| event["message"].as_str().unwrap().to_owned()).collect()
     }
 
     async fn wait_for_event(&self, reason: &str, part: &str) {
-        eventually(&format!("{reason}: {part}"), || self.events(reason).concat().contains(part))
-            .await;
+        eventually(&format!("{reason}: {part}"), || {
+            self.event_messages(reason).concat().contains(part)
+        })
+        .await;
     }
 
-    fn claim(&self, name: &str) -> Value {
+    fn pvc(&self, name: &str) -> Value {
         self.api.get("persistentvolumeclaims", name).unwrap_or_default()
     }
 
     fn selected_node(&self, claim: &str) -> Value {
-        self.claim(claim)["metadata"]["annotations"][SELECTED_NODE_ANNOTATION].take()
+        self.pvc(claim)["metadata"]["annotations"][SELECTED_NODE_ANNOTATION].take()
     }
 
     fn select_node(&self, claim: &str, node: Option<&str>) {
@@ -195,8 +208,8 @@ impl TestCluster {
     }
 
     /// Volumes that the controllers still have to finish.
-    fn unfinished(&self) -> usize {
-        std::fs::read_dir(self.folder.path().join("unfinished-volumes")).unwrap().count()
+    fn unfinished_volume_count(&self) -> usize {
+        std::fs::read_dir(self.directory.path().join("unfinished-volumes")).unwrap().count()
     }
 }
 
@@ -225,9 +238,9 @@ impl AgentHttpEndpoint {
 }
 
 /// Does what the controller manager of Kubernetes does with volumes and claims.
-async fn bind_claims(api: FakeApiServer) {
+async fn bind_pvcs(api: FakeApiServer) {
     loop {
-        for volume in api.all("persistentvolumes") {
+        for volume in api.list("persistentvolumes") {
             let wanted = &volume["spec"]["claimRef"];
             let claim = api.get("persistentvolumeclaims", wanted["name"].as_str().unwrap());
             let claim = claim.filter(|claim| claim["metadata"]["uid"] == wanted["uid"]);
@@ -259,14 +272,17 @@ async fn bind_claims(api: FakeApiServer) {
 
 /// Stops the controllers at each of their requests in turn, and starts them again. Each time, they
 /// have to reach the same end.
-async fn crash_everywhere(
+async fn crash_at_each_request(
     prepare: impl AsyncFn() -> TestCluster,
     is_done: impl Fn(&TestCluster) -> bool,
 ) {
-    for is_late in [false, true] {
+    for applies_last_request in [false, true] {
         for requests in 1.. {
             let cluster = prepare().await;
-            cluster.api.crash(Some(CrashPoint { requests, is_late }));
+            cluster.api.set_crash_point(Some(CrashPoint {
+                remaining_requests: requests,
+                applies_last_request,
+            }));
             let controllers = cluster.run_controllers();
             let has_ended = || cluster.api.has_crashed() || is_done(&cluster);
             eventually("an end or a crash", has_ended).await;
@@ -275,7 +291,7 @@ async fn crash_everywhere(
                 assert!(requests > 2, "the controllers have done nothing");
                 break;
             }
-            cluster.api.crash(None);
+            cluster.api.set_crash_point(None);
             let controllers = cluster.run_controllers();
             eventually(&format!("an end after {requests} requests"), || is_done(&cluster)).await;
             controllers.abort();

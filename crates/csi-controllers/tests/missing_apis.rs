@@ -24,16 +24,17 @@ async fn missing_apis_are_logged_once_and_stop_nothing_else() {
     // The controllers run in the thread of the test.
     let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).set_default();
     let count = |text: &str| read_to_string(&log).unwrap().matches(text).count();
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.controllers.push(Controller::Snapshotter);
     cluster.options.cluster = Some(ClusterOptions { enable_capacity: true, ..Default::default() });
-    cluster.set("--capacity-poll-interval=50ms");
+    cluster.set_flags("--capacity-poll-interval=50ms");
     cluster.api.remove_api("csistoragecapacities");
     cluster.api.remove_api("snapshot.storage.k8s.io");
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    eventually("several attempts", || cluster.api.count("GET csistoragecapacities") > 8).await;
+    eventually("several attempts", || cluster.api.request_count("GET csistoragecapacities") > 8)
+        .await;
 
     let capacity = "cannot publish the free capacity: the API server does not serve \
                     csistoragecapacities in storage.k8s.io/v1; this API needs Kubernetes 1.24 or later";
@@ -42,13 +43,13 @@ async fn missing_apis_are_logged_once_and_stop_nothing_else() {
         [capacity, "cannot watch csistoragecapacities", snapshots, "was deleted"].map(count);
     assert_eq!(counts, [1, 1, 1, 0], "{}", read_to_string(&log).unwrap());
 
-    cluster.api.heal();
-    eventually("capacities", || cluster.api.all("csistoragecapacities").len() == 2).await;
+    cluster.api.clear_faults();
+    eventually("capacities", || cluster.api.list("csistoragecapacities").len() == 2).await;
 }
 
 #[tokio::test]
 async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots() {
-    let cluster = shared_volumes::start(Controller::Snapshotter).await;
+    let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1beta2");
     cluster.run_controllers();
@@ -80,26 +81,26 @@ async fn a_pvc_names_the_api_that_it_waits_for() {
             "VolumeSnapshot monday does not exist",
         ),
     ] {
-        let mut cluster = shared_volumes::start(Controller::Provisioner).await;
-        cluster.set("--retry-interval-max=50ms");
+        let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+        cluster.set_flags("--retry-interval-max=50ms");
         cluster.api.remove_api(api);
         cluster.run_controllers();
-        cluster.create_claim("data", &[spec]);
+        cluster.create_pvc("data", &[spec]);
         cluster.wait_for_event("ProvisioningFailed", missing_api).await;
-        cluster.api.heal();
+        cluster.api.clear_faults();
         cluster.wait_for_event("ProvisioningFailed", missing_object).await;
     }
 }
 
 #[tokio::test]
 async fn without_csi_nodes_a_pvc_keeps_its_node_and_waits() {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
-    cluster.set("--retry-interval-max=50ms");
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--retry-interval-max=50ms");
     cluster.api.remove_api("csinodes");
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningFailed", NO_CSI_NODES).await;
-    cluster.api.heal();
+    cluster.api.clear_faults();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }
 

@@ -138,11 +138,11 @@ async fn the_annotation_follows_the_driver_until_a_clean_stop() {
     node.shows("registration: registered").await;
     driver.readiness.set("array", Readiness::broken("down"));
     node.shows("down").await;
-    node.api.fail(InjectedFault {
+    node.api.inject_fault(InjectedFault {
         request: "PATCH csinodes",
         status: 409,
         times: 1,
-        is_late: false,
+        applies_request: false,
     });
     agent.stop().await;
     assert_eq!(node.annotations(), json!({"a": "b"}));
@@ -177,7 +177,12 @@ async fn the_annotation_of_a_successor_stays() {
 async fn refused_requests_are_retried() {
     let node = TestNode::new().await;
     for request in ["WATCH csinodes", "PATCH csinodes", "GET nodes", "PATCH nodes"] {
-        node.api.fail(InjectedFault { request, status: 403, times: 1, is_late: false });
+        node.api.inject_fault(InjectedFault {
+            request,
+            status: 403,
+            times: 1,
+            applies_request: false,
+        });
     }
     let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.confirm_registration().await;
@@ -209,8 +214,8 @@ async fn the_taint_waits_for_the_kubelet_and_for_probe() {
     node.confirm_registration().await;
     node.shows("registration: registered").await;
     node.api.end_watches(false);
-    eventually("another look at the Node", || node.api.count("WATCH nodes") > 1).await;
-    assert_eq!(node.api.count("PATCH nodes"), 0);
+    eventually("another look at the Node", || node.api.request_count("WATCH nodes") > 1).await;
+    assert_eq!(node.api.request_count("PATCH nodes"), 0);
     driver.readiness.set("array", Readiness::Ready);
     eventually("the taint is removed", || node.is_untainted()).await;
     agent.stop().await;

@@ -11,21 +11,27 @@ async fn claims_get_volumes_and_take_them_along() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     let names = ["a", "b", "c", "d", "e"];
-    names.iter().for_each(|name| cluster.create_claim(name, &[]));
+    names.iter().for_each(|name| cluster.create_pvc(name, &[]));
     eventually("all claims are bound", || names.iter().all(|name| cluster.is_bound(name))).await;
-    eventually("the volumes are finished", || cluster.unfinished() == 0).await;
-    assert_eq!((cluster.driver.volumes().len(), cluster.driver.count("CreateVolume")), (5, 5));
-    eventually("an event", || cluster.events("ProvisioningSucceeded").len() == 5).await;
+    eventually("the volumes are finished", || cluster.unfinished_volume_count() == 0).await;
+    assert_eq!(
+        (cluster.driver.volume_ids().len(), cluster.driver.call_count("CreateVolume")),
+        (5, 5)
+    );
+    eventually("an event", || cluster.event_messages("ProvisioningSucceeded").len() == 5).await;
 
-    names.iter().for_each(|name| cluster.delete_claim(name));
-    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
-    assert_eq!((cluster.driver.volumes().len(), cluster.driver.count("DeleteVolume")), (0, 5));
+    names.iter().for_each(|name| cluster.delete_pvc(name));
+    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    assert_eq!(
+        (cluster.driver.volume_ids().len(), cluster.driver.call_count("DeleteVolume")),
+        (0, 5)
+    );
 }
 
 #[tokio::test]
 async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
     let cluster = TestCluster::start().await;
-    for (request, status, is_late) in [
+    for (request, status, applies_request) in [
         ("GET persistentvolumeclaims", 500, false),
         ("GET storageclasses", 429, false),
         ("POST persistentvolumes", 500, false),
@@ -38,18 +44,18 @@ async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
         ("WATCH persistentvolumeclaims", 410, false),
         ("POST events", 500, false),
     ] {
-        cluster.api.fail(InjectedFault { request, status, times: 1, is_late });
+        cluster.api.inject_fault(InjectedFault { request, status, times: 1, applies_request });
     }
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("the volume is finished", || cluster.unfinished() == 0).await;
+    eventually("the volume is finished", || cluster.unfinished_volume_count() == 0).await;
     assert_eq!(
-        (cluster.driver.volumes().len(), cluster.api.all("persistentvolumes").len()),
+        (cluster.driver.volume_ids().len(), cluster.api.list("persistentvolumes").len()),
         (1, 1)
     );
 
-    cluster.delete_with_volume("data").await;
+    cluster.delete_pvc_and_wait("data").await;
 }
 
 #[tokio::test]
@@ -57,57 +63,57 @@ async fn watches_go_on_after_they_end() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     for (name, forget) in [("a", false), ("b", true), ("c", false)] {
-        cluster.create_claim(name, &[]);
+        cluster.create_pvc(name, &[]);
         eventually("the claim is bound", || cluster.is_bound(name)).await;
         cluster.api.end_watches(forget);
     }
     // Nobody asks more often than needed.
-    assert!(cluster.api.count("WATCH persistentvolumeclaims") < 10);
+    assert!(cluster.api.request_count("WATCH persistentvolumeclaims") < 10);
 }
 
 #[tokio::test]
 async fn a_restart_during_create_volume_leaves_nothing_behind() {
     let cluster = TestCluster::start().await;
-    cluster.driver.close();
+    cluster.driver.block_calls();
     let controllers = cluster.run_controllers();
-    cluster.create_claim("data", &[]);
-    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 1).await;
+    cluster.create_pvc("data", &[]);
+    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
     controllers.abort();
-    cluster.delete_claim("data");
-    cluster.driver.open();
-    eventually("the driver has finished", || cluster.driver.volumes().len() == 1).await;
-    assert_eq!(cluster.unfinished(), 1);
+    cluster.delete_pvc("data");
+    cluster.driver.unblock_calls();
+    eventually("the driver has finished", || cluster.driver.volume_ids().len() == 1).await;
+    assert_eq!(cluster.unfinished_volume_count(), 1);
 
     cluster.run_controllers();
-    eventually("the volume is gone", || cluster.driver.volumes().is_empty()).await;
-    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
-    assert_eq!(cluster.unfinished(), 0);
+    eventually("the volume is gone", || cluster.driver.volume_ids().is_empty()).await;
+    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    assert_eq!(cluster.unfinished_volume_count(), 0);
 }
 
 #[tokio::test]
 async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
-    cluster.create_claim("first", &[]);
+    cluster.create_pvc("first", &[]);
     eventually("the first PVC is bound", || cluster.is_bound("first")).await;
-    cluster.driver.close();
-    cluster.create_claim("data", &[]);
-    eventually("the call has begun", || cluster.driver.count("CreateVolume") == 2).await;
-    let mut pv = cluster.api.all("persistentvolumes").remove(0);
-    let uid = cluster.claim("data")["metadata"]["uid"].take();
+    cluster.driver.block_calls();
+    cluster.create_pvc("data", &[]);
+    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 2).await;
+    let mut pv = cluster.api.list("persistentvolumes").remove(0);
+    let uid = cluster.pvc("data")["metadata"]["uid"].take();
     pv["metadata"]["name"] = format!("pvc-{}", uid.as_str().unwrap()).into();
     pv["spec"]["claimRef"] = json!({"namespace": "default", "name": "data", "uid": uid});
     pv["spec"]["csi"]["volumeHandle"] = "another".into();
     cluster.api.put("persistentvolumes", pv);
-    cluster.driver.open();
+    cluster.driver.unblock_calls();
     cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
 }
 
 #[tokio::test]
 async fn a_file_of_the_first_release_is_finished() {
     let cluster = TestCluster::start().await;
-    let dir = cluster.folder.path().join("unfinished-volumes");
+    let dir = cluster.directory.path().join("unfinished-volumes");
     std::fs::create_dir(&dir).unwrap();
     let file = dir.join("pvc-3201acd0-3159-4598-91b2-bebe3d1775eb.json");
     std::fs::write(file, include_str!("unfinished-format-1.json")).unwrap();
@@ -120,22 +126,22 @@ async fn a_file_of_the_first_release_is_finished() {
     cluster.run_controllers();
     // Its PVC is gone, and the file does not say whether the volume had a PV.
     cluster.wait_for_event("PossibleLeak", "pvc-3201acd0-3159-4598-91b2-bebe3d1775eb").await;
-    eventually("the file is gone", || cluster.unfinished() == 0).await;
-    assert_eq!(cluster.claim("source")["metadata"]["finalizers"], json!([]));
+    eventually("the file is gone", || cluster.unfinished_volume_count() == 0).await;
+    assert_eq!(cluster.pvc("source")["metadata"]["finalizers"], json!([]));
 }
 
 #[tokio::test]
 async fn a_damaged_file_stops_nothing_and_stays() {
     let cluster = TestCluster::start().await;
-    let dir = cluster.folder.path().join("unfinished-volumes");
+    let dir = cluster.directory.path().join("unfinished-volumes");
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(dir.join("pvc-1.json"), "{").unwrap();
     // Interrupted before the driver was called
     std::fs::write(dir.join("pvc-2.new"), "{").unwrap();
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("the volume is finished", || cluster.unfinished() == 1).await;
+    eventually("the volume is finished", || cluster.unfinished_volume_count() == 1).await;
     assert_eq!(std::fs::read_to_string(dir.join("pvc-1.json")).unwrap(), "{");
 }
 
@@ -144,68 +150,71 @@ async fn start_with_uncertain_volume() -> TestCluster {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     // The first call goes on in the driver after this answer.
-    cluster.driver.fail([Status::deadline_exceeded("slow disk")]);
-    cluster.create_claim("data", &[]);
-    eventually("a reason", || !cluster.events("ProvisioningFailed").is_empty()).await;
-    cluster.delete_claim("data");
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("slow disk")]);
+    cluster.create_pvc("data", &[]);
+    eventually("a reason", || !cluster.event_messages("ProvisioningFailed").is_empty()).await;
+    cluster.delete_pvc("data");
     cluster
 }
 
 #[tokio::test]
 async fn a_claim_deleted_during_an_uncertain_call_leaves_nothing_behind() {
     let cluster = start_with_uncertain_volume().await;
-    eventually("another call", || cluster.driver.count("CreateVolume") == 2).await;
-    eventually("the volume is deleted", || cluster.driver.count("DeleteVolume") == 1).await;
-    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
-    assert_eq!((cluster.driver.volumes().len(), cluster.unfinished()), (0, 0));
+    eventually("another call", || cluster.driver.call_count("CreateVolume") == 2).await;
+    eventually("the volume is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
+    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    assert_eq!((cluster.driver.volume_ids().len(), cluster.unfinished_volume_count()), (0, 0));
 }
 
 #[tokio::test]
 async fn a_claim_created_again_gets_its_own_volume() {
     let mut cluster = TestCluster::start().await;
-    cluster.set("--retry-interval-start=5m");
-    cluster.driver.fail([Status::aborted("still busy")]);
+    cluster.set_flags("--retry-interval-start=5m");
+    cluster.driver.fail_next_calls([Status::aborted("still busy")]);
     let controllers = cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningFailed", "still busy").await;
-    cluster.delete_claim("data");
-    cluster.create_claim("data", &[]);
+    cluster.delete_pvc("data");
+    cluster.create_pvc("data", &[]);
     eventually("the second claim is bound", || cluster.is_bound("data")).await;
     controllers.abort();
     cluster.run_controllers();
-    eventually("the first volume is gone", || cluster.driver.count("DeleteVolume") == 1).await;
-    assert_eq!(cluster.driver.volumes().len(), 1);
+    eventually("the first volume is gone", || cluster.driver.call_count("DeleteVolume") == 1).await;
+    assert_eq!(cluster.driver.volume_ids().len(), 1);
 }
 
 #[tokio::test]
 async fn claims_say_in_two_ways_which_class_and_volume_they_want() {
     let cluster = TestCluster::start().await;
-    cluster.create_claim("old", &[("storageClassName", json!(null))]);
+    cluster.create_pvc("old", &[("storageClassName", json!(null))]);
     let class = json!({"volume.beta.kubernetes.io/storage-class": "disk"});
     let metadata = json!({"metadata": {"annotations": class}});
     cluster.api.patch("persistentvolumeclaims", "old", &metadata);
-    cluster.create_claim("restored", &[("volumeName", json!("of-a-backup"))]);
+    cluster.create_pvc("restored", &[("volumeName", json!("of-a-backup"))]);
     cluster.run_controllers();
     eventually("the claim is bound", || cluster.is_bound("old")).await;
-    assert_eq!(cluster.driver.volumes().len(), 1);
+    assert_eq!(cluster.driver.volume_ids().len(), 1);
 }
 
 #[tokio::test]
 async fn a_full_node_asks_for_another() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
-    cluster.driver.fail([Status::resource_exhausted("1 GiB is too much")]);
-    cluster.create_claim("data", &[]);
+    cluster.driver.fail_next_calls([Status::resource_exhausted("1 GiB is too much")]);
+    cluster.create_pvc("data", &[]);
     let selected_node = || {
         let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
         claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].clone()
     };
     eventually("the node is not selected any more", || selected_node().is_null()).await;
-    let events = || cluster.events("ProvisioningFailed");
+    let events = || cluster.event_messages("ProvisioningFailed");
     eventually("an event", || !events().is_empty()).await;
     let reason = "RESOURCE_EXHAUSTED: 1 GiB is too much (asking the scheduler for another node)";
     assert_eq!(events(), [reason]);
-    assert_eq!((cluster.driver.count("CreateVolume"), cluster.unfinished()), (1, 0));
+    assert_eq!(
+        (cluster.driver.call_count("CreateVolume"), cluster.unfinished_volume_count()),
+        (1, 0)
+    );
 }
 
 #[tokio::test]
@@ -213,17 +222,18 @@ async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
     let cluster = TestCluster::start().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
     for (claim, size) in [("data", "1Gi"), ("large", "1Ei")] {
-        cluster.create_claim(claim, &[("resources", json!({"requests": {"storage": size}}))]);
+        cluster.create_pvc(claim, &[("resources", json!({"requests": {"storage": size}}))]);
         let metadata = json!({"annotations": {"volume.kubernetes.io/selected-node": null}});
         cluster.api.patch("persistentvolumeclaims", claim, &json!({"metadata": metadata}));
     }
     cluster.run_controllers();
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("an event", || !cluster.events("ProvisioningFailed").is_empty()).await;
+    eventually("an event", || !cluster.event_messages("ProvisioningFailed").is_empty()).await;
     assert!(
-        cluster.events("ProvisioningFailed")[0].ends_with("on node node-1: less than 1Ei free")
+        cluster.event_messages("ProvisioningFailed")[0]
+            .ends_with("on node node-1: less than 1Ei free")
     );
-    assert_eq!(cluster.driver.count("CreateVolume"), 1);
+    assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
 }
 
 #[tokio::test]
@@ -231,15 +241,15 @@ async fn a_better_storage_class_ends_the_wait() {
     for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
     {
         let mut cluster = TestCluster::start().await;
-        cluster.set("--retry-interval-start=5m");
+        cluster.set_flags("--retry-interval-start=5m");
         cluster.run_controllers();
-        cluster.driver.fail([error]);
-        cluster.create_claim("data", &[]);
+        cluster.driver.fail_next_calls([error]);
+        cluster.create_pvc("data", &[]);
         cluster.wait_for_event("ProvisioningFailed", "pool").await;
         let class = json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]});
         cluster.api.patch("storageclasses", "disk", &class);
         eventually("the claim is bound", || cluster.is_bound("data")).await;
-        assert_eq!(cluster.api.all("persistentvolumes")[0]["spec"]["mountOptions"][0], "new");
+        assert_eq!(cluster.api.list("persistentvolumes")[0]["spec"]["mountOptions"][0], "new");
     }
 }
 
@@ -261,15 +271,15 @@ async fn the_scheduler_knows_the_free_space() {
     }
     cluster.run_controllers();
     let sizes = || {
-        let objects = cluster.api.all("csistoragecapacities");
+        let objects = cluster.api.list("csistoragecapacities");
         objects.iter().map(|object| object["capacity"].clone()).collect::<Vec<_>>()
     };
     eventually("an object", || sizes() == ["100Gi"]).await;
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     // The next poll is in a minute, which is longer than this waits.
     eventually("less space", || sizes() == ["99Gi"]).await;
 
-    let object = cluster.api.all("csistoragecapacities").remove(0);
+    let object = cluster.api.list("csistoragecapacities").remove(0);
     assert_eq!(object["metadata"]["ownerReferences"][0]["uid"], "new");
     assert_eq!(object["nodeTopology"], topology);
     let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
@@ -302,16 +312,16 @@ async fn snapshots_are_protected_while_they_are_restored() {
         let snapshot = cluster.api.get("volumesnapshots", "monday").unwrap();
         snapshot["metadata"]["finalizers"].clone()
     };
-    cluster.driver.close();
+    cluster.driver.block_calls();
     cluster.run_controllers();
     let source = json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": "monday"});
     for claim in ["data", "second", "third"] {
-        cluster.create_claim(claim, &[("dataSource", source.clone())]);
+        cluster.create_pvc(claim, &[("dataSource", source.clone())]);
     }
-    eventually("the calls have begun", || cluster.driver.count("CreateVolume") == 3).await;
+    eventually("the calls have begun", || cluster.driver.call_count("CreateVolume") == 3).await;
     let finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
     assert_eq!(finalizers(), json!([finalizer]));
-    cluster.driver.open();
+    cluster.driver.unblock_calls();
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     eventually("the snapshot may go", || finalizers() == json!([])).await;
 }
@@ -324,7 +334,8 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
     let parameters = json!({key("name"): "${pvc.annotations['key']}", key("namespace"): "default"});
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.run_controllers();
-    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 1).await;
+    eventually("the watches run", || cluster.api.request_count("WATCH persistentvolumes") == 1)
+        .await;
     let expression =
         json!({"key": crate::fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     cluster.api.put(
@@ -344,8 +355,8 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
             },
         }),
     );
-    eventually("everything is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 1);
+    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
 #[tokio::test]
@@ -353,10 +364,10 @@ async fn metrics_have_the_names_of_the_go_sidecar() {
     let cluster = TestCluster::start().await;
     let endpoints = cluster.run_with_agent().await;
 
-    cluster.create_claim("good", &[]);
-    cluster.create_claim("bad", &[("selector", json!({}))]);
+    cluster.create_pvc("good", &[]);
+    cluster.create_pvc("bad", &[("selector", json!({}))]);
     eventually("a volume", || cluster.is_bound("good")).await;
-    eventually("an event", || cluster.events("ProvisioningFailed").len() == 1).await;
+    eventually("an event", || cluster.event_messages("ProvisioningFailed").len() == 1).await;
     let text = endpoints.get("/metrics").await;
     for line in [
         "controller_persistentvolumeclaim_provision_total{class=\"disk\",source=\"\"} 1",
@@ -374,22 +385,23 @@ async fn metrics_have_the_names_of_the_go_sidecar() {
 /// A clone whose first attempt has failed, and whose source is deleted after that.
 async fn start_with_failed_clone(error: Status) -> TestCluster {
     let mut cluster =
-        TestCluster::start_with(&[csi_identity::ControllerCapability::CloneVolume]).await;
-    cluster.set("--retry-interval-start=5m");
+        TestCluster::start_with_capabilities(&[csi_identity::ControllerCapability::CloneVolume])
+            .await;
+    cluster.set_flags("--retry-interval-start=5m");
     let key = |part| format!("csi.storage.k8s.io/secret-{part}");
     let parameters = json!({key("name"): "login", key("namespace"): "default"});
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.api.put("secrets", json!({"metadata": {"name": "login"}}));
     let controllers = cluster.run_controllers();
-    cluster.create_claim("source", &[]);
+    cluster.create_pvc("source", &[]);
     eventually("the source is bound", || cluster.is_bound("source")).await;
-    cluster.driver.fail([error]);
-    cluster.create_claim(
+    cluster.driver.fail_next_calls([error]);
+    cluster.create_pvc(
         "clone",
         &[("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "source"}))],
     );
     cluster.wait_for_event("ProvisioningFailed", "busy").await;
-    cluster.delete_claim("source");
+    cluster.delete_pvc("source");
     cluster.wait_for_event("CloningProtection", "Waiting").await;
     controllers.abort();
     cluster
@@ -400,26 +412,28 @@ async fn a_source_stays_between_the_attempts_of_its_clone() {
     let cluster = start_with_failed_clone(Status::internal("busy")).await;
     cluster.run_controllers();
     eventually("the clone is bound", || cluster.is_bound("clone")).await;
-    eventually("the source is gone", || cluster.claim("source").is_null()).await;
+    eventually("the source is gone", || cluster.pvc("source").is_null()).await;
 }
 
 #[tokio::test]
 async fn an_uncertain_clone_does_not_keep_its_namespace() {
     let cluster = start_with_failed_clone(Status::aborted("busy")).await;
-    cluster.delete_claim("clone");
+    cluster.delete_pvc("clone");
     cluster.api.delete("secrets", "login");
     cluster.run_controllers();
-    eventually("the source is gone", || cluster.claim("source").is_null()).await;
-    assert_eq!(cluster.unfinished(), 1);
+    eventually("the source is gone", || cluster.pvc("source").is_null()).await;
+    assert_eq!(cluster.unfinished_volume_count(), 1);
 }
 
 #[tokio::test]
 async fn a_volume_of_the_old_class_is_used_if_it_exists_after_all() {
     let mut cluster = TestCluster::start().await;
-    cluster.set("--retry-interval-start=5m");
+    cluster.set_flags("--retry-interval-start=5m");
     cluster.run_controllers();
-    cluster.driver.fail([Status::aborted("slow"), Status::already_exists("with other options")]);
-    cluster.create_claim("data", &[]);
+    cluster
+        .driver
+        .fail_next_calls([Status::aborted("slow"), Status::already_exists("with other options")]);
+    cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningFailed", "slow").await;
     cluster.api.patch(
         "storageclasses",
@@ -427,5 +441,5 @@ async fn a_volume_of_the_old_class_is_used_if_it_exists_after_all() {
         &json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]}),
     );
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    assert!(cluster.api.all("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
+    assert!(cluster.api.list("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
 }

@@ -36,10 +36,13 @@ async fn attach(cluster: &TestCluster) -> tokio::task::AbortHandle {
     controllers
 }
 
-pub(crate) async fn detach(cluster: &TestCluster, name: &str) -> Vec<[String; 2]> {
+pub(crate) async fn delete_attachment_and_wait(
+    cluster: &TestCluster,
+    name: &str,
+) -> Vec<[String; 2]> {
     cluster.api.delete("volumeattachments", name);
     eventually("it is gone", || cluster.api.get("volumeattachments", name).is_none()).await;
-    cluster.driver.detached()
+    cluster.driver.unpublish_calls()
 }
 
 #[tokio::test]
@@ -49,8 +52,8 @@ async fn a_detach_names_the_disk_that_was_attached() {
         let cluster = start_with_attachment().await;
         attach(&cluster).await;
         change(&cluster);
-        assert_eq!(detach(&cluster, "a").await, [["data", "id of node-1"]]);
-        assert_eq!(cluster.driver.secrets()["password"], "secret");
+        assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "id of node-1"]]);
+        assert_eq!(cluster.driver.last_secrets()["password"], "secret");
     }
 }
 
@@ -67,7 +70,7 @@ async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
             replace_volume(&cluster);
         }
         cluster.run_controllers();
-        assert_eq!(detach(&cluster, HASHED).await.is_empty(), is_replaced);
+        assert_eq!(delete_attachment_and_wait(&cluster, HASHED).await.is_empty(), is_replaced);
         if is_replaced {
             cluster.wait_for_event("PossibleLeak", "the original volume of PV data").await;
         }
@@ -84,7 +87,7 @@ async fn an_unfinished_attach_of_external_attacher_on_a_stopped_node_is_reported
     cluster.api.patch("volumeattachments", "a", &json!({"metadata": metadata}));
     cluster.api.delete("csinodes", "node-1");
     cluster.run_controllers();
-    assert!(detach(&cluster, "a").await.is_empty());
+    assert!(delete_attachment_and_wait(&cluster, "a").await.is_empty());
     let warning = format!("{LEAK}, because the previous attacher never finished");
     cluster.wait_for_event("PossibleLeak", &warning).await;
 }
@@ -97,10 +100,10 @@ async fn the_secret_of_another_drivers_pv_is_never_sent() {
     let secret = json!({"name": "of-the-other-driver", "namespace": "default"});
     let csi = json!({"driver": "other.acme.io", "controllerPublishSecretRef": secret});
     cluster.api.patch("persistentvolumes", "data", &json!({"spec": {"csi": csi}}));
-    cluster.driver.detach("data");
+    cluster.driver.detach_without_call("data");
     cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
-    assert_eq!(detach(&cluster, "a").await, [["data", "id of node-1"]]);
-    assert_eq!(cluster.driver.secrets()["password"], "secret");
+    assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "id of node-1"]]);
+    assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }
 
 #[tokio::test]
@@ -111,7 +114,7 @@ async fn a_replaced_node_gets_its_volume_and_the_old_machine_is_reported() {
     replace_node(&cluster);
     let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
     eventually("the new machine has it", || machine() == "new machine").await;
-    assert_eq!(detach(&cluster, "a").await, [["data", "new machine"]]);
+    assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "new machine"]]);
     cluster.wait_for_event("PossibleLeak", LEAK).await;
 }
 
@@ -153,7 +156,7 @@ async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
         changes.iter().for_each(|change| change(&cluster));
         cluster.run_controllers();
         let expected = machine.map(|machine| ["data", machine]);
-        assert_eq!(detach(&cluster, "a").await, expected.as_slice(), "{index}");
+        assert_eq!(delete_attachment_and_wait(&cluster, "a").await, expected.as_slice(), "{index}");
         cluster.wait_for_event("PossibleLeak", warning).await;
     }
 }
@@ -166,7 +169,7 @@ async fn a_lost_inline_volume_is_attached_again() {
     let source = json!({"persistentVolumeName": null, "inlineVolumeSpec": spec});
     cluster.api.patch("volumeattachments", "a", &json!({"spec": {"source": source}}));
     attach(&cluster).await;
-    cluster.driver.detach("data");
+    cluster.driver.detach_without_call("data");
     eventually("it is attached again", || cluster.driver.is_attached("data")).await;
 }
 
@@ -174,25 +177,30 @@ async fn a_lost_inline_volume_is_attached_again() {
 async fn removing_the_finalizer_of_an_attachment_causes_a_warning_and_no_detach() {
     for fails in [false, true] {
         let cluster = start_with_attachment().await;
-        cluster.driver.close();
-        cluster.driver.fail(fails.then(|| Status::deadline_exceeded("slow")));
+        cluster.driver.block_calls();
+        cluster.driver.fail_next_calls(fails.then(|| Status::deadline_exceeded("slow")));
         cluster.run_controllers();
-        eventually("the call", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+        eventually("the call", || cluster.driver.call_count("ControllerPublishVolume") == 1).await;
         force_delete(&cluster, "volumeattachments", "a");
-        cluster.driver.open();
+        cluster.driver.unblock_calls();
         cluster.wait_for_event("PossibleLeak", LEAK).await;
-        eventually("the attempt ends", || cluster.api.count("PATCH volumeattachments") == 2).await;
+        eventually("the attempt ends", || {
+            cluster.api.request_count("PATCH volumeattachments") == 2
+        })
+        .await;
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        assert!(cluster.driver.detached().is_empty());
+        assert!(cluster.driver.unpublish_calls().is_empty());
     }
 }
 
 /// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.
 async fn move_claim(errors: impl IntoIterator<Item = Status>) -> TestCluster {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
-    cluster.set("--retry-interval-start=5m");
-    cluster.driver.fail([Status::deadline_exceeded("the node is dead")].into_iter().chain(errors));
-    cluster.create_claim("data", &[]);
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--retry-interval-start=5m");
+    cluster
+        .driver
+        .fail_next_calls([Status::deadline_exceeded("the node is dead")].into_iter().chain(errors));
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "the node is dead").await;
     cluster.select_node("data", Some("node-2"));
@@ -209,7 +217,7 @@ async fn another_node_counts_after_a_timeout_unless_the_first_call_has_worked() 
     for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
         let cluster = move_claim(error).await;
         eventually("the claim is bound", || cluster.is_bound("data")).await;
-        assert_eq!(zone(&cluster.api.all("persistentvolumes")[0]), expected);
+        assert_eq!(zone(&cluster.api.list("persistentvolumes")[0]), expected);
     }
 }
 
@@ -221,7 +229,7 @@ async fn a_timeout_on_the_second_node_does_not_hide_the_first_call() {
     let edit = json!({"metadata": {"labels": {"retry": "now"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &edit);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    assert_eq!(zone(&cluster.api.all("persistentvolumes")[0]), "a");
+    assert_eq!(zone(&cluster.api.list("persistentvolumes")[0]), "a");
 }
 
 #[tokio::test]
@@ -241,5 +249,5 @@ async fn a_node_deletes_a_volume_that_was_written_again_with_the_labels_of_anoth
     let metadata = json!({"name": "data", "labels": labels});
     cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
     cluster.run_controllers();
-    eventually("it is deleted", || cluster.driver.count("DeleteVolume") == 1).await;
+    eventually("it is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
 }

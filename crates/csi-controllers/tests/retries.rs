@@ -18,15 +18,15 @@ const ATTACH: &str = "ControllerPublishVolume";
 async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(20);
-    cluster.set("--retry-interval-start=2m");
-    cluster.driver.fail(errors);
+    cluster.set_flags("--retry-interval-start=2m");
+    cluster.driver.fail_next_calls(errors);
     cluster.run_controllers();
     cluster
 }
 
 async fn wait_for_comparisons(cluster: &TestCluster) {
-    let before = cluster.driver.count("ListVolumes");
-    eventually("more comparisons", || cluster.driver.count("ListVolumes") > before + 5).await;
+    let before = cluster.driver.call_count("ListVolumes");
+    eventually("more comparisons", || cluster.driver.call_count("ListVolumes") > before + 5).await;
 }
 
 async fn wait_for_status(cluster: &TestCluster, field: &str) {
@@ -38,13 +38,13 @@ async fn the_calls_for_a_lost_attachment_end_when_the_list_shows_it_again() {
     for error in [Status::internal("already attached"), Status::deadline_exceeded("slow")] {
         let cluster = start_attacher([]).await;
         wait_for_status(&cluster, "attached").await;
-        cluster.driver.fail(repeat_n(error, 100));
-        cluster.driver.detach("data");
+        cluster.driver.fail_next_calls(repeat_n(error, 100));
+        cluster.driver.detach_without_call("data");
         wait_for_status(&cluster, "attachError").await;
-        cluster.driver.attach("data", "id of node-1");
+        cluster.driver.attach_without_call("data", "id of node-1");
         eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
         wait_for_comparisons(&cluster).await;
-        assert_eq!(cluster.driver.count(ATTACH), 3);
+        assert_eq!(cluster.driver.call_count(ATTACH), 3);
     }
 }
 
@@ -52,13 +52,13 @@ async fn the_calls_for_a_lost_attachment_end_when_the_list_shows_it_again() {
 async fn an_attach_or_detach_that_ends_after_its_call_does_not_wait_for_the_backoff() {
     let cluster = start_attacher([Status::deadline_exceeded("slow")]).await;
     wait_for_status(&cluster, "attachError").await;
-    cluster.driver.attach("data", "id of node-1");
+    cluster.driver.attach_without_call("data", "id of node-1");
     wait_for_status(&cluster, "attached").await;
 
-    cluster.driver.fail([Status::deadline_exceeded("cannot detach")]);
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("cannot detach")]);
     cluster.api.delete("volumeattachments", "a");
     wait_for_status(&cluster, "detachError").await;
-    cluster.driver.detach("data");
+    cluster.driver.detach_without_call("data");
     eventually("it is gone", || attachment(&cluster).is_null()).await;
 }
 
@@ -66,53 +66,61 @@ async fn an_attach_or_detach_that_ends_after_its_call_does_not_wait_for_the_back
 async fn an_attach_that_keeps_failing_for_a_listed_volume_keeps_its_backoff() {
     let cluster = start_attacher(repeat_n(Status::internal("already attached"), 100)).await;
     wait_for_status(&cluster, "attachError").await;
-    cluster.driver.attach("data", "id of node-1");
-    eventually("a retry", || cluster.driver.count(ATTACH) > 1).await;
+    cluster.driver.attach_without_call("data", "id of node-1");
+    eventually("a retry", || cluster.driver.call_count(ATTACH) > 1).await;
     wait_for_comparisons(&cluster).await;
-    assert_eq!(cluster.driver.count(ATTACH), 2);
+    assert_eq!(cluster.driver.call_count(ATTACH), 2);
 }
 
 #[tokio::test]
 async fn a_refused_deletion_has_a_backoff_from_its_first_call() {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
-    cluster.set("--retry-interval-start=2m");
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--retry-interval-start=2m");
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    let name = cluster.claim("data")["spec"]["volumeName"].take();
+    let name = cluster.pvc("data")["spec"]["volumeName"].take();
     let status =
         json!({"lastPhaseTransitionTime": k8s_openapi::jiff::Timestamp::now().to_string()});
     cluster.api.patch("persistentvolumes", name.as_str().unwrap(), &json!({"status": status}));
-    cluster.driver.fail(repeat_n(Status::failed_precondition("cannot delete"), 100));
-    cluster.delete_claim("data");
+    cluster.driver.fail_next_calls(repeat_n(Status::failed_precondition("cannot delete"), 100));
+    cluster.delete_pvc("data");
     cluster.wait_for_event("VolumeFailedDelete", "cannot delete").await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 1);
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
 #[tokio::test]
 async fn a_refused_pv_is_written_again_without_another_create_volume() {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
-    cluster.set("--retry-interval-start=10ms");
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--retry-interval-start=10ms");
     let request = "POST persistentvolumes";
-    cluster.api.fail(InjectedFault { request, status: 403, times: 3, is_late: false });
+    cluster.api.inject_fault(InjectedFault {
+        request,
+        status: 403,
+        times: 3,
+        applies_request: false,
+    });
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    assert_eq!((cluster.api.count(request), cluster.driver.count("CreateVolume")), (4, 1));
+    assert_eq!(
+        (cluster.api.request_count(request), cluster.driver.call_count("CreateVolume")),
+        (4, 1)
+    );
 }
 
 #[tokio::test]
 async fn under_a_rate_limit_a_new_pvc_does_not_wait_for_the_retries_of_others() {
-    let mut cluster = shared_volumes::start(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().strict_topology = false;
-    cluster.set("--kube-api-qps=10 --kube-api-burst=20 --retry-interval-start=10ms");
-    cluster.driver.fail(repeat_n(Status::unavailable("the pool is offline"), 10_000));
-    (0..150).for_each(|number| cluster.create_claim(&format!("failing-{number}"), &[]));
+    cluster.set_flags("--kube-api-qps=10 --kube-api-burst=20 --retry-interval-start=10ms");
+    cluster.driver.fail_next_calls(repeat_n(Status::unavailable("the pool is offline"), 10_000));
+    (0..150).for_each(|number| cluster.create_pvc(&format!("failing-{number}"), &[]));
     cluster.run_controllers();
-    eventually("retries", || cluster.driver.count("CreateVolume") > 160).await;
+    eventually("retries", || cluster.driver.call_count("CreateVolume") > 160).await;
     cluster.driver.stop_failing();
-    cluster.create_claim("healthy", &[]);
+    cluster.create_pvc("healthy", &[]);
     eventually("the PVC is bound", || cluster.is_bound("healthy")).await;
-    let volumes = cluster.api.all("persistentvolumes").len();
+    let volumes = cluster.api.list("persistentvolumes").len();
     assert!(volumes < 50, "{volumes} PVCs came first");
 }

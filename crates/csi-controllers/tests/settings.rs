@@ -15,32 +15,32 @@ use crate::{TestCluster, eventually};
 #[tokio::test]
 async fn calls_at_once() {
     let mut cluster = TestCluster::start().await;
-    cluster.set("--worker-threads=2");
-    cluster.driver.close();
-    (0..5).for_each(|number| cluster.create_claim(&format!("data-{number}"), &[]));
+    cluster.set_flags("--worker-threads=2");
+    cluster.driver.block_calls();
+    (0..5).for_each(|number| cluster.create_pvc(&format!("data-{number}"), &[]));
     cluster.run_controllers();
-    eventually("calls", || cluster.driver.count("CreateVolume") >= 2).await;
+    eventually("calls", || cluster.driver.call_count("CreateVolume") >= 2).await;
     // Without the limit, all claims would have been read by now.
-    assert_eq!(cluster.api.count("GET persistentvolumeclaims"), 2);
-    cluster.driver.open();
-    eventually("all volumes", || cluster.driver.volumes().len() == 5).await;
+    assert_eq!(cluster.api.request_count("GET persistentvolumeclaims"), 2);
+    cluster.driver.unblock_calls();
+    eventually("all volumes", || cluster.driver.volume_ids().len() == 5).await;
 }
 
 #[tokio::test]
 async fn a_short_time_limit_counts_and_reaches_the_driver() {
     let mut cluster = start_with_attachment().await;
-    cluster.plugin.agent.timeout = Duration::from_millis(500);
-    cluster.driver.close();
+    cluster.plugin_options.agent.timeout = Duration::from_millis(500);
+    cluster.driver.block_calls();
     cluster.run_controllers();
     let error = || attachment(&cluster)["status"]["attachError"].to_string();
     eventually("an error", || error().contains("within 500ms")).await;
-    assert_eq!(cluster.driver.seen("grpc-timeout"), "500000u");
+    assert_eq!(cluster.driver.last_request_value("grpc-timeout"), "500000u");
 }
 
 #[tokio::test]
 async fn requests_are_throttled() {
     let (mut cluster, start) = (start_with_attachment().await, Instant::now());
-    cluster.set("--kube-api-qps=5 --kube-api-burst=1");
+    cluster.set_flags("--kube-api-qps=5 --kube-api-burst=1");
     cluster.run_controllers();
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
     assert!(start.elapsed() > Duration::from_secs(1));
@@ -50,12 +50,13 @@ async fn requests_are_throttled() {
 async fn a_node_deployment_needs_no_directory() {
     let mut cluster = TestCluster::start().await;
     cluster.options.state_dir = None;
-    cluster.set("--node-deployment --capacity-for-immediate-binding --volume-name-prefix=k8s");
+    cluster
+        .set_flags("--node-deployment --capacity-for-immediate-binding --volume-name-prefix=k8s");
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("a capacity", || cluster.api.all("csistoragecapacities").len() == 1).await;
-    eventually("a volume", || cluster.driver.volumes().concat().starts_with("vol-k8s-")).await;
+    eventually("a capacity", || cluster.api.list("csistoragecapacities").len() == 1).await;
+    eventually("a volume", || cluster.driver.volume_ids().concat().starts_with("vol-k8s-")).await;
 }
 
 #[tokio::test]

@@ -9,11 +9,11 @@ use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
-use crate::{TestCluster, crash_everywhere, eventually};
+use crate::{TestCluster, crash_at_each_request, eventually};
 
 /// A cluster with two nodes in two zones.
-pub(crate) async fn start(controller: Controller) -> TestCluster {
-    let mut cluster = TestCluster::start_with(&[
+pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster {
+    let mut cluster = TestCluster::start_with_capabilities(&[
         ControllerCapability::PublishUnpublishVolume,
         ControllerCapability::ListVolumes,
         ControllerCapability::ListVolumesPublishedNodes,
@@ -35,7 +35,7 @@ pub(crate) async fn start(controller: Controller) -> TestCluster {
 
 #[tokio::test]
 async fn volumes_are_created_where_the_scheduler_wants_them() {
-    let cluster = start(Controller::Provisioner).await;
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "${pvc.name}",
         "csi.storage.k8s.io/provisioner-secret-namespace": "${pvc.namespace}",
@@ -44,13 +44,13 @@ async fn volumes_are_created_where_the_scheduler_wants_them() {
     });
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     let key = "volume.kubernetes.io/selected-node";
     let selected = |node: Value| json!({"metadata": {"annotations": {key: node}}});
     cluster.api.patch("persistentvolumeclaims", "data", &selected(json!("node-2")));
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    assert_eq!(cluster.driver.secrets()["password"], "secret");
-    let volume = cluster.api.all("persistentvolumes").remove(0);
+    assert_eq!(cluster.driver.last_secrets()["password"], "secret");
+    let volume = cluster.api.list("persistentvolumes").remove(0);
     let place = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
     let expected =
         json!([{"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["b"]}]}]);
@@ -58,15 +58,15 @@ async fn volumes_are_created_where_the_scheduler_wants_them() {
     let secret = json!({"name": "attach", "namespace": "default"});
     assert_eq!(volume["spec"]["csi"]["controllerPublishSecretRef"], secret);
 
-    cluster.delete_with_volume("data").await;
+    cluster.delete_pvc_and_wait("data").await;
 }
 
 #[tokio::test]
 async fn a_claim_leaves_a_node_that_is_gone_or_has_no_csinode() {
     for plural in ["nodes", "csinodes"] {
-        let cluster = start(Controller::Provisioner).await;
+        let cluster = start_shared_cluster(Controller::Provisioner).await;
         cluster.api.delete(plural, "node-1");
-        cluster.create_claim("data", &[]);
+        cluster.create_pvc("data", &[]);
         cluster.run_controllers();
         cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
         assert!(cluster.selected_node("data").is_null());
@@ -75,30 +75,30 @@ async fn a_claim_leaves_a_node_that_is_gone_or_has_no_csinode() {
 
 #[tokio::test]
 async fn a_volume_is_deleted_without_a_secret_that_is_gone() {
-    let cluster = start(Controller::Provisioner).await;
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "data",
         "csi.storage.k8s.io/provisioner-secret-namespace": "default",
     });
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     cluster.api.delete("secrets", "data");
-    cluster.delete_with_volume("data").await;
+    cluster.delete_pvc_and_wait("data").await;
 }
 
 /// Another replica may have protected them, and be gone.
 #[tokio::test]
 async fn sources_go_when_nothing_needs_them() {
-    let cluster = start(Controller::Provisioner).await;
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
     let cloning = "provisioner.storage.kubernetes.io/cloning-protection";
     let restoring = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
     let now = "2026-01-02T03:04:05Z";
     for (name, provisioner) in
         [("free", DRIVER_NAME), ("needed", DRIVER_NAME), ("foreign", "other.acme.io")]
     {
-        cluster.create_claim(name, &[]);
+        cluster.create_pvc(name, &[]);
         let key = "volume.kubernetes.io/storage-provisioner";
         let metadata = json!({"finalizers": [cloning], "annotations": {key: provisioner}});
         let mut metadata = json!({"metadata": metadata});
@@ -142,7 +142,7 @@ async fn sources_go_when_nothing_needs_them() {
 
 /// A volume that a pod on `node-1` needs.
 pub(crate) async fn start_with_attachment() -> TestCluster {
-    let cluster = start(Controller::Attacher).await;
+    let cluster = start_shared_cluster(Controller::Attacher).await;
     let csi = json!({
         "driver": DRIVER_NAME,
         "volumeHandle": "data",
@@ -163,17 +163,17 @@ pub(crate) fn attachment(cluster: &TestCluster) -> Value {
 #[tokio::test]
 async fn a_node_is_not_read_for_each_attachment() {
     let mut cluster = start_with_attachment().await;
-    cluster.set("--worker-threads=20");
+    cluster.set_flags("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
     let add = |name: &str| {
         cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}))
     };
     (0..20).for_each(|number| drop(add(&number.to_string())));
     cluster.run_controllers();
-    let all = || cluster.api.all("volumeattachments");
+    let all = || cluster.api.list("volumeattachments");
     eventually("all are attached", || all().iter().all(|it| it["status"]["attached"] == true))
         .await;
-    assert!((1..15).contains(&cluster.api.count("GET csinodes")));
+    assert!((1..15).contains(&cluster.api.request_count("GET csinodes")));
 
     let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
@@ -191,8 +191,9 @@ async fn an_attachment_costs_as_many_requests_as_with_the_original() {
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
     cluster.api.delete("volumeattachments", "a");
     eventually("it is gone", || attachment(&cluster).is_null()).await;
-    let counts =
-        |plural| ["GET", "PATCH"].map(|verb| cluster.api.count(&format!("{verb} {plural}")));
+    let counts = |plural| {
+        ["GET", "PATCH"].map(|verb| cluster.api.request_count(&format!("{verb} {plural}")))
+    };
     // One read of each is the first list.
     assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [1, 1]]);
 }
@@ -207,32 +208,39 @@ async fn a_volume_that_has_the_finalizer_is_not_written_again() {
     eventually("it is gone", || attachment(&cluster).is_null()).await;
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
-    assert_eq!(cluster.api.count("PATCH persistentvolumes"), 1);
+    assert_eq!(cluster.api.request_count("PATCH persistentvolumes"), 1);
 }
 
 #[tokio::test]
 async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
     let cluster = start_with_attachment().await;
-    cluster.driver.close();
+    cluster.driver.block_calls();
     cluster.run_controllers();
-    eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    eventually("the call has begun", || cluster.driver.call_count("ControllerPublishVolume") == 1)
+        .await;
     cluster.api.delete("volumeattachments", "a");
-    cluster.driver.open();
+    cluster.driver.unblock_calls();
     eventually("it is gone", || attachment(&cluster).is_null()).await;
     assert!(!cluster.driver.is_attached("data"));
-    assert_eq!(cluster.driver.count("ControllerUnpublishVolume"), 1);
+    assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }
 
 /// As when an admission webhook is down.
 #[tokio::test]
 async fn a_result_that_cannot_be_saved_has_a_backoff() {
     let cluster = start_with_attachment().await;
-    cluster.driver.close();
+    cluster.driver.block_calls();
     cluster.run_controllers();
-    eventually("the call has begun", || cluster.driver.count("ControllerPublishVolume") == 1).await;
+    eventually("the call has begun", || cluster.driver.call_count("ControllerPublishVolume") == 1)
+        .await;
     let request = "PATCH volumeattachments";
-    cluster.api.fail(InjectedFault { request, status: 500, times: 2, is_late: false });
-    cluster.driver.open();
+    cluster.api.inject_fault(InjectedFault {
+        request,
+        status: 500,
+        times: 2,
+        applies_request: false,
+    });
+    cluster.driver.unblock_calls();
     // An outage of the whole API server would not be reported so soon.
     cluster.wait_for_event("AttachmentFailed", "a fault that the test has asked for").await;
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
@@ -241,7 +249,7 @@ async fn a_result_that_cannot_be_saved_has_a_backoff() {
 #[tokio::test]
 async fn volumes_are_attached_and_detached() {
     let cluster = start_with_attachment().await;
-    cluster.driver.fail([Status::internal("no free slot")]);
+    cluster.driver.fail_next_calls([Status::internal("no free slot")]);
     cluster.run_controllers();
     let error = || attachment(&cluster)["status"]["attachError"].clone();
     eventually("an error", || !error().is_null()).await;
@@ -261,22 +269,22 @@ async fn volumes_are_attached_and_detached() {
         "id of node-1"
     );
     assert_eq!(attached["metadata"]["finalizers"], json!(["external-attacher/disk-acme-io"]));
-    assert_eq!(cluster.driver.secrets()["password"], "secret");
+    assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 
     // The volume has to stay until it is detached, and can be detached from a node that is gone.
     cluster.api.delete("persistentvolumes", "data");
     cluster.api.delete("csinodes", "node-1");
-    assert_eq!(cluster.api.all("persistentvolumes").len(), 1);
+    assert_eq!(cluster.api.list("persistentvolumes").len(), 1);
     cluster.api.delete("volumeattachments", "a");
-    eventually("the volume is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
+    eventually("the volume is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
     assert!(attachment(&cluster).is_null());
-    assert_eq!(cluster.driver.count("ControllerUnpublishVolume"), 1);
+    assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }
 
 #[tokio::test]
 async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
     let is_attached = |cluster: &TestCluster| attachment(cluster)["status"]["attached"] == true;
-    crash_everywhere(start_with_attachment, is_attached).await;
+    crash_at_each_request(start_with_attachment, is_attached).await;
     let prepare = async || {
         let cluster = start_with_attachment().await;
         let controllers = cluster.run_controllers();
@@ -286,7 +294,8 @@ async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
         cluster.api.delete("volumeattachments", "a");
         cluster
     };
-    crash_everywhere(prepare, |cluster| cluster.api.all("persistentvolumes").is_empty()).await;
+    crash_at_each_request(prepare, |cluster| cluster.api.list("persistentvolumes").is_empty())
+        .await;
 }
 
 #[tokio::test]
@@ -294,22 +303,22 @@ async fn a_volume_is_attached_again_if_the_driver_has_lost_it() {
     let mut cluster = start_with_attachment().await;
     let reconcile_sync = Duration::from_millis(50);
     cluster.options.cluster = Some(ClusterOptions { reconcile_sync, ..Default::default() });
-    cluster.set("--max-entries=500");
+    cluster.set_flags("--max-entries=500");
     cluster.run_controllers();
     let is_attached = || attachment(&cluster)["status"]["attached"] == true;
     eventually("the volume is attached", is_attached).await;
     tokio::time::sleep(reconcile_sync * 3).await;
-    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+    assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
     cluster.api.patch(
         "volumeattachments",
         "a",
         &json!({"status": {"attachmentMetadata": {"old": "1"}}}),
     );
-    cluster.driver.detach("data");
+    cluster.driver.detach_without_call("data");
     let context = || attachment(&cluster)["status"]["attachmentMetadata"].take();
     eventually("only the new context", || context() == json!({"node": "id of node-1"})).await;
     assert!(cluster.driver.is_attached("data"));
-    assert_eq!(cluster.driver.seen("max_entries"), "500");
+    assert_eq!(cluster.driver.last_request_value("max_entries"), "500");
 }
 
 #[tokio::test]
@@ -320,7 +329,7 @@ async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
     cluster.driver.list_endlessly();
     cluster.run_controllers();
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
-    cluster.driver.detach("data");
+    cluster.driver.detach_without_call("data");
     eventually("it is attached again", || cluster.driver.is_attached("data")).await;
 }
 
@@ -328,54 +337,54 @@ async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
 async fn the_error_of_an_attached_volume_is_cleared_by_a_successful_call() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
-    cluster.driver.attach("data", "id of node-1");
+    cluster.driver.attach_without_call("data", "id of node-1");
     let status = json!({"attached": true, "attachError": {"message": "no response within 15s"}});
     cluster.api.patch("volumeattachments", "a", &json!({"status": status}));
     cluster.run_controllers();
     eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
-    assert_eq!(cluster.driver.count("ControllerPublishVolume"), 1);
+    assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
 }
 
 #[tokio::test]
 async fn a_volume_is_deleted_after_it_is_detached() {
-    let cluster = start(Controller::Provisioner).await;
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
     let controllers = cluster.run_controllers();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     controllers.abort();
-    let volume = cluster.api.all("persistentvolumes").remove(0)["metadata"]["name"].clone();
+    let volume = cluster.api.list("persistentvolumes").remove(0)["metadata"]["name"].clone();
     let source = json!({"persistentVolumeName": volume});
     let spec = json!({"attacher": DRIVER_NAME, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     // They read all attachments before they delete a volume.
     cluster.run_controllers();
-    cluster.delete_claim("data");
-    eventually("an event", || !cluster.events("VolumeDelete").is_empty()).await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 0);
+    cluster.delete_pvc("data");
+    eventually("an event", || !cluster.event_messages("VolumeDelete").is_empty()).await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
     cluster.api.delete("volumeattachments", "a");
-    eventually("the volume is gone", || cluster.api.all("persistentvolumes").is_empty()).await;
-    assert_eq!(cluster.driver.count("DeleteVolume"), 1);
+    eventually("the volume is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
 #[tokio::test]
 async fn volumes_get_other_attributes() {
-    let cluster = start(Controller::Provisioner).await;
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
     for (name, speed) in [("silver", "1"), ("gold", "2")] {
         let class = json!({"metadata": {"name": name}, "driverName": DRIVER_NAME, "parameters": {"speed": speed}});
         cluster.api.put("volumeattributesclasses", class);
     }
     let provisioner = cluster.run_controllers();
-    cluster.create_claim("data", &[("volumeAttributesClassName", json!("silver"))]);
+    cluster.create_pvc("data", &[("volumeAttributesClassName", json!("silver"))]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    assert_eq!(cluster.driver.attributes()["speed"], "1");
+    assert_eq!(cluster.driver.last_mutable_parameters()["speed"], "1");
     let class_of_volume =
-        || cluster.api.all("persistentvolumes")[0]["spec"]["volumeAttributesClassName"].clone();
+        || cluster.api.list("persistentvolumes")[0]["spec"]["volumeAttributesClassName"].clone();
     assert_eq!(class_of_volume(), "silver");
     provisioner.abort();
 
     let mut cluster = cluster;
     cluster.options.controllers = vec![Controller::Resizer];
-    cluster.driver.fail([Status::deadline_exceeded("busy")]);
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("busy")]);
     cluster.run_controllers();
     let change = |class: &str| {
         let spec = json!({"spec": {"volumeAttributesClassName": class}});
@@ -388,7 +397,7 @@ async fn volumes_get_other_attributes() {
         &json!({"status": {"currentVolumeAttributesClassName": "silver"}}),
     );
     change("gold");
-    eventually("an error", || !cluster.events("VolumeModifyFailed").is_empty()).await;
+    eventually("an error", || !cluster.event_messages("VolumeModifyFailed").is_empty()).await;
     // The driver may be busy with the first class, so that one comes first.
     change("silver");
     eventually("the volume has the first class", || {
@@ -399,20 +408,20 @@ async fn volumes_get_other_attributes() {
         status()["currentVolumeAttributesClassName"] == "silver"
     })
     .await;
-    assert_eq!(cluster.driver.attributes()["speed"], "1");
-    assert_eq!(cluster.driver.count("ControllerModifyVolume"), 3);
-    let volumes = cluster.api.all("persistentvolumes");
+    assert_eq!(cluster.driver.last_mutable_parameters()["speed"], "1");
+    assert_eq!(cluster.driver.call_count("ControllerModifyVolume"), 3);
+    let volumes = cluster.api.list("persistentvolumes");
     assert_eq!(volumes[0]["spec"]["volumeAttributesClassName"], "silver");
 }
 
 #[tokio::test]
 async fn the_scheduler_knows_the_space_in_each_place() {
-    let mut cluster = start(Controller::Provisioner).await;
+    let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster =
         Some(ClusterOptions { enable_capacity: true, strict_topology: true, ..Default::default() });
     cluster.run_controllers();
     let places = || {
-        let objects = cluster.api.all("csistoragecapacities");
+        let objects = cluster.api.list("csistoragecapacities");
         let place = |it: &Value| it["nodeTopology"]["matchLabels"][TOPOLOGY_KEY].to_string();
         objects.iter().map(place).collect::<Vec<_>>().join(" ")
     };
@@ -421,99 +430,104 @@ async fn the_scheduler_knows_the_space_in_each_place() {
     eventually("the new one too", || places().contains('c')).await;
 
     // The driver has one pool, but is asked only about the place of the volume.
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     let count = |size| {
-        cluster.api.all("csistoragecapacities").iter().filter(|it| it["capacity"] == size).count()
+        cluster.api.list("csistoragecapacities").iter().filter(|it| it["capacity"] == size).count()
     };
     eventually("less space", || count("99Gi") > 0).await;
-    cluster.create_claim("more", &[]);
+    cluster.create_pvc("more", &[]);
     eventually("still less", || count("98Gi") > 0).await;
     assert_eq!([count("98Gi"), count("100Gi")], [1, 2]);
 }
 
 #[tokio::test]
 async fn claims_that_wait_at_the_start_cost_no_reads() {
-    let mut cluster = start(Controller::Provisioner).await;
+    let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
     let request = "GET persistentvolumes";
     // The list of volumes is late.
-    cluster.api.fail(InjectedFault { request, status: 500, times: 1, is_late: false });
-    (0..10).for_each(|number| cluster.create_claim(&number.to_string(), &[]));
+    cluster.api.inject_fault(InjectedFault {
+        request,
+        status: 500,
+        times: 1,
+        applies_request: false,
+    });
+    (0..10).for_each(|number| cluster.create_pvc(&number.to_string(), &[]));
     cluster.run_controllers();
-    eventually("all have volumes", || cluster.api.all("persistentvolumes").len() == 10).await;
-    assert!(cluster.api.count(request) < 10);
+    eventually("all have volumes", || cluster.api.list("persistentvolumes").len() == 10).await;
+    assert!(cluster.api.request_count(request) < 10);
 }
 
 #[tokio::test]
 async fn a_late_watch_does_not_create_the_deleted_volume_of_an_earlier_leader_again() {
-    let cluster = start(Controller::Provisioner).await;
-    cluster.create_claim("data", &[]);
-    let name = format!("pvc-{}", cluster.claim("data")["metadata"]["uid"].as_str().unwrap());
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
+    cluster.create_pvc("data", &[]);
+    let name = format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap());
     let spec = json!({"csi": {"driver": DRIVER_NAME, "volumeHandle": "vol-1"}});
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
     cluster.run_controllers();
     // The first request is the list.
-    eventually("the PV is read", || cluster.api.count("GET persistentvolumes") > 1).await;
-    cluster.api.stall(Some("persistentvolumeclaims"));
+    eventually("the PV is read", || cluster.api.request_count("GET persistentvolumes") > 1).await;
+    cluster.api.stall_watches(Some("persistentvolumeclaims"));
     let label = json!({"metadata": {"labels": {"app": "shop"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &label);
-    let pending = cluster.claim("data")["metadata"]["resourceVersion"].take();
-    cluster.delete_claim("data");
+    let pending = cluster.pvc("data")["metadata"]["resourceVersion"].take();
+    cluster.delete_pvc("data");
     cluster.api.delete("persistentvolumes", &name);
 
-    let reads = || cluster.api.count("GET persistentvolumeclaims");
-    let (reads_before, calls) = (reads(), || cluster.driver.count("CreateVolume"));
-    cluster.api.send_until(pending.as_str().unwrap().parse().unwrap());
+    let reads = || cluster.api.request_count("GET persistentvolumeclaims");
+    let (reads_before, calls) = (reads(), || cluster.driver.call_count("CreateVolume"));
+    cluster.api.send_stalled_changes_until(pending.as_str().unwrap().parse().unwrap());
     eventually("the provisioner reacts", || reads() > reads_before || calls() > 0).await;
     assert_eq!(calls(), 0);
 }
 
 #[tokio::test]
 async fn a_late_watch_does_not_create_a_deleted_volume_again() {
-    let cluster = start(Controller::Provisioner).await;
-    cluster.driver.close();
-    cluster.create_claim("data", &[]);
+    let cluster = start_shared_cluster(Controller::Provisioner).await;
+    cluster.driver.block_calls();
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the call runs", || cluster.driver.count("CreateVolume") == 1).await;
-    cluster.api.stall(Some("persistentvolumeclaims"));
+    eventually("the call runs", || cluster.driver.call_count("CreateVolume") == 1).await;
+    cluster.api.stall_watches(Some("persistentvolumeclaims"));
     let label = json!({"metadata": {"labels": {"app": "shop"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &label);
-    let pending = cluster.claim("data")["metadata"]["resourceVersion"].take();
-    cluster.driver.open();
+    let pending = cluster.pvc("data")["metadata"]["resourceVersion"].take();
+    cluster.driver.unblock_calls();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    cluster.delete_with_volume("data").await;
+    cluster.delete_pvc_and_wait("data").await;
 
-    let reads = || cluster.api.count("GET persistentvolumeclaims");
-    let (reads_before, calls) = (reads(), || cluster.driver.count("CreateVolume"));
-    cluster.api.send_until(pending.as_str().unwrap().parse().unwrap());
+    let reads = || cluster.api.request_count("GET persistentvolumeclaims");
+    let (reads_before, calls) = (reads(), || cluster.driver.call_count("CreateVolume"));
+    cluster.api.send_stalled_changes_until(pending.as_str().unwrap().parse().unwrap());
     eventually("the provisioner reacts", || reads() > reads_before || calls() > 1).await;
     assert_eq!(calls(), 1);
 }
 
 #[tokio::test]
 async fn a_claim_costs_one_request_and_its_events() {
-    let mut cluster = start(Controller::Provisioner).await;
+    let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
     cluster.run_controllers();
     let reads = || {
         ["GET persistentvolumeclaims", "GET persistentvolumes", "GET storageclasses"]
-            .map(|it| cluster.api.count(it))
+            .map(|it| cluster.api.request_count(it))
     };
     eventually("the watches run", || {
         ["WATCH persistentvolumeclaims", "WATCH persistentvolumes", "WATCH storageclasses"]
-            .map(|it| cluster.api.count(it))
+            .map(|it| cluster.api.request_count(it))
             == [1; 3]
     })
     .await;
     let before = reads();
-    cluster.create_claim("data", &[]);
+    cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     assert_eq!(reads(), before);
 
     // The nodes are known now, except this one.
     cluster.add_node("node-3", "c");
-    cluster.create_claim("new", &[]);
+    cluster.create_pvc("new", &[]);
     cluster.select_node("new", Some("node-3"));
     eventually("the claim is bound", || cluster.is_bound("new")).await;
-    assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
+    assert_eq!(cluster.event_messages("ProvisioningFailed"), [""; 0]);
 }

@@ -4,14 +4,14 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::{TestCluster, crash_everywhere, eventually, fake_driver};
+use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
 const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
 const BEING_CREATED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 
 /// A snapshot as the snapshot-controller wants it, with changes.
-pub(crate) async fn start(change: impl FnOnce(&mut Value)) -> TestCluster {
+pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCluster {
     let mut cluster = TestCluster::start().await;
     cluster.options.controllers = vec![Controller::Snapshotter];
     cluster.api.put("volumesnapshotclasses", json!({"metadata": {"name": "disk"}}));
@@ -57,33 +57,35 @@ fn delete(cluster: &TestCluster) {
 
 #[tokio::test]
 async fn snapshots_come_and_go_whenever_the_controllers_are_stopped() {
-    crash_everywhere(
-        async || start(|_| {}).await,
+    crash_at_each_request(
+        async || start_snapshotter(|_| {}).await,
         |cluster| {
-            assert!(cluster.driver.snapshots().len() <= 1);
+            assert!(cluster.driver.snapshot_names().len() <= 1);
             is_ready(cluster) && content(cluster)["status"]["snapshotHandle"] == "id of snapshot-1"
         },
     )
     .await;
 
     let deleted = async || {
-        let cluster = start(|_| {}).await;
+        let cluster = start_snapshotter(|_| {}).await;
         let controllers = cluster.run_controllers();
         eventually("the snapshot is ready", || is_ready(&cluster)).await;
         controllers.abort();
         delete(&cluster);
         cluster
     };
-    crash_everywhere(deleted, |cluster| {
-        content(cluster).is_null() && cluster.driver.snapshots().is_empty()
+    crash_at_each_request(deleted, |cluster| {
+        content(cluster).is_null() && cluster.driver.snapshot_names().is_empty()
     })
     .await;
 }
 
 #[tokio::test]
 async fn no_snapshot_is_left_if_its_answer_is_lost() {
-    let cluster = start(|_| {}).await;
-    cluster.driver.fail([Status::deadline_exceeded("slow"), Status::unavailable("stopped")]);
+    let cluster = start_snapshotter(|_| {}).await;
+    cluster
+        .driver
+        .fail_next_calls([Status::deadline_exceeded("slow"), Status::unavailable("stopped")]);
     cluster.run_controllers();
     let message = || content(&cluster)["status"]["error"]["message"].clone();
     eventually("the user sees why", || message() == "DEADLINE_EXCEEDED: slow").await;
@@ -91,9 +93,9 @@ async fn no_snapshot_is_left_if_its_answer_is_lost() {
 
     delete(&cluster);
     eventually("its object is gone", || content(&cluster).is_null()).await;
-    assert_eq!(cluster.driver.snapshots(), [""; 0]);
+    assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
     assert_eq!(
-        (cluster.driver.count("CreateSnapshot"), cluster.driver.count("DeleteSnapshot")),
+        (cluster.driver.call_count("CreateSnapshot"), cluster.driver.call_count("DeleteSnapshot")),
         (3, 1)
     );
 }
@@ -107,11 +109,11 @@ async fn snapshots_that_somebody_has_made_find_their_node() {
         }
     };
     let here = async || {
-        let cluster = start(import("id of old")).await;
+        let cluster = start_snapshotter(import("id of old")).await;
         ["older", "old"].iter().for_each(|name| cluster.driver.add_snapshot(name));
         cluster
     };
-    crash_everywhere(here, |cluster| {
+    crash_at_each_request(here, |cluster| {
         let content = content(cluster);
         is_ready(cluster)
             && content["metadata"]["labels"][MANAGED_BY] == "node-1"
@@ -119,7 +121,7 @@ async fn snapshots_that_somebody_has_made_find_their_node() {
     })
     .await;
 
-    let cluster = start(import("on another node")).await;
+    let cluster = start_snapshotter(import("on another node")).await;
     cluster.driver.add_snapshot("old");
     let before = content(&cluster);
     cluster.run_controllers();
@@ -136,10 +138,10 @@ async fn snapshots_that_somebody_has_made_find_their_node() {
 /// The snapshot-controller labels new ones only with `--enable-distributed-snapshotting`.
 #[tokio::test]
 async fn unlabelled_snapshots_are_made_where_their_volume_is() {
-    let cluster = start(|content| content["metadata"]["labels"] = json!({})).await;
+    let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let before = content(&cluster);
     cluster.run_controllers();
-    let has_looked = || cluster.api.count("WATCH volumesnapshotcontents") == 2;
+    let has_looked = || cluster.api.request_count("WATCH volumesnapshotcontents") == 2;
     eventually("the watches run", has_looked).await;
     assert_eq!(content(&cluster), before);
 
@@ -165,7 +167,7 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
 
 #[tokio::test]
 async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
-    let cluster = start(|content| content["metadata"]["labels"] = json!({})).await;
+    let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let put_volume = |name: &str| {
         let spec = json!({
@@ -182,7 +184,8 @@ async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
     };
     let is_taken = |name| !cluster.api.get(CONTENTS, name).unwrap()["metadata"]["labels"].is_null();
     cluster.run_controllers();
-    eventually("the watches run", || cluster.api.count("WATCH persistentvolumes") == 1).await;
+    eventually("the watches run", || cluster.api.request_count("WATCH persistentvolumes") == 1)
+        .await;
     ["gone", "first", "second"].into_iter().for_each(put_volume);
     put_content("first");
     eventually("the node knows its volumes", || is_taken("first")).await;
@@ -196,7 +199,7 @@ async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
 
 #[tokio::test]
 async fn an_imported_member_keeps_its_id_and_its_group() {
-    let cluster = start(|content| {
+    let cluster = start_snapshotter(|content| {
         // The driver answers with another spelling.
         content["spec"]["source"] = json!({"snapshotHandle": "old"});
         content["metadata"]["finalizers"] =
@@ -204,29 +207,29 @@ async fn an_imported_member_keeps_its_id_and_its_group() {
     })
     .await;
     cluster.driver.add_snapshot("old");
-    cluster.driver.put_into_group("old");
+    cluster.driver.add_snapshot_to_group("old");
     cluster.run_controllers();
     eventually("the snapshot is ready", || is_ready(&cluster)).await;
     assert_eq!(content(&cluster)["status"]["snapshotHandle"], "old");
     delete(&cluster);
     eventually("its object is gone", || content(&cluster).is_null()).await;
-    assert_eq!(cluster.driver.count("DeleteSnapshot"), 0);
+    assert_eq!(cluster.driver.call_count("DeleteSnapshot"), 0);
 }
 
 #[tokio::test]
 async fn a_lost_snapshot_is_taken_again_only_after_an_edit_and_can_be_deleted() {
-    let mut cluster = start(|content| {
+    let mut cluster = start_snapshotter(|content| {
         content["metadata"]["labels"][BEING_CREATED] = json!("yes");
         content["status"] = json!({"snapshotHandle": "lost", "readyToUse": false});
     })
     .await;
-    cluster.set("--retry-interval-start=1ms --retry-interval-max=1ms");
+    cluster.set_flags("--retry-interval-start=1ms --retry-interval-max=1ms");
     cluster.run_controllers();
     cluster.wait_for_event("SnapshotCreationFailed", "snapshot lost, got id of snapshot-1").await;
     assert_eq!(content(&cluster)["status"]["readyToUse"], false);
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"labels": {"retry": "1"}}}));
-    eventually("another call", || cluster.driver.count("CreateSnapshot") > 1).await;
+    eventually("another call", || cluster.driver.call_count("CreateSnapshot") > 1).await;
     delete(&cluster);
     eventually("the content is gone", || content(&cluster).is_null()).await;
-    assert_eq!(cluster.driver.count("CreateSnapshot"), 2);
+    assert_eq!(cluster.driver.call_count("CreateSnapshot"), 2);
 }

@@ -14,19 +14,19 @@ async fn the_wording_of_an_event_does_not_decide_whether_a_pvc_is_stuck() {
         .api
         .put("volumesnapshots", json!({"metadata": {"namespace": "default", "name": "monday"}}));
     let snapshot = |name| json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name});
-    cluster.create_claim("uploading", &[("dataSource", snapshot("monday"))]);
-    cluster.create_claim("no-snapshot", &[("dataSource", snapshot("tuesday"))]);
-    cluster.create_claim(
+    cluster.create_pvc("uploading", &[("dataSource", snapshot("monday"))]);
+    cluster.create_pvc("no-snapshot", &[("dataSource", snapshot("tuesday"))]);
+    cluster.create_pvc(
         "no-source",
         &[("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "missing"}))],
     );
-    cluster.create_claim("no-class", &[("storageClassName", json!("missing"))]);
-    cluster.create_claim("refused", &[]);
-    cluster.driver.fail(vec![Status::permission_denied("wrong password"); 100]);
+    cluster.create_pvc("no-class", &[("storageClassName", json!("missing"))]);
+    cluster.create_pvc("refused", &[]);
+    cluster.driver.fail_next_calls(vec![Status::permission_denied("wrong password"); 100]);
     let controllers = cluster.run_controllers();
-    eventually("five warnings", || cluster.events("ProvisioningFailed").len() == 5).await;
+    eventually("five warnings", || cluster.event_messages("ProvisioningFailed").len() == 5).await;
     controllers.abort();
-    for mut event in cluster.api.all("events") {
+    for mut event in cluster.api.list("events") {
         event["message"] = json!("other words");
         cluster.api.put("events", event);
     }
@@ -37,7 +37,7 @@ async fn the_wording_of_an_event_does_not_decide_whether_a_pvc_is_stuck() {
         (120, &["default/no-class", "default/no-snapshot", "default/no-source", "default/refused"]),
     ] {
         let created = Timestamp::now() - SignedDuration::from_secs(age);
-        for mut claim in cluster.api.all("persistentvolumeclaims") {
+        for mut claim in cluster.api.list("persistentvolumeclaims") {
             claim["metadata"]["creationTimestamp"] = json!(created);
             cluster.api.put("persistentvolumeclaims", claim);
         }

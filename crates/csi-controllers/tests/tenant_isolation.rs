@@ -10,16 +10,17 @@ use crate::{TestCluster, eventually, shared_volumes};
 
 #[tokio::test]
 async fn a_claim_that_cannot_be_parsed_stops_no_other() {
-    for cluster in
-        [TestCluster::start().await, shared_volumes::start(Controller::Provisioner).await]
-    {
+    for cluster in [
+        TestCluster::start().await,
+        shared_volumes::start_shared_cluster(Controller::Provisioner).await,
+    ] {
         let conditions = json!([{"lastProbeTime": "9999-12-31T23:59:59Z"}]);
         let metadata = json!({"namespace": "team", "name": "odd"});
         let odd = json!({"metadata": metadata, "status": {"conditions": conditions}});
         cluster.api.put("persistentvolumeclaims", odd.clone());
         cluster.run_controllers();
         for name in ["a", "b"] {
-            cluster.create_claim(name, &[]);
+            cluster.create_pvc(name, &[]);
             eventually("the claim is bound", || cluster.is_bound(name)).await;
             cluster.api.put("persistentvolumeclaims", odd.clone());
         }
@@ -31,24 +32,24 @@ async fn a_name_from_a_user_is_no_label_and_stays_on_one_short_line() {
     let cluster = TestCluster::start().await;
     let class = format!("odd\n{}", "x".repeat(5000));
     let source = json!({"apiGroup": "example.com", "kind": "OddKind", "name": "a"});
-    cluster.create_claim("data", &[("storageClassName", json!(class)), ("dataSource", source)]);
+    cluster.create_pvc("data", &[("storageClassName", json!(class)), ("dataSource", source)]);
     let endpoints = cluster.run_with_agent().await;
     cluster.wait_for_event("ProvisioningFailed", "does not exist").await;
-    assert!(cluster.events("ProvisioningFailed")[0].starts_with(r"StorageClass odd\nxxx"));
+    assert!(cluster.event_messages("ProvisioningFailed")[0].starts_with(r"StorageClass odd\nxxx"));
     assert!(endpoints.get("/metrics").await.contains(r#"failed_total{class="",source="other"}"#));
 }
 
 #[tokio::test]
 async fn state_files_are_private() {
     let cluster = TestCluster::start().await;
-    let directory = cluster.folder.path().join("unfinished-volumes");
+    let directory = cluster.directory.path().join("unfinished-volumes");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("old.json"), "").unwrap();
     fs::set_permissions(&directory, Permissions::from_mode(0o755)).unwrap();
-    cluster.driver.close();
-    cluster.create_claim("data", &[]);
+    cluster.driver.block_calls();
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the call", || cluster.driver.count("CreateVolume") == 1).await;
+    eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
     let files = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().path());
     let modes =
         files.chain([directory]).map(|it| it.metadata().unwrap().permissions().mode() & 0o777);

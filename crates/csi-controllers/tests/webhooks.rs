@@ -16,25 +16,28 @@ async fn hanging_writes_of_pvs_stop_neither_the_attacher_nor_events() {
     cluster.options.controllers.push(Controller::Provisioner);
     let spec = attachment(&cluster)["spec"].take();
     cluster.api.delete("volumeattachments", "a");
-    cluster.api.hang("POST persistentvolumes");
-    (0..40).for_each(|number| cluster.create_claim(&number.to_string(), &[]));
+    cluster.api.hang_request("POST persistentvolumes");
+    (0..40).for_each(|number| cluster.create_pvc(&number.to_string(), &[]));
     cluster.run_controllers();
-    eventually("the writes hang", || cluster.api.count("POST persistentvolumes") >= 16).await;
+    eventually("the writes hang", || cluster.api.request_count("POST persistentvolumes") >= 16)
+        .await;
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
-    eventually("all PVCs have an event", || cluster.events("Provisioning").len() == 40).await;
+    eventually("all PVCs have an event", || cluster.event_messages("Provisioning").len() == 40)
+        .await;
 }
 
 #[tokio::test]
 async fn a_write_waits_longer_than_the_api_server_and_then_causes_a_warning() {
     let cluster = TestCluster::start().await;
-    cluster.api.hang("POST persistentvolumes");
-    cluster.create_claim("data", &[]);
+    cluster.api.hang_request("POST persistentvolumes");
+    cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the write hangs", || cluster.api.count("POST persistentvolumes") == 1).await;
+    eventually("the write hangs", || cluster.api.request_count("POST persistentvolumes") == 1)
+        .await;
     for seconds in [35, 15] {
         sleep(Duration::from_millis(200)).await;
-        assert_eq!(cluster.events("ProvisioningFailed"), [""; 0]);
+        assert_eq!(cluster.event_messages("ProvisioningFailed"), [""; 0]);
         time::pause();
         time::advance(Duration::from_secs(seconds)).await;
         time::resume();
@@ -46,17 +49,17 @@ async fn a_write_waits_longer_than_the_api_server_and_then_causes_a_warning() {
 async fn stamps_on_our_writes_do_not_remove_the_backoff() {
     for (mut cluster, call) in [
         (start_with_attachment().await, "ControllerPublishVolume"),
-        (snapshots::start(|_| {}).await, "CreateSnapshot"),
+        (snapshots::start_snapshotter(|_| {}).await, "CreateSnapshot"),
     ] {
-        cluster.set("--retry-interval-start=5m");
+        cluster.set_flags("--retry-interval-start=5m");
         cluster.api.stamp_patches();
-        cluster.driver.fail(vec![Status::internal("the cloud is down"); 10]);
+        cluster.driver.fail_next_calls(vec![Status::internal("the cloud is down"); 10]);
         cluster.run_controllers();
         // The first stamp looks like an operator's edit.
-        eventually("two calls", || cluster.driver.count(call) >= 2).await;
+        eventually("two calls", || cluster.driver.call_count(call) >= 2).await;
         sleep(Duration::from_millis(300)).await;
-        assert_eq!(cluster.driver.count(call), 2);
+        assert_eq!(cluster.driver.call_count(call), 2);
         // The finalizer and two errors
-        assert!(cluster.api.count("PATCH volumeattachments") <= 3);
+        assert!(cluster.api.request_count("PATCH volumeattachments") <= 3);
     }
 }

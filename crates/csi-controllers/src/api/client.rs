@@ -30,9 +30,9 @@ use self::concurrency_limit::ConcurrencyLimiter;
 use self::credentials::CredentialsProvider;
 pub use self::error::ConnectError;
 pub use self::kubeconfig::find_cluster;
-pub(crate) use self::limited_body::is_too_large;
+pub(crate) use self::limited_body::is_response_too_large;
 use self::proxy::ApiServerProxy;
-pub(crate) use self::rate_limit::{RateLimiter, mark_retry};
+pub(crate) use self::rate_limit::{RateLimiter, with_retry_flag};
 use self::tls::TlsSettings;
 use self::transport::{ClientPurpose, HttpTransport};
 
@@ -62,7 +62,7 @@ const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_s
 ///
 /// Fails if the address, the proxy, a certificate or a key is invalid. It sends no request.
 pub fn connect(config: Config) -> kube::Result<Client> {
-    ApiServer::new(config)?.client(FEW_CONCURRENT_REQUESTS, None)
+    ApiServer::new(config)?.new_client(FEW_CONCURRENT_REQUESTS, None)
 }
 
 /// Like [`connect`], but runs the login plugin now, if there is one, and kills it after `limit`.
@@ -73,7 +73,7 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 pub async fn log_in(config: Config, limit: Duration) -> Result<Client, ConnectError> {
     let server = ApiServer::new(config)?;
     server.login.credentials(Some(limit)).await?;
-    server.client(FEW_CONCURRENT_REQUESTS, None).map_err(|error| ConnectError::of(&error))
+    server.new_client(FEW_CONCURRENT_REQUESTS, None).map_err(|error| ConnectError::of(&error))
 }
 
 /// An API server and how to reach it. Its clients share one login, but no connections.
@@ -109,12 +109,12 @@ impl ApiServer {
     }
 
     /// Finds out whether there are credentials, without a request.
-    pub(crate) async fn check(self: &Arc<Self>) -> kube::Result<()> {
+    pub(crate) async fn check_credentials(self: &Arc<Self>) -> kube::Result<()> {
         self.login.credentials(None).await?;
-        self.client(1, None).map(drop)
+        self.new_client(1, None).map(drop)
     }
 
-    pub(crate) fn client(
+    pub(crate) fn new_client(
         self: &Arc<Self>,
         at_once: usize,
         throttle: Option<RateLimiter>,
@@ -123,9 +123,10 @@ impl ApiServer {
     }
 
     /// A client whose other requests also use the connection of its watches.
-    pub(crate) fn client_for_watches(self: &Arc<Self>) -> Client {
+    pub(crate) fn new_watch_client(self: &Arc<Self>) -> Client {
         let client = self.build(ClientPurpose::Watches, MANY_CONCURRENT_REQUESTS, None);
-        client.expect("only the settings can cause an error, and `check` has tried them")
+        client
+            .expect("only the settings can cause an error, and `check_credentials` has tried them")
     }
 
     /// Makes the later calls of all clients use new connections.

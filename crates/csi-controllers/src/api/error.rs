@@ -9,7 +9,7 @@ use tonic::Code;
 
 use crate::api::event_cause::FailureCause;
 use crate::api::missing_api::is_missing_api;
-use crate::api::single_line::one_line;
+use crate::api::single_line::to_single_line;
 
 /// Why the work on an object did not finish, and so what happens next.
 ///
@@ -18,33 +18,33 @@ use crate::api::single_line::one_line;
 pub(crate) enum ReconcileError {
     /// The object is gone, and the work with it.
     #[error("the object was deleted")]
-    Gone,
+    ObjectDeleted,
     /// Somebody else changed the object. Look at it again at once.
     #[error("the object has changed")]
     Conflict,
     /// It is too early for the next attempt.
     #[error("waiting for the next attempt")]
-    Paused,
+    NotDue,
     /// The API server is away or in trouble. Try again soon, however long that lasts.
-    #[error("{}", one_line(.0))]
-    Unreachable(String),
+    #[error("{}", to_single_line(.0))]
+    ApiServerUnavailable(String),
     /// Nothing is wrong, but something takes time. Ask again after a backoff.
     #[error("{0}")]
     Pending(&'static str),
     /// Report it, and try again after a backoff.
-    #[error("{}", one_line(.0))]
+    #[error("{}", to_single_line(.0))]
     Failed(String),
     /// The same, because another object is not ready. `status` needs the cause.
-    #[error("{}", one_line(.1))]
+    #[error("{}", to_single_line(.1))]
     Blocked(FailureCause, String),
     /// The same, because of a missing RBAC permission.
-    #[error("API server: {}", one_line(.0))]
+    #[error("API server: {}", to_single_line(.0))]
     Forbidden(String),
     /// The same, because the cluster is too old for an API or does not have its CRD.
-    #[error("{}", one_line(.0))]
+    #[error("{}", to_single_line(.0))]
     MissingApi(String),
     /// The same, because of the driver's answer.
-    #[error("{}: {}", code_name(*.0), one_line(.1))]
+    #[error("{}: {}", code_name(*.0), to_single_line(.1))]
     Driver(Code, String),
 }
 
@@ -64,28 +64,30 @@ impl From<kube::Error> for ReconcileError {
     fn from(error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if is_missing_api(&status) => Self::MissingApi(status.message),
-            kube::Error::Api(status) if status.is_not_found() => Self::Gone,
+            kube::Error::Api(status) if status.is_not_found() => Self::ObjectDeleted,
             kube::Error::Api(status) if status.is_conflict() => Self::Conflict,
             kube::Error::Api(status) if status.code == 403 => Self::Forbidden(status.message),
             kube::Error::Api(status) if status.code < 500 && status.code != 429 => {
                 Self::refused(&status)
             }
-            kube::Error::BuildRequest(error) => Self::Failed(with_causes(&error)),
+            kube::Error::BuildRequest(error) => Self::Failed(format_with_causes(&error)),
             kube::Error::SerdeError(error) => Self::Failed(error.to_string()),
-            error => Self::Unreachable(format!("API server: {}", with_causes(&error))),
+            error => {
+                Self::ApiServerUnavailable(format!("API server: {}", format_with_causes(&error)))
+            }
         }
     }
 }
 
 impl ReconcileError {
     /// The gRPC code, if the driver has answered with this error.
-    pub(crate) fn code(&self) -> Option<Code> {
+    pub(crate) fn grpc_code(&self) -> Option<Code> {
         if let Self::Driver(code, _) = self { Some(*code) } else { None }
     }
 
     /// Why an object could not be changed although it could be read. An admission webhook that is away
     /// causes the same error as a fault of the whole API server, but only for some objects.
-    pub(crate) fn of_change(error: kube::Error) -> Self {
+    pub(crate) fn from_write_error(error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if status.code == 500 => Self::refused(&status),
             error => error.into(),
@@ -98,7 +100,7 @@ impl ReconcileError {
 }
 
 /// An error with what caused it, in one line.
-pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
+pub(crate) fn format_with_causes(error: &(dyn StdError + 'static)) -> String {
     use kube::Error::{Api, Auth, HttpError, HyperError, ReadEvents, RustlsTls, Service};
     let mut parts: Vec<String> = Vec::new();
     for error in successors(Some(error), |&error| error.source()) {
@@ -110,7 +112,9 @@ pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
             // These only put the name of a type before their cause.
             Some(Auth(_) | HttpError(_) | HyperError(_) | RustlsTls(_) | Service(_)) => continue,
             Some(ReadEvents(error)) => {
-                parts.push(error.get_ref().map_or_else(|| error.to_string(), |it| with_causes(it)));
+                parts.push(
+                    error.get_ref().map_or_else(|| error.to_string(), |it| format_with_causes(it)),
+                );
                 break;
             }
             _ => error.to_string(),

@@ -17,7 +17,7 @@ pub(crate) enum FailureCause {
 
 impl FailureCause {
     /// The value of the annotation. Other releases read it, so it must not change.
-    pub(crate) fn name(self) -> &'static str {
+    pub(crate) fn annotation_value(self) -> &'static str {
         match self {
             Self::DependencyMissing => "DependencyMissing",
             Self::SnapshotNotReady => "SnapshotNotReady",
@@ -25,8 +25,8 @@ impl FailureCause {
         }
     }
 
-    pub(crate) fn parse(name: &str) -> Self {
+    pub(crate) fn from_annotation_value(name: &str) -> Self {
         let known = [Self::DependencyMissing, Self::SnapshotNotReady];
-        known.into_iter().find(|cause| cause.name() == name).unwrap_or(Self::Other)
+        known.into_iter().find(|cause| cause.annotation_value() == name).unwrap_or(Self::Other)
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::api::error::ReconcileError;
 use crate::api::event_cause::{self, FailureCause};
 use crate::api::objects::Api;
-use crate::api::single_line::one_line;
+use crate::api::single_line::to_single_line;
 
 /// The limit of the API server, in bytes.
 const MAX_NAME: usize = 253;
@@ -86,13 +86,13 @@ impl EventRecorder {
         Self { normal, warning_keys, warnings }
     }
 
-    pub(crate) fn normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
+    pub(crate) fn emit_normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
         if let Ok(slot) = self.normal.try_reserve() {
             slot.send(QueuedEvent::new(about, EventType::Normal, None, reason, text));
         }
     }
 
-    pub(crate) fn warning(
+    pub(crate) fn emit_warning(
         &self,
         about: ObjectReference,
         reason: &'static str,
@@ -112,8 +112,13 @@ impl EventRecorder {
 
     /// Reports storage that we leave alone, because it may be in use. The text has the ID and what to
     /// do. It is also logged, because the object may be gone, and events expire.
-    pub(crate) fn leak(&self, about: ObjectReference, text: &str) {
-        tracing::warn!(kind = about.kind, object = about.name, "possible leak: {}", one_line(text));
+    pub(crate) fn report_leak(&self, about: ObjectReference, text: &str) {
+        tracing::warn!(
+            kind = about.kind,
+            object = about.name,
+            "possible leak: {}",
+            to_single_line(text)
+        );
         let key = hash((&about.uid, text));
         self.queue_warning(
             key,
@@ -145,7 +150,14 @@ impl QueuedEvent {
         reason: &'static str,
         text: &str,
     ) -> Self {
-        Self { about, kind, cause, reason, text: one_line(text), time: Time(Timestamp::now()) }
+        Self {
+            about,
+            kind,
+            cause,
+            reason,
+            text: to_single_line(text),
+            time: Time(Timestamp::now()),
+        }
     }
 }
 
@@ -182,10 +194,11 @@ impl EventWriter {
             let may_retry = retries > 0
                 && !matches!(&error, kube::Error::Api(status) if !OUTAGE_CODES.contains(&status.code));
             match ReconcileError::from(error) {
-                ReconcileError::Unreachable(_) if may_retry => retries -= 1,
+                ReconcileError::ApiServerUnavailable(_) if may_retry => retries -= 1,
                 // A namespace that is being deleted takes no events.
                 ReconcileError::Forbidden(message) if !message.contains("being terminated") => {
-                    let warn = || tracing::warn!("cannot write events: {}", one_line(&message));
+                    let warn =
+                        || tracing::warn!("cannot write events: {}", to_single_line(&message));
                     return self.refused.call_once(warn);
                 }
                 error => return tracing::debug!(event.reason, "cannot write an event: {error}"),
@@ -205,7 +218,8 @@ impl EventWriter {
                 name: Some(format!("{}.{suffix:016x}", object.trim_end_matches(['-', '.']))),
                 namespace: Some(about.namespace.clone().unwrap_or_else(|| "default".to_owned())),
                 annotations: cause.map(|it| {
-                    [(event_cause::CAUSE_ANNOTATION.to_owned(), it.name().to_owned())].into()
+                    [(event_cause::CAUSE_ANNOTATION.to_owned(), it.annotation_value().to_owned())]
+                        .into()
                 }),
                 ..ObjectMeta::default()
             },
@@ -229,7 +243,7 @@ async fn publish(client: Client, event: &Event) -> kube::Result<()> {
     let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
     let name = event.metadata.name.as_deref().unwrap_or_default();
     let events = Api::<Event>::namespaced(client, namespace);
-    match events.add(event).await {
+    match events.create_without_parsing(event).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {}
         result => return result,
     }
@@ -293,9 +307,9 @@ mod tests {
     async fn a_warning_does_not_wait_for_normal_events() {
         let (events, mut warnings) = start(Duration::ZERO, None);
         for _ in 0..2 * MAX_NORMAL {
-            events.normal(pvc("data"), "Provisioning", "Creating a volume");
+            events.emit_normal(pvc("data"), "Provisioning", "Creating a volume");
         }
-        events.warning(pvc("data"), "ProvisioningFailed", &"no space".into());
+        events.emit_warning(pvc("data"), "ProvisioningFailed", &"no space".into());
         let warning = timeout(Duration::from_secs(3), warnings.recv()).await;
         assert_eq!(warning.unwrap().unwrap(), "no space");
     }
@@ -304,11 +318,15 @@ mod tests {
     async fn a_waiting_warning_is_replaced_by_a_newer_warning_but_a_leak_is_not() {
         let (events, mut warnings) = start(Duration::ZERO, None);
         for attempt in 1..=20_000 {
-            events.warning(pvc("data"), "ProvisioningFailed", &format!("attempt {attempt}").into());
+            events.emit_warning(
+                pvc("data"),
+                "ProvisioningFailed",
+                &format!("attempt {attempt}").into(),
+            );
         }
-        events.warning(pvc("logs"), "ProvisioningFailed", &"no space".into());
-        events.leak(pvc("data"), "volume 1");
-        events.leak(pvc("data"), "volume 2");
+        events.emit_warning(pvc("logs"), "ProvisioningFailed", &"no space".into());
+        events.report_leak(pvc("data"), "volume 1");
+        events.report_leak(pvc("data"), "volume 2");
         for expected in ["attempt 20000", "no space", "volume 1", "volume 2"] {
             assert_eq!(warnings.recv().await.unwrap(), expected);
         }
@@ -318,7 +336,7 @@ mod tests {
     async fn a_warning_outlasts_a_short_outage_of_the_api_server() {
         for status in [None, Some(429), Some(502), Some(503)] {
             let (events, mut warnings) = start(Duration::from_secs(30), status);
-            events.leak(pvc("data"), "volume 1");
+            events.report_leak(pvc("data"), "volume 1");
             let warning = timeout(Duration::from_secs(40), warnings.recv()).await;
             assert_eq!(warning.ok().flatten().as_deref(), Some("volume 1"), "{status:?}");
         }

@@ -27,9 +27,10 @@ where
     let field = if is_wanted { "finalizers" } else { "$deleteFromPrimitiveList/finalizers" };
     let patch = Patch::Strategic(json!({"metadata": {"uid": object.uid(), field: [finalizer]}}));
     let objects = Api::<PartialObjectMeta<K>>::all(client.clone());
-    match objects.patch(&object.name_any(), &patch).await.map_err(ReconcileError::of_change) {
-        Err(ReconcileError::Gone) if is_wanted => Err(ReconcileError::Conflict),
-        Ok(_) | Err(ReconcileError::Gone) => Ok(()),
+    match objects.patch(&object.name_any(), &patch).await.map_err(ReconcileError::from_write_error)
+    {
+        Err(ReconcileError::ObjectDeleted) if is_wanted => Err(ReconcileError::Conflict),
+        Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(()),
         Err(error) => Err(error),
     }
 }
@@ -37,7 +38,7 @@ where
 /// Sets whether a custom resource has a finalizer.
 ///
 /// Does nothing if the object is gone, or another one has its name now.
-pub(crate) async fn set_finalizer<K>(
+pub(crate) async fn set_custom_resource_finalizer<K>(
     objects: &Api<K>,
     name: &str,
     uid: Option<&str>,
@@ -70,7 +71,7 @@ where
 /// external-provisioner to update claims and VolumeSnapshots, but not to patch them.
 ///
 /// Returns whether it has changed the object.
-pub(crate) async fn update<K: Resource<DynamicType = ()>>(
+pub(crate) async fn update_metadata<K: Resource<DynamicType = ()>>(
     client: &Client,
     id: &ObjectId,
     change: impl Fn(&mut ObjectMeta) -> bool,
@@ -107,8 +108,8 @@ pub(crate) fn change_finalizer(
 
 /// False if somebody else was faster.
 fn is_written<T>(result: kube::Result<T>) -> Result<bool, ReconcileError> {
-    match result.map_err(ReconcileError::of_change) {
-        Ok(_) | Err(ReconcileError::Gone) => Ok(true),
+    match result.map_err(ReconcileError::from_write_error) {
+        Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(true),
         Err(ReconcileError::Conflict) => Ok(false),
         Err(error) => Err(error),
     }

@@ -18,7 +18,7 @@ pub(crate) struct ObjectKey {
 }
 
 impl ObjectKey {
-    pub(crate) fn of(object: &impl Resource) -> Self {
+    pub(crate) fn from_object(object: &impl Resource) -> Self {
         Self { namespace: object.namespace().unwrap_or_default(), name: object.name_any() }
     }
 }
@@ -40,27 +40,27 @@ pub(crate) struct ObjectId {
 }
 
 impl ObjectId {
-    pub(crate) fn of(object: &impl Resource) -> Self {
-        Self { key: ObjectKey::of(object), uid: object.uid() }
+    pub(crate) fn from_object(object: &impl Resource) -> Self {
+        Self { key: ObjectKey::from_object(object), uid: object.uid() }
     }
 
     /// Any object with this name and no namespace.
-    pub(crate) fn named(name: &str) -> Self {
+    pub(crate) fn from_name(name: &str) -> Self {
         Self { key: ObjectKey { namespace: String::new(), name: name.to_owned() }, uid: None }
     }
 
     /// Reads the object, which has a namespace. It is gone too if another one has its name now.
-    pub(crate) async fn read<K>(&self, client: &Client) -> Result<K, ReconcileError>
+    pub(crate) async fn read_object<K>(&self, client: &Client) -> Result<K, ReconcileError>
     where
         K: ApiObject<DynamicType = (), Scope = NamespaceResourceScope>,
     {
         let object =
             Api::<K>::namespaced(client.clone(), &self.key.namespace).get(&self.key.name).await?;
-        if object.meta().uid == self.uid { Ok(object) } else { Err(ReconcileError::Gone) }
+        if object.meta().uid == self.uid { Ok(object) } else { Err(ReconcileError::ObjectDeleted) }
     }
 
     /// What an event about the object refers to.
-    pub(crate) fn reference<K: Resource>(&self, kind: &K::DynamicType) -> ObjectReference {
+    pub(crate) fn object_reference<K: Resource>(&self, kind: &K::DynamicType) -> ObjectReference {
         ObjectReference {
             api_version: Some(K::api_version(kind).into()),
             kind: Some(K::kind(kind).into()),

@@ -79,7 +79,9 @@ impl<K: ApiObject> Api<K> {
 
     pub(crate) async fn get(&self, name: &str) -> kube::Result<K> {
         let build = if K::metadata_api() { Request::get_metadata } else { Request::get };
-        parse::object(&send(&self.client, build(&self.path, name, &GetParams::default())).await?)
+        parse::parse_object(
+            &send(&self.client, build(&self.path, name, &GetParams::default())).await?,
+        )
     }
 
     /// None if the object does not exist. A missing API is an error.
@@ -95,7 +97,7 @@ impl<K: ApiObject> Api<K> {
     /// Reads one page. [`pagination`](super::pagination) reads whole lists.
     pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<ListPage<K>> {
         let build = if K::metadata_api() { Request::list_metadata } else { Request::list };
-        parse::page(&send(&self.client, build(&self.path, query)).await?)
+        parse::parse_list_page(&send(&self.client, build(&self.path, query)).await?)
     }
 
     /// Starts a watch over the connection of `client`. The server ends it after `seconds`.
@@ -118,18 +120,19 @@ impl<K: ApiObject> Api<K> {
             return Ok(response);
         }
         let body = response.into_body().collect_bytes().await?;
-        Err(serde_json::from_slice(&body).map_or_else(|_| parse::foreign(), kube::Error::Api))
+        Err(serde_json::from_slice(&body)
+            .map_or_else(|_| parse::unexpected_response_error(), kube::Error::Api))
     }
 
     pub(crate) async fn patch(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
         let build = if K::metadata_api() { Request::patch_metadata } else { Request::patch };
         let request = build(&self.path, name, &PatchParams::default(), patch);
-        parse::object(&send(&self.client, request).await?)
+        parse::parse_object(&send(&self.client, request).await?)
     }
 
     pub(crate) async fn patch_status(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
         let request = self.path.patch_subresource("status", name, &PatchParams::default(), patch);
-        parse::object(&send(&self.client, request).await?)
+        parse::parse_object(&send(&self.client, request).await?)
     }
 
     pub(crate) async fn delete(&self, name: &str, parameters: &DeleteParams) -> kube::Result<()> {
@@ -139,21 +142,21 @@ impl<K: ApiObject> Api<K> {
 
 impl<K: ApiObject + Serialize> Api<K> {
     pub(crate) async fn create(&self, object: &K) -> kube::Result<K> {
-        parse::object(&self.post(object).await?)
+        parse::parse_object(&self.post(object).await?)
     }
 
     /// Like `create`, but parses only enough of the response to know that it is the API server's.
     /// An owned object is freed before the request waits for its turn.
-    pub(crate) async fn add(&self, object: impl Borrow<K>) -> kube::Result<()> {
-        let saved = parse::names(&self.post(object).await?);
-        saved.resource_version.map(drop).ok_or_else(parse::foreign)
+    pub(crate) async fn create_without_parsing(&self, object: impl Borrow<K>) -> kube::Result<()> {
+        let saved = parse::parse_minimal_metadata(&self.post(object).await?);
+        saved.resource_version.map(drop).ok_or_else(parse::unexpected_response_error)
     }
 
     /// The API server keeps the `managedFields`, which our objects do not have.
     pub(crate) async fn replace(&self, name: &str, object: &K) -> kube::Result<K> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         let request = self.path.replace(name, &PostParams::default(), body);
-        parse::object(&send(&self.client, request).await?)
+        parse::parse_object(&send(&self.client, request).await?)
     }
 
     async fn post(&self, object: impl Borrow<K>) -> kube::Result<String> {

@@ -2,7 +2,7 @@
 
 use kube::api::ListParams;
 
-use crate::api::client::is_too_large;
+use crate::api::client::is_response_too_large;
 use crate::api::objects::{Api, ApiObject};
 use crate::api::parse::ListPage;
 
@@ -22,18 +22,18 @@ impl<'a, K: ApiObject> PaginatedList<'a, K> {
     }
 
     /// Logs the objects that cannot be parsed.
-    pub(crate) async fn next(&mut self) -> kube::Result<Option<ListPage<K>>> {
+    pub(crate) async fn next_page(&mut self) -> kube::Result<Option<ListPage<K>>> {
         let Some(mut query) = self.query.take() else { return Ok(None) };
         let page = loop {
             match (self.objects.list(&query).await, &mut query.limit) {
                 // One team's large objects must not hide other teams' objects.
-                (Err(error), Some(limit)) if is_too_large(&error) && *limit > 1 => {
+                (Err(error), Some(limit)) if is_response_too_large(&error) && *limit > 1 => {
                     *limit = limit.div_ceil(4);
                 }
                 (page, _) => break page?,
             }
         };
-        for unreadable in &page.unreadable {
+        for unreadable in &page.unparsable {
             tracing::warn!("skipping one of the {}: {unreadable}", self.objects.plural());
         }
         let token = page.metadata.continue_.as_deref().filter(|token| !token.is_empty());
@@ -43,7 +43,7 @@ impl<'a, K: ApiObject> PaginatedList<'a, K> {
 }
 
 /// Goes through all objects that match a query and can be parsed.
-pub(crate) async fn for_each<K: ApiObject>(
+pub(crate) async fn for_each_object<K: ApiObject>(
     objects: &Api<K>,
     query: ListParams,
     mut handle: impl FnMut(K),
@@ -52,17 +52,17 @@ pub(crate) async fn for_each<K: ApiObject>(
         handle(object);
         false
     };
-    any(objects, query, never).await.map(drop)
+    any_object(objects, query, never).await.map(drop)
 }
 
-/// Like [`for_each`], until an object is wanted. Returns whether there was one.
-pub(crate) async fn any<K: ApiObject>(
+/// Like [`for_each_object`], until an object is wanted. Returns whether there was one.
+pub(crate) async fn any_object<K: ApiObject>(
     objects: &Api<K>,
     query: ListParams,
     mut is_wanted: impl FnMut(K) -> bool,
 ) -> kube::Result<bool> {
     let mut pages = PaginatedList::new(objects, query);
-    while let Some(page) = pages.next().await? {
+    while let Some(page) = pages.next_page().await? {
         if page.items.into_iter().any(&mut is_wanted) {
             return Ok(true);
         }
@@ -95,7 +95,7 @@ mod tests {
         });
         let volumes = Api::<PersistentVolume>::all(Client::new(server, "default"));
         let mut seen = 0;
-        let result = for_each(&volumes, ListParams::default(), |_| seen += 1).await;
+        let result = for_each_object(&volumes, ListParams::default(), |_| seen += 1).await;
         assert_eq!((seen, result.is_err()), (1, true));
     }
 }

@@ -10,21 +10,21 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::api::managed_fields::WithoutManagedFields;
-use crate::api::single_line::one_line;
+use crate::api::single_line::to_single_line;
 
 /// One page of a list.
 pub(crate) struct ListPage<K> {
     pub(crate) metadata: ListMeta,
     pub(crate) items: Vec<K>,
-    pub(crate) unreadable: Vec<UnparsableObject>,
+    pub(crate) unparsable: Vec<UnparsableObject>,
 }
 
 /// An object that the API server has accepted, but that our types cannot hold, for example because of
 /// a date at the end of the year 9999.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot parse {} at or after its field {field:?}", one_line(&self.full_name()))]
+#[error("cannot parse {} at or after its field {field:?}", to_single_line(&self.full_name()))]
 pub(crate) struct UnparsableObject {
-    pub(crate) names: MinimalMetadata,
+    pub(crate) metadata: MinimalMetadata,
     field: String,
 }
 
@@ -47,45 +47,47 @@ pub(crate) struct WatchLine<'a, T> {
 }
 
 /// Parses the response to a request for one object.
-pub(crate) fn object<K: Resource + DeserializeOwned>(text: &str) -> kube::Result<K> {
-    match item::<K>(text) {
+pub(crate) fn parse_object<K: Resource + DeserializeOwned>(text: &str) -> kube::Result<K> {
+    match parse_item::<K>(text) {
         Ok(object) if object.meta().name.is_some() => Ok(object),
-        Err(unreadable) if !unreadable.names.name.is_empty() => Err(unreadable.into()),
-        _ => Err(foreign()),
+        Err(unreadable) if !unreadable.metadata.name.is_empty() => Err(unreadable.into()),
+        _ => Err(unexpected_response_error()),
     }
 }
 
-pub(crate) fn page<K: DeserializeOwned>(text: &str) -> kube::Result<ListPage<K>> {
+pub(crate) fn parse_list_page<K: DeserializeOwned>(text: &str) -> kube::Result<ListPage<K>> {
     #[derive(Deserialize)]
     struct RawList<'a> {
         metadata: ListMeta,
         #[serde(borrow, default)]
         items: Option<Vec<&'a RawValue>>,
     }
-    let list: RawList<'_> = serde_json::from_str(text).map_err(|_| foreign())?;
-    let mut page = ListPage { metadata: list.metadata, items: Vec::new(), unreadable: Vec::new() };
+    let list: RawList<'_> = serde_json::from_str(text).map_err(|_| unexpected_response_error())?;
+    let mut page = ListPage { metadata: list.metadata, items: Vec::new(), unparsable: Vec::new() };
     for text in list.items.unwrap_or_default() {
-        match item(text.get()) {
+        match parse_item(text.get()) {
             Ok(object) => page.items.push(object),
-            Err(unreadable) => page.unreadable.push(unreadable),
+            Err(unreadable) => page.unparsable.push(unreadable),
         }
     }
     Ok(page)
 }
 
-pub(crate) fn line<'a, T: Deserialize<'a>>(text: &'a str) -> kube::Result<WatchLine<'a, T>> {
-    serde_json::from_str(text).map_err(|_| foreign())
+pub(crate) fn parse_watch_line<'a, T: Deserialize<'a>>(
+    text: &'a str,
+) -> kube::Result<WatchLine<'a, T>> {
+    serde_json::from_str(text).map_err(|_| unexpected_response_error())
 }
 
 /// Parses an object of a list or a watch.
-pub(crate) fn item<K: DeserializeOwned>(text: &str) -> Result<K, UnparsableObject> {
+pub(crate) fn parse_item<K: DeserializeOwned>(text: &str) -> Result<K, UnparsableObject> {
     // serde's message can quote a value.
-    serde_json::from_str(text)
-        .map(|WithoutManagedFields(object)| object)
-        .map_err(|error| UnparsableObject { names: names(text), field: last_field(text, &error) })
+    serde_json::from_str(text).map(|WithoutManagedFields(object)| object).map_err(|error| {
+        UnparsableObject { metadata: parse_minimal_metadata(text), field: last_field(text, &error) }
+    })
 }
 
-pub(crate) fn names(text: &str) -> MinimalMetadata {
+pub(crate) fn parse_minimal_metadata(text: &str) -> MinimalMetadata {
     #[derive(Deserialize)]
     struct MetadataOnly {
         metadata: MinimalMetadata,
@@ -94,20 +96,20 @@ pub(crate) fn names(text: &str) -> MinimalMetadata {
 }
 
 /// The error for a response that the API server would never send.
-pub(crate) fn foreign() -> kube::Error {
+pub(crate) fn unexpected_response_error() -> kube::Error {
     kube::Error::Service("the response is incomplete, or comes from a proxy or gateway".into())
 }
 
 impl UnparsableObject {
     /// An object with only the name and the UID, which is enough to report a deletion.
-    pub(crate) fn stub<K: DeserializeOwned>(&self) -> Option<K> {
-        let MinimalMetadata { namespace, name, uid, .. } = &self.names;
+    pub(crate) fn to_stub_object<K: DeserializeOwned>(&self) -> Option<K> {
+        let MinimalMetadata { namespace, name, uid, .. } = &self.metadata;
         let metadata = json!({"namespace": namespace, "name": name, "uid": uid});
-        item(&json!({"metadata": metadata}).to_string()).ok()
+        parse_item(&json!({"metadata": metadata}).to_string()).ok()
     }
 
     fn full_name(&self) -> String {
-        let MinimalMetadata { namespace, name, .. } = &self.names;
+        let MinimalMetadata { namespace, name, .. } = &self.metadata;
         namespace.iter().chain([name]).map(String::as_str).collect::<Vec<_>>().join("/")
     }
 }
@@ -147,19 +149,23 @@ mod tests {
             "status": {"conditions": [{"lastProbeTime": FAR}]},
         });
         let page: ListPage<Pvc> =
-            page(&format!(r#"{{"metadata": {{}}, "items": [{bad}, {good}]}}"#)).unwrap();
+            parse_list_page(&format!(r#"{{"metadata": {{}}, "items": [{bad}, {good}]}}"#)).unwrap();
         assert_eq!(page.items[0].metadata.name.as_deref(), Some("good"));
         let expected = r#"cannot parse team/bad at or after its field "lastProbeTime""#;
-        assert_eq!(page.unreadable[0].to_string(), expected);
-        let stub = page.unreadable[0].stub::<Pvc>().unwrap();
+        assert_eq!(page.unparsable[0].to_string(), expected);
+        let stub = page.unparsable[0].to_stub_object::<Pvc>().unwrap();
         assert_eq!(stub.metadata.name.as_deref(), Some("bad"));
     }
 
     #[test]
     fn a_foreign_response_is_neither_an_object_nor_an_empty_list() {
         for text in ["", "{}", "[]", "<html>secret</html>", r#"{"status": "secret"}"#] {
-            for error in [object::<Pvc>(text).err(), page::<Pvc>(text).err()] {
-                assert_eq!(error.unwrap().to_string(), foreign().to_string(), "{text}");
+            for error in [parse_object::<Pvc>(text).err(), parse_list_page::<Pvc>(text).err()] {
+                assert_eq!(
+                    error.unwrap().to_string(),
+                    unexpected_response_error().to_string(),
+                    "{text}"
+                );
             }
         }
     }
@@ -169,7 +175,7 @@ mod tests {
         fn no_error_quotes_a_value(value in "(?s).{0,30}", is_pretty: bool) {
             let bad = json!({"metadata": {"name": "a"}, "spec": {"accessModes": value + "secret"}});
             let text = if is_pretty { format!("{bad:#}") } else { bad.to_string() };
-            prop_assert!(!object::<Pvc>(&text).unwrap_err().to_string().contains("secret"));
+            prop_assert!(!parse_object::<Pvc>(&text).unwrap_err().to_string().contains("secret"));
         }
     }
 }

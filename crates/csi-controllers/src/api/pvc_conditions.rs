@@ -14,7 +14,7 @@ pub(crate) struct PvcCondition<'a> {
 /// The conditions of a claim with new ones instead of those of some types.
 ///
 /// One that stays the same keeps its time, so that writing it changes nothing.
-pub(crate) fn replace<'a>(
+pub(crate) fn replace_conditions<'a>(
     claim: &PersistentVolumeClaim,
     types: &[&str],
     new: impl IntoIterator<Item = PvcCondition<'a>>,
@@ -38,7 +38,7 @@ pub(crate) fn replace<'a>(
 }
 
 /// Whether a claim has a condition that is true.
-pub(crate) fn find<'a>(
+pub(crate) fn find_true_condition<'a>(
     claim: &'a PersistentVolumeClaim,
     type_: &str,
 ) -> Option<&'a PersistentVolumeClaimCondition> {

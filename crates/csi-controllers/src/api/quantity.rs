@@ -19,7 +19,7 @@ const DECIMAL: [(&str, i32); 10] = [
 ];
 
 /// Number of bytes, rounded up. None if it is not a size.
-pub(crate) fn to_bytes(quantity: &Quantity) -> Option<i64> {
+pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
     let text = &*quantity.0;
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, suffix) = text.split_at(end);
@@ -42,7 +42,7 @@ pub(crate) fn to_bytes(quantity: &Quantity) -> Option<i64> {
 }
 
 /// The shortest way to write a size exactly, as the API server does.
-pub(crate) fn from_bytes(bytes: i64) -> Quantity {
+pub(crate) fn bytes_to_quantity(bytes: i64) -> Quantity {
     let (mut rest, mut power) = (bytes, 0);
     while rest != 0 && rest % 1024 == 0 && power + 1 < BINARY.len() {
         rest /= 1024;
@@ -70,17 +70,17 @@ mod tests {
             ("1.5E+3", 1500),
             ("25e-1", 3),
         ] {
-            assert_eq!(to_bytes(&Quantity(text.into())), Some(bytes), "{text}");
+            assert_eq!(quantity_to_bytes(&Quantity(text.into())), Some(bytes), "{text}");
         }
         for text in
             ["", "Gi", "-1Gi", "1 Gi", "1gi", "8Ei", "1.2.3", "1e", "1e99", "1.5e-2147483648"]
         {
-            assert_eq!(to_bytes(&Quantity(text.into())), None, "{text}");
+            assert_eq!(quantity_to_bytes(&Quantity(text.into())), None, "{text}");
         }
         for (bytes, text) in
             [(0, "0"), (52_428_800, "50Mi"), (1 << 30, "1Gi"), (1_000_000_000, "1000000000")]
         {
-            assert_eq!(from_bytes(bytes).0, text);
+            assert_eq!(bytes_to_quantity(bytes).0, text);
         }
     }
 }

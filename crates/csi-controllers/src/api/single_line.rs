@@ -6,7 +6,7 @@ const GAP: &str = " [...] ";
 
 /// Escapes line breaks and other control characters, and cuts a long text in the middle. An error
 /// has its subject at the start and its cause at the end.
-pub(crate) fn one_line(text: &str) -> String {
+pub(crate) fn to_single_line(text: &str) -> String {
     let mut line = String::new();
     for character in text.chars() {
         if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') {
@@ -31,17 +31,17 @@ mod tests {
 
     #[test]
     fn the_start_and_the_end_stay() {
-        assert_eq!(one_line("a\nb\u{1b}[0m ä"), r"a\nb\u{1b}[0m ä");
-        let line = one_line(&format!("StorageClass {} does not exist", "x".repeat(60_000)));
+        assert_eq!(to_single_line("a\nb\u{1b}[0m ä"), r"a\nb\u{1b}[0m ä");
+        let line = to_single_line(&format!("StorageClass {} does not exist", "x".repeat(60_000)));
         assert!(line.starts_with("StorageClass x") && line.ends_with("x does not exist"));
     }
 
     proptest! {
         #[test]
         fn any_text_becomes_one_short_line(text in "(?s).{0,1500}") {
-            let line = one_line(&text);
+            let line = to_single_line(&text);
             prop_assert!(line.len() <= MAX_BYTES && !line.contains(char::is_control));
-            prop_assert_eq!(one_line(&line), line);
+            prop_assert_eq!(to_single_line(&line), line);
         }
     }
 }

@@ -51,10 +51,10 @@ pub(crate) struct SnapshotContentSpec {
     pub(crate) source: SnapshotContentSource,
     pub(crate) source_volume_mode: Option<String>,
     #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
-    pub(crate) class: Option<String>,
+    pub(crate) class_name: Option<String>,
     /// The object that a user has created for it.
     #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
-    pub(crate) user: ObjectReference,
+    pub(crate) snapshot_ref: ObjectReference,
 }
 
 /// Has one of its fields: the volumes to make it of, or what exists already.
@@ -104,7 +104,7 @@ pub(crate) enum SnapshotKind {
 
 impl SnapshotKind {
     /// The resource of its classes.
-    pub(crate) fn class(self) -> ApiResource {
+    pub(crate) fn class_resource(self) -> ApiResource {
         let kind = SnapshotContent::kind(&self).replace("Content", "Class");
         ApiResource {
             plural: kind.to_lowercase() + "es",

@@ -50,8 +50,8 @@ pub(crate) enum InitialSync {
 /// What to watch.
 pub(crate) struct WatchSpec<K> {
     pub(crate) objects: Api<K>,
-    pub(crate) labels: Option<String>,
-    pub(crate) start: InitialSync,
+    pub(crate) label_selector: Option<String>,
+    pub(crate) initial_sync: InitialSync,
     /// Whether the controller cannot work without this watch.
     pub(crate) is_essential: bool,
 }
@@ -61,7 +61,7 @@ impl<K: ApiObject> WatchSpec<K> {
     /// that have not changed.
     pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> Infallible {
         let mut rewinds = session.rewinds();
-        let vitals = session.register(self.objects.plural(), self.is_essential);
+        let vitals = session.register_watch(self.objects.plural(), self.is_essential);
         let mut watcher = RunningWatch {
             watch: self,
             session,
@@ -114,7 +114,7 @@ impl<K: ApiObject> RunningWatch<K> {
             sleep(LONGEST_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
         }
         // One transient error must not make thousands of nodes list.
-        let needs_list = self.watch.start == InitialSync::List || self.refusals >= 2;
+        let needs_list = self.watch.initial_sync == InitialSync::List || self.refusals >= 2;
         if self.version.is_none()
             && needs_list
             && let Err(error) = self.list().await
@@ -130,7 +130,9 @@ impl<K: ApiObject> RunningWatch<K> {
         match result {
             Ok(()) => {}
             // Without the permission to watch, new lists still show the changes.
-            Err(error @ ReconcileError::Forbidden(_)) if self.watch.start == InitialSync::List => {
+            Err(error @ ReconcileError::Forbidden(_))
+                if self.watch.initial_sync == InitialSync::List =>
+            {
                 self.set_version(None);
                 let is_new = self.vitals.degrade(self.heard, &error);
                 self.wait(is_new, &error).await;
@@ -140,12 +142,12 @@ impl<K: ApiObject> RunningWatch<K> {
     }
 
     async fn list(&mut self) -> kube::Result<()> {
-        let WatchSpec { objects, labels, start, .. } = &self.watch;
-        let query = ListParams { label_selector: labels.clone(), ..ListParams::default() };
+        let WatchSpec { objects, label_selector, initial_sync, .. } = &self.watch;
+        let query = ListParams { label_selector: label_selector.clone(), ..ListParams::default() };
         let (mut pages, mut version) = (PaginatedList::new(objects, query), None);
-        let is_list = *start == InitialSync::List;
+        let is_list = *initial_sync == InitialSync::List;
         self.objects = 0;
-        while let Some(page) = pages.next().await? {
+        while let Some(page) = pages.next_page().await? {
             self.heard = Instant::now();
             // Listeners forget what they know at `Init`, so it comes only when the list works.
             if version.replace(page.metadata.resource_version).is_none() && is_list {
@@ -172,7 +174,7 @@ impl<K: ApiObject> RunningWatch<K> {
 
     /// Passes on the events of one request.
     async fn follow(&mut self, client: &Client) -> Result<(), ReconcileError> {
-        let has_failed = self.vitals.problem().is_some();
+        let has_failed = self.vitals.failure().is_some();
         let path = self.watch.objects.narrow_path();
         self.vitals.on_request(path);
         if has_failed && self.version.is_some() && self.watch.is_essential {
@@ -183,7 +185,8 @@ impl<K: ApiObject> RunningWatch<K> {
         let seconds = if has_failed { PROOF_SECONDS } else { self.session.pace().watch_seconds };
         let (start, silence) = (Instant::now(), Duration::from_secs(seconds.into()) + GRACE);
         let from = self.version.as_deref().unwrap_or("0");
-        let query = WatchParams { label_selector: self.watch.labels.clone(), ..Default::default() };
+        let query =
+            WatchParams { label_selector: self.watch.label_selector.clone(), ..Default::default() };
         let mut changes = match self.watch.objects.watch(client, query, from, seconds).await {
             Ok(response) => WatchEventStream::new(response),
             Err(error) => return self.on_error(error),
@@ -194,7 +197,7 @@ impl<K: ApiObject> RunningWatch<K> {
         }
         loop {
             let resync = Some(self.time_to_resync()).filter(|time| *time < silence);
-            let change = match timeout(resync.unwrap_or(silence), changes.next()).await {
+            let change = match timeout(resync.unwrap_or(silence), changes.next_event()).await {
                 Ok(Ok(Some(change))) => change,
                 Ok(Ok(None)) => break,
                 Ok(Err(error)) => return self.on_error(error),
@@ -202,7 +205,7 @@ impl<K: ApiObject> RunningWatch<K> {
                 Err(_) => {
                     // The silence was normal until the watch should have ended.
                     self.heard = Instant::now() - GRACE;
-                    return Err(ReconcileError::Unreachable(
+                    return Err(ReconcileError::ApiServerUnavailable(
                         "the watch did not end in time".to_owned(),
                     ));
                 }
@@ -222,7 +225,9 @@ impl<K: ApiObject> RunningWatch<K> {
         if start.elapsed() >= Duration::from_secs(1) {
             self.succeed();
         } else if self.heard <= start {
-            return Err(ReconcileError::Unreachable("the watch ended immediately".to_owned()));
+            return Err(ReconcileError::ApiServerUnavailable(
+                "the watch ended immediately".to_owned(),
+            ));
         }
         // A rolling restart of the API servers ends the watches of all nodes together.
         sleep(FIRST_BACKOFF.mul_f64(fastrand::f64())).await;
@@ -251,7 +256,7 @@ impl<K: ApiObject> RunningWatch<K> {
                 self.refusals += 1;
                 tracing::debug!(
                     "cannot stream {}: {}",
-                    self.vitals.subject,
+                    self.vitals.resource,
                     ReconcileError::from(error)
                 );
                 return Ok(());
@@ -272,20 +277,20 @@ impl<K: ApiObject> RunningWatch<K> {
 
     fn succeed(&mut self) {
         (self.heard, self.backoff, self.refusals) = (Instant::now(), FIRST_BACKOFF, 0);
-        self.vitals.succeed();
+        self.vitals.record_success();
     }
 
     async fn fail(&mut self, error: ReconcileError) {
-        if matches!(error, ReconcileError::Unreachable(_)) {
+        if matches!(error, ReconcileError::ApiServerUnavailable(_)) {
             self.session.suspect(&self.vitals);
         }
-        let is_new = self.vitals.fail(self.heard, &error);
+        let is_new = self.vitals.record_failure(self.heard, &error);
         self.wait(is_new, &error).await;
     }
 
     async fn wait(&mut self, is_new: bool, error: &ReconcileError) {
         if is_new {
-            tracing::warn!("cannot watch {}, retrying: {error}", self.vitals.subject);
+            tracing::warn!("cannot watch {}, retrying: {error}", self.vitals.resource);
         }
         self.backoff = self.backoff.min(match error {
             ReconcileError::MissingApi(_) => LONGEST_BACKOFF_WITHOUT_API,

@@ -57,12 +57,12 @@ impl<V: Clone> WatchIndex<V> {
         self.0.lock().values.get(name).cloned()
     }
 
-    pub(crate) fn any(&self, matches: impl Fn(&V) -> bool) -> bool {
+    pub(crate) fn any_value(&self, matches: impl Fn(&V) -> bool) -> bool {
         self.0.lock().values.values().any(matches)
     }
 
     /// The name of an object with such a value.
-    pub(crate) fn find(&self, matches: impl Fn(&V) -> bool) -> Option<String> {
+    pub(crate) fn find_name(&self, matches: impl Fn(&V) -> bool) -> Option<String> {
         self.0
             .lock()
             .values

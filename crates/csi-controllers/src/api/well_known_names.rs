@@ -2,7 +2,7 @@
 
 /// The name of something in the driver: a prefix, and the UID of the object that asks for it. Of the UID,
 /// `digits` can limit the length, and then it has no dashes.
-pub(crate) fn generated_name(prefix: &str, uid: &str, digits: Option<usize>) -> String {
+pub(crate) fn name_from_uid(prefix: &str, uid: &str, digits: Option<usize>) -> String {
     match digits {
         None => format!("{prefix}-{uid}"),
         Some(digits) => {
@@ -13,7 +13,7 @@ pub(crate) fn generated_name(prefix: &str, uid: &str, digits: Option<usize>) -> 
 }
 
 /// A name as the sidecars of Kubernetes write it where dots are not allowed.
-pub(crate) fn object_name(name: &str) -> String {
+pub(crate) fn sanitize_name(name: &str) -> String {
     let mut name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
     if name.ends_with('-') {
         name.push('X');
@@ -22,7 +22,7 @@ pub(crate) fn object_name(name: &str) -> String {
 }
 
 /// Reads an annotation or a feature gate, in the spellings of Go.
-pub(crate) fn parse_bool(text: &str) -> Option<bool> {
+pub(crate) fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn names_of_objects() {
         for (name, expected) in [("disk.acme.io", "disk-acme-io"), ("a/b.", "a-b-X")] {
-            assert_eq!(object_name(name), expected);
+            assert_eq!(sanitize_name(name), expected);
         }
     }
 }

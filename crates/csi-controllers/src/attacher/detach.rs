@@ -25,20 +25,21 @@ impl AttachmentReconciler {
         &self,
         mut attachment: Box<VolumeAttachment>,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        let ControllerContext { client, driver, plugin, .. } = &self.context;
-        if driver.can(PublishUnpublishVolume)
+        let ControllerContext { client, driver, driver_client, .. } = &self.context;
+        if driver.has_capability(PublishUnpublishVolume)
             && let Some((disk, node_id)) = self.target(&attachment).await?
         {
             let request = ControllerUnpublishVolumeRequest {
                 volume_id: disk.handle.to_string(),
                 node_id: node_id.clone(),
                 // Without the secret, a driver could look in another account and find nothing attached.
-                secrets: secrets::read(client, disk.secret.as_deref()).await?,
+                secrets: secrets::read_secret(client, disk.secret.as_deref()).await?,
                 ..ControllerUnpublishVolumeRequest::default()
             };
             self.report_earlier_machines(&attachment, &disk, &node_id);
-            if let Err(error) =
-                plugin.call(plugin.controller().controller_unpublish_volume(request)).await
+            if let Err(error) = driver_client
+                .call(driver_client.controller().controller_unpublish_volume(request))
+                .await
             {
                 Box::pin(self.find_namespace(&attachment)).await;
                 return Err(error);
@@ -55,15 +56,15 @@ impl AttachmentReconciler {
             return Ok(attachment);
         }
         let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
-        self.save(&ObjectId::of(&*attachment), status).await
+        self.save(&ObjectId::from_object(&*attachment), status).await
     }
 
     /// Records whose volume has failed to detach. A detach that works does not read its PV.
     async fn find_namespace(&self, attachment: &VolumeAttachment) {
-        if !call_tracking::has_namespace()
+        if !call_tracking::has_call_namespace()
             && let Ok(volume) = self.volume(attachment, false).await
         {
-            call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
+            call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
         }
     }
 
@@ -117,7 +118,7 @@ impl AttachmentReconciler {
              the volume, detach it in the storage system",
             node_ids.join(" and ")
         );
-        self.context.events.leak(attachment.object_ref(&()), &text);
+        self.context.events.report_leak(attachment.object_ref(&()), &text);
     }
 
     /// The disk and the node ID for the call. Returns None after a warning if the call is not safe.

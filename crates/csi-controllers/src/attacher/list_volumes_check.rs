@@ -75,7 +75,7 @@ enum VolumeReference {
 pub(super) fn is_possible(driver: &DriverInfo) -> bool {
     [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
-        .all(|it| driver.can(it))
+        .all(|it| driver.has_capability(it))
 }
 
 /// Compares again and again, if that is possible.
@@ -92,7 +92,7 @@ pub(super) fn start(
         let context = &attachments.context;
         loop {
             sleep(context.config.reconcile_sync).await;
-            if context.presence.check_ready().is_err() {
+            if context.driver_watch.check_ready().is_err() {
                 continue;
             }
             match known.compare(context).await {
@@ -126,17 +126,24 @@ impl ComparisonInputs {
     fn watch(context: &ControllerContext, watches: &mut SharedWatches, disks: PvDiskIndex) -> Self {
         let (attachments, node_ids) = (WatchIndex::default(), WatchIndex::default());
         let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
-        watches.attachments.push(Box::new(move |event| {
+        watches.attachment_listeners.push(Box::new(move |event| {
             index.update(event, |attachment| {
                 ExpectedAttachment::of(attachment, &driver).map(Arc::new)
             });
         }));
         let (index, driver) = (node_ids.clone(), Arc::clone(&context.driver));
         let objects = Api::<CSINode>::all(context.client.clone());
-        watches.add(
-            WatchSpec { objects, labels: None, start: InitialSync::List, is_essential: false },
+        watches.add_watch(
+            WatchSpec {
+                objects,
+                label_selector: None,
+                initial_sync: InitialSync::List,
+                is_essential: false,
+            },
             Box::new(move |event| {
-                index.update(event, |node| Some(driver.entry_in(node)?.node_id.as_str().into()));
+                index.update(event, |node| {
+                    Some(driver.csi_node_entry(node)?.node_id.as_str().into())
+                });
             }),
         );
         Self { attachments, disks, node_ids }
@@ -165,8 +172,10 @@ impl ComparisonInputs {
                 | (AttachmentState::DetachFailed, Some(false)) => AttachmentMismatch::Completed,
                 _ => return,
             };
-            findings
-                .insert(ObjectId { uid: expected.uid.clone(), ..ObjectId::named(name) }, finding);
+            findings.insert(
+                ObjectId { uid: expected.uid.clone(), ..ObjectId::from_name(name) },
+                finding,
+            );
         });
         Ok(findings)
     }
@@ -189,7 +198,7 @@ impl ComparisonInputs {
             VolumeReference::Pv(name) => self.handle_of(name)?,
         });
         // The ID of an in-tree volume may lack what only the ID of its node says.
-        let kind = driver.in_tree().filter(|_| !published.contains_key(&handle));
+        let kind = driver.in_tree_plugin().filter(|_| !published.contains_key(&handle));
         let handle =
             kind.and_then(|kind| kind.repair_handle(&handle, &node_id).ok()).unwrap_or(handle);
         Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
@@ -236,12 +245,13 @@ type PublishedNodeIds = HashMap<String, Vec<String>>;
 
 /// The nodes on which the driver has each volume.
 async fn list_volumes(context: &ControllerContext) -> Result<PublishedNodeIds, ReconcileError> {
-    let plugin = &context.plugin;
+    let plugin = &context.driver_client;
     let max_entries = context.config.max_entries;
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };
     let mut volumes = HashMap::new();
     // Tokens are opaque and pages may be empty, so only time shows that a list has no end.
-    let (limit, mut last_progress) = (context.config.timeout(Controller::Attacher), Instant::now());
+    let (limit, mut last_progress) =
+        (context.config.call_timeout(Controller::Attacher), Instant::now());
     loop {
         let response = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
         let known = volumes.len();

@@ -37,7 +37,7 @@ impl NodeIdCache {
         };
         let read = || async {
             let found = Api::<CSINode>::all(context.client.clone()).get_opt(node).await?;
-            Ok(found.and_then(|it| Some(context.driver.entry_in(&it)?.node_id.clone())))
+            Ok(found.and_then(|it| Some(context.driver.csi_node_entry(&it)?.node_id.clone())))
         };
         response.get_or_try_init(read).await.cloned()
     }

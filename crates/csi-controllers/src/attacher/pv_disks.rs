@@ -24,11 +24,11 @@ impl PvDiskIndex {
     ) -> Self {
         let disks = WatchIndex::default();
         let (known, ours, driver) = (disks.clone(), finalizer(driver), Arc::clone(driver));
-        watches.volumes.push(Box::new(move |event| {
+        watches.pv_listeners.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let is_protected = volume.finalizers().contains(&ours);
                 let is_kept = (is_protected || compares)
-                    && driver.owner_of_volume(volume) != ObjectOwner::OtherDriver;
+                    && driver.owner_of_pv(volume) != ObjectOwner::OtherDriver;
                 let disk = is_kept.then(|| DiskReference::of(volume).ok())??;
                 Some((disk, is_protected))
             });

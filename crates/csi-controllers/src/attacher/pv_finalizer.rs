@@ -23,15 +23,16 @@ use crate::volumes::driver_info::DriverInfo;
 const POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let worker = PvFinalizerReconciler { context: context.clone(), attached: watches.attached() };
+    let worker =
+        PvFinalizerReconciler { context: context.clone(), attached: watches.attached_pvs() };
     let queue = WorkQueue::start(context, watches, Arc::new(worker));
-    queue.wake_detached_volumes(watches);
+    queue.wake_pvs_on_detach(watches);
     let driver = Arc::clone(&context.driver);
-    watches.volumes.push(Box::new(move |event| match event {
+    watches.pv_listeners.push(Box::new(move |event| match event {
         Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.see(volume, is_held(volume, &driver));
+            queue.on_watch_event(volume, is_held(volume, &driver));
         }
-        Event::Delete(volume) => queue.set(ObjectId::of(volume), false),
+        Event::Delete(volume) => queue.add_or_cancel(ObjectId::from_object(volume), false),
         Event::Init | Event::InitDone => {}
     }));
 }
@@ -46,17 +47,21 @@ fn is_held(volume: &PersistentVolume, driver: &DriverInfo) -> bool {
 }
 
 impl Reconciler for PvFinalizerReconciler {
-    const NAME: &str = "detached_volumes";
+    const QUEUE_NAME: &str = "detached_volumes";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, events, .. } = &self.context;
-        if self.attached.has(client, &id.key.name).await? {
-            events.normal(
-                id.reference::<PersistentVolume>(&()),
+        if self.attached.is_attached(client, &id.key.name).await? {
+            events.emit_normal(
+                id.object_reference::<PersistentVolume>(&()),
                 "VolumeDelete",
                 "Waiting until the volume is detached",
             );
-            return Err(attempts.wait(POLL_INTERVAL));
+            return Err(attempts.requeue_after(POLL_INTERVAL));
         }
         // A deletion cannot be taken back, so the PV need not be read. The UID protects a new PV.
         let metadata = ObjectMeta {
@@ -73,9 +78,9 @@ impl Reconciler for PvFinalizerReconciler {
         if current.metadata.uid == id.uid { Err(error) } else { Ok(()) }
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        self.context.events.warning(
-            id.reference::<PersistentVolume>(&()),
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        self.context.events.emit_warning(
+            id.object_reference::<PersistentVolume>(&()),
             "VolumeFailedDelete",
             error,
         );

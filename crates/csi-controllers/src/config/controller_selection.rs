@@ -80,7 +80,7 @@ pub struct ClusterOptions {
 #[expect(deprecated, reason = "this is where the old fields reach their successors")]
 impl ClusterOptions {
     /// Copies each deprecated field to its successor, unless the successor is set.
-    pub(crate) fn copy_to(&self, settings: &mut Settings) {
+    pub(crate) fn copy_deprecated_fields_to(&self, settings: &mut Settings) {
         let default = Self::default();
         if settings.default_fstype.is_empty() {
             settings.default_fstype.clone_from(&self.default_fstype);
@@ -159,7 +159,7 @@ impl Controller {
             "default_fstype" => &[Provisioner, Attacher],
             "extra_create_metadata" => &[Provisioner, Snapshotter],
             id => {
-                return FlagGroup::of(id)
+                return FlagGroup::from_field_name(id)
                     .and_then(FlagGroup::controller)
                     .is_none_or(|own| own == self);
             }
@@ -178,7 +178,7 @@ impl Controller {
     }
 
     /// Name of the Lease, as the sidecar of Kubernetes with this job has it.
-    pub(crate) fn lease(self, driver: &str) -> String {
+    pub(crate) fn lease_name(self, driver: &str) -> String {
         match self {
             Self::Attacher => format!("external-attacher-leader-{driver}"),
             Self::Provisioner => driver.to_owned(),

@@ -26,7 +26,7 @@ pub(crate) struct ResolvedConfig {
     pub(crate) controllers: Vec<Controller>,
     pub(crate) features: FeatureGates,
     /// This and the gate can change while the controllers run.
-    pub(crate) identity: watch::Sender<IdentityOptions>,
+    pub(crate) identity_options: watch::Sender<IdentityOptions>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) node_name: Option<String>,
     pub(crate) pod_name: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct ResolvedConfig {
     pub(crate) kube_api_qps: Option<f64>,
     pub(crate) kube_api_burst: NonZeroU32,
     pub(crate) retry_interval_start: Duration,
-    pub(crate) longest_backoff: Duration,
+    pub(crate) max_backoff: Duration,
     pub(crate) resync_period: Duration,
     pub(crate) gate_on_readiness: watch::Sender<bool>,
     pub(crate) probe_interval: Duration,
@@ -55,7 +55,7 @@ pub(crate) struct ResolvedConfig {
     pub(crate) leader_election_retry_period: Option<Duration>,
     pub(crate) leader_election_labels: Vec<(String, String)>,
 
-    pub(crate) volume_names: NameFormat,
+    pub(crate) volume_name_format: NameFormat,
     pub(crate) default_fstype: String,
     pub(crate) extra_create_metadata: bool,
     pub(crate) controller_publish_readonly: bool,
@@ -72,7 +72,7 @@ pub(crate) struct ResolvedConfig {
     /// None on a node, where it is published if the driver knows it.
     pub(crate) enable_capacity: Option<bool>,
     /// How many levels above the pod the owner is. None for the pod, if its UID is known.
-    pub(crate) capacity_owner: Option<u32>,
+    pub(crate) capacity_owner_level: Option<u32>,
     pub(crate) capacity_namespace: Option<String>,
     pub(crate) capacity_poll_interval: Duration,
     pub(crate) capacity_threads: NonZeroUsize,
@@ -88,19 +88,19 @@ pub(crate) struct ResolvedConfig {
     pub(crate) handle_volume_inuse_error: bool,
     pub(crate) extra_modify_metadata: bool,
 
-    pub(crate) snapshot_names: NameFormat,
-    pub(crate) group_snapshot_names: NameFormat,
+    pub(crate) snapshot_name_format: NameFormat,
+    pub(crate) group_snapshot_name_format: NameFormat,
 }
 
 /// How the processes of a driver share the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeploymentMode {
     /// Each node manages its volumes.
-    Node,
+    PerNode,
     /// One process manages all.
-    Single,
+    SingleReplica,
     /// The replica with the Lease manages all.
-    Replicas,
+    LeaderElected,
 }
 
 /// How the name for the driver is made from a UID.
@@ -108,25 +108,25 @@ pub(crate) enum DeploymentMode {
 pub(crate) struct NameFormat {
     pub(crate) prefix: String,
     /// None for all, with dashes.
-    pub(crate) digits: Option<usize>,
+    pub(crate) uid_digits: Option<usize>,
 }
 
 impl ResolvedConfig {
     pub(crate) fn new(agent: &AgentOptions, options: Options, mut settings: Settings) -> Self {
         let deployment = match &options.cluster {
-            None => DeploymentMode::Node,
-            Some(_) if settings.node_deployment => DeploymentMode::Node,
-            Some(cluster) if cluster.leader_election => DeploymentMode::Replicas,
-            Some(_) => DeploymentMode::Single,
+            None => DeploymentMode::PerNode,
+            Some(_) if settings.node_deployment => DeploymentMode::PerNode,
+            Some(cluster) if cluster.leader_election => DeploymentMode::LeaderElected,
+            Some(_) => DeploymentMode::SingleReplica,
         };
         let flag_warnings = flag_warnings::about(deployment, &options, &settings);
         if let Some(cluster) = &options.cluster {
-            cluster.copy_to(&mut settings);
+            cluster.copy_deprecated_fields_to(&mut settings);
         }
         let (mut features, mut warnings) = FeatureGates::parse(&settings.feature_gates);
         features.group_snapshots &= settings.enable_volume_group_snapshots;
         warnings.extend(flag_warnings);
-        if deployment == DeploymentMode::Node && !features.topology {
+        if deployment == DeploymentMode::PerNode && !features.topology {
             warnings.push("Topology=false has no effect on a node".to_owned());
         }
 
@@ -147,7 +147,7 @@ impl ResolvedConfig {
             node_deployment: settings.node_deployment,
             controllers,
             features,
-            identity: watch::Sender::new(settings.identity),
+            identity_options: watch::Sender::new(settings.identity),
             state_dir: options.state_dir,
             node_name: given(options.node_name),
             pod_name: given(options.pod_name),
@@ -159,12 +159,10 @@ impl ResolvedConfig {
             kube_api_qps: settings.kube_api_qps,
             kube_api_burst: settings.kube_api_burst,
             retry_interval_start: settings.retry_interval_start,
-            longest_backoff: settings
-                .retry_interval_max
-                .min(resync_period.unwrap_or(RESYNC_PERIOD)),
+            max_backoff: settings.retry_interval_max.min(resync_period.unwrap_or(RESYNC_PERIOD)),
             resync_period: resync_period.unwrap_or(match deployment {
-                DeploymentMode::Node => RESYNC_PERIOD_ON_NODE,
-                DeploymentMode::Single | DeploymentMode::Replicas => RESYNC_PERIOD,
+                DeploymentMode::PerNode => RESYNC_PERIOD_ON_NODE,
+                DeploymentMode::SingleReplica | DeploymentMode::LeaderElected => RESYNC_PERIOD,
             }),
             gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
             probe_interval: settings.probe_interval,
@@ -184,11 +182,11 @@ impl ResolvedConfig {
             leader_election_retry_period: settings.leader_election_retry_period,
             leader_election_labels: settings.leader_election_labels,
 
-            volume_names: NameFormat {
+            volume_name_format: NameFormat {
                 prefix: settings
                     .volume_name_prefix
                     .unwrap_or_else(|| DEFAULT_VOLUME_NAME_PREFIX.to_owned()),
-                digits: settings.volume_name_uuid_length.and_then(digits),
+                uid_digits: settings.volume_name_uuid_length.and_then(digits),
             },
             default_fstype: settings.default_fstype,
             extra_create_metadata: settings.extra_create_metadata,
@@ -204,7 +202,7 @@ impl ResolvedConfig {
             node_deployment_max_delay: settings.node_deployment_max_delay,
 
             enable_capacity,
-            capacity_owner: owner_level.and_then(|level| level.try_into().ok()),
+            capacity_owner_level: owner_level.and_then(|level| level.try_into().ok()),
             capacity_namespace: settings.capacity_namespace,
             capacity_poll_interval: settings.capacity_poll_interval,
             capacity_threads: settings.capacity_threads,
@@ -220,27 +218,27 @@ impl ResolvedConfig {
             handle_volume_inuse_error: settings.handle_volume_inuse_error,
             extra_modify_metadata: cluster.extra_modify_metadata,
 
-            snapshot_names: NameFormat {
+            snapshot_name_format: NameFormat {
                 prefix: settings
                     .snapshot_name_prefix
                     .unwrap_or_else(|| DEFAULT_SNAPSHOT_NAME_PREFIX.to_owned()),
-                digits: settings.snapshot_name_uuid_length.and_then(digits),
+                uid_digits: settings.snapshot_name_uuid_length.and_then(digits),
             },
-            group_snapshot_names: NameFormat {
+            group_snapshot_name_format: NameFormat {
                 prefix: settings.groupsnapshot_name_prefix,
-                digits: digits(settings.groupsnapshot_name_uuid_length),
+                uid_digits: digits(settings.groupsnapshot_name_uuid_length),
             },
         };
         config.correct_times();
         config
     }
 
-    pub(crate) fn runs(&self, controller: Controller) -> bool {
+    pub(crate) fn runs_controller(&self, controller: Controller) -> bool {
         self.controllers.contains(&controller)
     }
 
     /// The time limit of a controller's calls. The defaults are those of the sidecars.
-    pub(crate) fn timeout(&self, controller: Controller) -> Duration {
+    pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
         let own =
             self.own_limits.iter().find_map(|(of, limit, _)| limit.filter(|_| *of == controller));
         own.or(self.timeout).filter(|it| !it.is_zero()).unwrap_or(Duration::from_secs(
@@ -254,12 +252,12 @@ impl ResolvedConfig {
 
     /// The time limit of the calls that ask the driver what it can do. A provisioner's own limit may
     /// be hours, and all controllers wait for these calls.
-    pub(crate) fn start_timeout(&self) -> Duration {
+    pub(crate) fn startup_timeout(&self) -> Duration {
         self.timeout.filter(|it| !it.is_zero()).unwrap_or(AgentOptions::default().timeout)
     }
 
     /// On how many objects of one kind a controller works at once.
-    pub(crate) fn workers(&self, controller: Controller) -> usize {
+    pub(crate) fn worker_count(&self, controller: Controller) -> usize {
         let default = if controller == Controller::Provisioner { 100 } else { 10 };
         let own =
             self.own_limits.iter().find_map(|(of, _, count)| count.filter(|_| *of == controller));
@@ -268,11 +266,11 @@ impl ResolvedConfig {
 
     /// Whether Probe has to be called also when no health check asks for it.
     pub(crate) fn needs_probes(&self) -> bool {
-        *self.gate_on_readiness.borrow() || !self.identity.borrow().is_idle()
+        *self.gate_on_readiness.borrow() || !self.identity_options.borrow().is_idle()
     }
 
     /// The name of the pod, or of the host.
-    pub(crate) fn replica(&self) -> String {
+    pub(crate) fn replica_name(&self) -> String {
         let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         self.pod_name.clone().unwrap_or_else(host)
     }
@@ -347,7 +345,7 @@ mod tests {
             ),
         ] {
             let config = config(flags);
-            let limits = |it| (config.timeout(it).as_secs(), config.workers(it));
+            let limits = |it| (config.call_timeout(it).as_secs(), config.worker_count(it));
             assert_eq!([Provisioner, Attacher, Resizer, Snapshotter].map(limits), expected);
         }
     }
@@ -393,10 +391,13 @@ mod tests {
         let config = ResolvedConfig::new(&AgentOptions::default(), options, settings);
         assert!(config.ignore_topology && !config.immediate_topology);
         assert!(config.extra_create_metadata && config.warnings.is_empty());
-        assert_eq!((&*config.default_fstype, config.capacity_owner), ("xfs", Some(2)));
-        assert_eq!((&*config.volume_names.prefix, config.volume_names.digits), ("new", Some(8)));
+        assert_eq!((&*config.default_fstype, config.capacity_owner_level), ("xfs", Some(2)));
         assert_eq!(
-            (&*config.snapshot_names.prefix, config.snapshot_names.digits),
+            (&*config.volume_name_format.prefix, config.volume_name_format.uid_digits),
+            ("new", Some(8))
+        );
+        assert_eq!(
+            (&*config.snapshot_name_format.prefix, config.snapshot_name_format.uid_digits),
             ("old", Some(9))
         );
     }
@@ -405,9 +406,13 @@ mod tests {
     fn settings_change_the_options() {
         let flags =
             "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
-        let ResolvedConfig { volume_names, ignore_topology, immediate_topology, .. } =
-            config(flags);
-        assert_eq!((&*volume_names.prefix, volume_names.digits), ("k8s", Some(10)));
+        let ResolvedConfig {
+            volume_name_format: volume_names,
+            ignore_topology,
+            immediate_topology,
+            ..
+        } = config(flags);
+        assert_eq!((&*volume_names.prefix, volume_names.uid_digits), ("k8s", Some(10)));
         assert!(ignore_topology && immediate_topology);
     }
 }

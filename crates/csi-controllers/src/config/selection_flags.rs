@@ -31,13 +31,13 @@ pub struct ClusterFlags<const IS_SIDECAR: bool>(ClusterOptions);
 impl<const IS_SIDECAR: bool> ClusterFlags<IS_SIDECAR> {
     /// Writes the flags that also apply to local volumes to `settings`, and returns the options.
     pub fn apply(&self, settings: &mut Settings) -> ClusterOptions {
-        self.0.copy_to(settings);
+        self.0.copy_deprecated_fields_to(settings);
         self.0.clone()
     }
 }
 
 /// The flags of [`Options`].
-pub(crate) fn general(binary: BinaryKind) -> Vec<Arg> {
+pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
     // A driver with local volumes still parses `attacher`, so that its error can give the reason.
     let controllers = Controller::value_variants().iter().filter_map(|controller| {
         let is_hidden = binary == BinaryKind::Local && *controller == Controller::Attacher;
@@ -68,7 +68,7 @@ pub(crate) fn general(binary: BinaryKind) -> Vec<Arg> {
 }
 
 /// The flags of [`ClusterOptions`]. A driver with local volumes gets only the two that it can use.
-pub(crate) fn cluster(binary: BinaryKind) -> Vec<Arg> {
+pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
     let election = |is_required: bool| is_required.then_some("leader_election");
     let is_optional = matches!(binary, BinaryKind::Agent | BinaryKind::Custom);
     let default_fstype = with_value("default_fstype", "default-fstype", "TYPE")
@@ -85,13 +85,13 @@ pub(crate) fn cluster(binary: BinaryKind) -> Vec<Arg> {
     vec![
         switch("leader_election", "leader-election")
             .help("Manage the volumes of all nodes, in one elected replica")
-            .help_heading(FlagGroup::Election.heading())
+            .help_heading(FlagGroup::Election.help_heading())
             // Another replica may long ago have finished what the directory records.
             .conflicts_with_all(is_optional.then_some("state_dir"))
             .hide(binary == BinaryKind::Shared),
         with_value("leader_election_namespace", "leader-election-namespace", "NAME")
             .help("Keep the Leases in this namespace [default: the pod's namespace]")
-            .help_heading(FlagGroup::Election.heading())
+            .help_heading(FlagGroup::Election.help_heading())
             .requires_all(election(is_optional)),
         switch("strict_topology", "strict-topology")
             .help("Create a volume only in the topology of the selected node")
@@ -121,7 +121,7 @@ impl clap::Args for Options {
     }
 
     fn augment_args(command: Command) -> Command {
-        add_group(command, Self::group_id(), general(BinaryKind::Custom))
+        add_group(command, Self::group_id(), general_flags(BinaryKind::Custom))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -152,7 +152,7 @@ impl clap::Args for ClusterOptions {
     }
 
     fn augment_args(command: Command) -> Command {
-        add_group(command, Self::group_id(), cluster(BinaryKind::Custom))
+        add_group(command, Self::group_id(), cluster_flags(BinaryKind::Custom))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -187,7 +187,11 @@ impl FromArgMatches for ClusterOptions {
 
 impl<const IS_SIDECAR: bool> clap::Args for ClusterFlags<IS_SIDECAR> {
     fn augment_args(command: Command) -> Command {
-        command.args(cluster(if IS_SIDECAR { BinaryKind::Sidecar } else { BinaryKind::Agent }))
+        command.args(cluster_flags(if IS_SIDECAR {
+            BinaryKind::Sidecar
+        } else {
+            BinaryKind::Agent
+        }))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

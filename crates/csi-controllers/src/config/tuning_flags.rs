@@ -32,7 +32,7 @@ macro_rules! settings {
         pub struct Settings {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = FlagGroup::$topic.heading())]
+                #[arg(help_heading = FlagGroup::$topic.help_heading())]
                 pub $field: $type,
             )*)*
 
@@ -68,7 +68,7 @@ macro_rules! settings {
         pub(crate) struct VolumeScopeFlags<const IS_LOCAL: bool> {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = FlagGroup::$topic.heading(), hide = !FlagGroup::$topic.applies(IS_LOCAL))]
+                #[arg(help_heading = FlagGroup::$topic.help_heading(), hide = !FlagGroup::$topic.applies(IS_LOCAL))]
                 $field: $type,
             )*)*
         }
@@ -276,8 +276,8 @@ pub(crate) enum FlagGroup {
 }
 
 impl FlagGroup {
-    /// The topic of a field of [`Settings`].
-    pub(crate) fn of(field: &str) -> Option<Self> {
+    /// The group of a field of [`Settings`].
+    pub(crate) fn from_field_name(field: &str) -> Option<Self> {
         FLAG_GROUPS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
     }
 
@@ -291,7 +291,7 @@ impl FlagGroup {
     }
 
     /// The heading in `--help`.
-    pub(crate) fn heading(self) -> &'static str {
+    pub(crate) fn help_heading(self) -> &'static str {
         match self {
             Self::General | Self::NodeDeployment => "Controllers",
             Self::Election => "Leader election",

@@ -66,12 +66,12 @@ impl Identity {
         self.readiness.state == STARTING
     }
 
-    pub(crate) fn registration_is(&self, state: State) -> bool {
+    pub(crate) fn has_registration_state(&self, state: State) -> bool {
         self.registration.as_ref().is_some_and(|it| it.state == state.as_str())
     }
 
     /// The latest time at which the writer is known to have run.
-    pub(crate) fn last_change(&self) -> Timestamp {
+    pub(crate) fn last_change_time(&self) -> Timestamp {
         self.registration.iter().map(|it| it.since).fold(self.readiness.since, Ord::max)
     }
 
@@ -86,11 +86,11 @@ impl Identity {
 impl Condition {
     pub(crate) fn new(state: &str, since: Timestamp, reason: &str) -> Self {
         let since = Timestamp::from_second(since.as_second()).unwrap_or(since);
-        Self { state: state.to_owned(), since, reason: clean(reason) }
+        Self { state: state.to_owned(), since, reason: sanitize_text(reason) }
     }
 
     /// The answer to a Probe. It keeps the time of the `last` one if the state is the same.
-    pub(crate) fn of_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
+    pub(crate) fn from_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
         let (state, reason) = match readiness.reason() {
             None => (READY, ""),
             Some(reason) if readiness.is_broken() => ("broken", reason),
@@ -137,20 +137,21 @@ impl FromStr for Identity {
         let fields: BTreeMap<_, _> = text.lines().filter_map(|it| it.split_once(':')).collect();
         let optional = |name| fields.get(name).map(|value| value.trim());
         let required = |name| optional(name).ok_or_else(|| format!("{name} is missing"));
-        let names = |list: &str| list.split(", ").filter(|it| *it != "none").map(clean).collect();
+        let names =
+            |list: &str| list.split(", ").filter(|it| *it != "none").map(sanitize_text).collect();
         Ok(Self {
-            version: clean(required("version")?),
+            version: sanitize_text(required("version")?),
             capabilities: optional("capabilities").map(names),
             readiness: Condition::parse(required("readiness")?)?,
-            faults: optional("faults").map(clean),
+            faults: optional("faults").map(sanitize_text),
             registration: optional("registration").map(Condition::parse).transpose()?,
-            pod: optional("pod").map(clean),
+            pod: optional("pod").map(sanitize_text),
         })
     }
 }
 
 /// Turns text from a driver into one short line without control characters.
-pub(crate) fn clean(text: &str) -> String {
+pub(crate) fn sanitize_text(text: &str) -> String {
     let words = text.split(|it: char| it.is_whitespace() || it.is_control());
     let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
     line[..line.floor_char_boundary(MAX_TEXT)].trim_end().to_owned()
@@ -207,8 +208,8 @@ pod: kube-system/disk-x7k2p
     #[test]
     fn only_a_new_state_has_a_new_time() {
         let (early, late) = (Timestamp::UNIX_EPOCH, Timestamp::from_second(9).unwrap());
-        let last = Condition::of_probe(&Readiness::waiting("a"), None, early);
-        let since = |readiness| Condition::of_probe(&readiness, Some(&last), late).since;
+        let last = Condition::from_probe(&Readiness::waiting("a"), None, early);
+        let since = |readiness| Condition::from_probe(&readiness, Some(&last), late).since;
         assert_eq!(since(Readiness::waiting("b")), early);
         assert_eq!(since(Readiness::Ready), late);
     }
@@ -226,8 +227,8 @@ pod: kube-system/disk-x7k2p
             seconds in 0..4_000_000_000_i64,
         ) {
             let readiness = Condition::new("broken", Timestamp::from_second(seconds)?, &reason);
-            let (version, registration) = (clean(&version), Some(readiness.clone()));
-            let (faults, pod) = (Some(clean(&reason)), None);
+            let (version, registration) = (sanitize_text(&version), Some(readiness.clone()));
+            let (faults, pod) = (Some(sanitize_text(&reason)), None);
             let identity = Identity { version, capabilities, readiness, faults, registration, pod };
             let text = identity.to_string();
             prop_assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");

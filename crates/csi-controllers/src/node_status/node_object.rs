@@ -46,7 +46,7 @@ impl NodeObjectClient {
         let query = WatchParams::default().fields(&fields);
         let response = self.objects.watch(&self.client, query, &version, WATCH_SECONDS).await?;
         let changes = stream::try_unfold(WatchEventStream::new(response), |mut changes| async {
-            match changes.next().await {
+            match changes.next_event().await {
                 Ok(change) => Ok(change.map(|change| (change.event, changes))),
                 // Usually the version is too old, and a new list helps.
                 Err(kube::Error::Api(_)) => Err(ReconcileError::Conflict),
@@ -94,7 +94,7 @@ impl RetryBackoff {
     pub(super) async fn wait(&mut self, result: Result<(), ReconcileError>) {
         match result {
             Ok(()) => self.backoff = MIN_BACKOFF,
-            Err(ReconcileError::Conflict | ReconcileError::Gone) => {}
+            Err(ReconcileError::Conflict | ReconcileError::ObjectDeleted) => {}
             Err(error) => self.warn(&error.to_string()),
         }
         sleep(self.backoff).await;

@@ -11,7 +11,7 @@ use grpc_socket::{Channel, ConnectOptions};
 use k8s_openapi::jiff::Timestamp;
 use tokio::sync::watch;
 
-use super::annotation::{Condition, Identity, clean};
+use super::annotation::{Condition, Identity, sanitize_text};
 
 /// The kubelet gives NodeGetInfo this much time.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,17 +45,18 @@ pub(super) async fn observe(
     let (mut latest_faults, mut readiness) = (monitor.faults(), None);
     loop {
         let probe = probes.borrow_and_update().clone();
-        readiness = probe.map(|it| Condition::of_probe(&it, readiness.as_ref(), Timestamp::now()));
+        readiness =
+            probe.map(|it| Condition::from_probe(&it, readiness.as_ref(), Timestamp::now()));
         let registration = status.borrow_and_update().as_ref().map(|it| {
             // The steps of a normal registration are not worth a write each.
             let is_routine = it.state == State::WaitingForKubelet && !it.problem;
             let reason = if is_routine { "" } else { &it.reason };
             Condition::new(it.state.as_str(), it.since.try_into().unwrap_or_default(), reason)
         });
-        let faults = latest_faults.borrow_and_update().as_deref().map(clean);
+        let faults = latest_faults.borrow_and_update().as_deref().map(sanitize_text);
         let known = answers.borrow_and_update().clone().zip(readiness.clone());
         if let Some((PluginDescription { name, version, capabilities }, readiness)) = known {
-            let pod = pod.map(clean);
+            let pod = pod.map(sanitize_text);
             let identity = Identity { version, capabilities, readiness, faults, registration, pod };
             let new = ObservedIdentity { driver: name.to_string(), identity };
             observed.send_if_modified(|old| old.replace(new.clone()) != Some(new));
@@ -121,7 +122,7 @@ async fn ask(client: &Client) -> Option<PluginDescription> {
         names.truncate(MAX_CAPABILITIES);
         names
     });
-    let (name, version) = (info.name.parse().ok()?, clean(&info.vendor_version));
+    let (name, version) = (info.name.parse().ok()?, sanitize_text(&info.vendor_version));
     Some(PluginDescription { name, version, capabilities })
 }
 

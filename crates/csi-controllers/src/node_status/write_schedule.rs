@@ -69,7 +69,11 @@ impl WriteSchedule {
         match (self.stored, &self.written) {
             (StoredAnnotation::NoObject, _) => None,
             // The process that has the registration socket speaks for the node.
-            (StoredAnnotation::Foreign { .. }, _) if wanted.registration_is(State::Blocked) => None,
+            (StoredAnnotation::Foreign { .. }, _)
+                if wanted.has_registration_state(State::Blocked) =>
+            {
+                None
+            }
             (StoredAnnotation::Foreign { since }, Some(old)) if old == wanted => {
                 Some((since + OVERWRITE_DELAY).saturating_duration_since(now).max(until_tokens(2)))
             }

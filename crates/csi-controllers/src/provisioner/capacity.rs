@@ -27,7 +27,7 @@ use crate::api::watch_index::WatchIndex;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::capacity_changes::CapacityChange;
-use crate::volumes::ownership::selects;
+use crate::volumes::ownership::affinity_matches;
 use crate::volumes::topology::NodeLocationCache;
 
 /// Many volumes at once need no more than some updates a second.
@@ -43,11 +43,11 @@ pub(super) fn start(
     classes: StorageClassCache,
     locations: Arc<NodeLocationCache>,
 ) {
-    let ControllerContext { driver, config, space, .. } = context;
+    let ControllerContext { driver, config, capacity_changes, .. } = context;
     if config.enable_capacity == Some(false) {
         return;
     }
-    if !driver.can(ControllerCapability::GetCapacity) {
+    if !driver.has_capability(ControllerCapability::GetCapacity) {
         if config.enable_capacity.is_some() {
             tracing::warn!(
                 "--enable-capacity has no effect: the driver does not have GET_CAPACITY"
@@ -55,43 +55,52 @@ pub(super) fn start(
         }
         return;
     }
-    let changes = Arc::clone(space);
-    watches.classes.push(Box::new(move |event| match event {
+    let changes = Arc::clone(capacity_changes);
+    watches.storage_class_listeners.push(Box::new(move |event| match event {
         Event::Apply(class) | Event::Delete(class) => {
-            changes.add(CapacityChange::Class(class.name_any()));
+            changes.add(CapacityChange::StorageClass(class.name_any()));
         }
         Event::InitDone => changes.add(CapacityChange::Everything),
         _ => {}
     }));
     let namespace = config.capacity_namespace.as_deref();
     let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
-    let (watched, changes) = (Api::namespaced(client.clone(), &namespace), Arc::clone(space));
+    let (watched, changes) =
+        (Api::namespaced(client.clone(), &namespace), Arc::clone(capacity_changes));
     // When the driver's pod is replaced, the objects of the old one go with it.
     let versions = WatchIndex::default();
     let seen = versions.clone();
     let listener = move |event: &Event<CSIStorageCapacity>| {
         seen.update(event, ResourceExt::resource_version);
         if let Event::Delete(_) = event {
-            changes.add(CapacityChange::Objects);
+            changes.add(CapacityChange::CapacityObjects);
         }
     };
-    let labels = Some(driver.selector());
-    let watch =
-        WatchSpec { objects: watched, labels, start: InitialSync::List, is_essential: false };
-    watches.add(watch, Box::new(listener));
-    if driver.node().is_none() && driver.has_topology() {
+    let label_selector = Some(driver.ownership_selector());
+    let watch = WatchSpec {
+        objects: watched,
+        label_selector,
+        initial_sync: InitialSync::List,
+        is_essential: false,
+    };
+    watches.add_watch(watch, Box::new(listener));
+    if driver.local_node().is_none() && driver.has_topology() {
         let (known, driver, changes) =
-            (Arc::clone(&locations), Arc::clone(driver), Arc::clone(space));
+            (Arc::clone(&locations), Arc::clone(driver), Arc::clone(capacity_changes));
         let listener = move |event: &Event<CSINode>| {
-            if !matches!(event, Event::Apply(node) if known.is_current(node, &driver)) {
-                known.forget();
-                changes.add(CapacityChange::Objects);
+            if !matches!(event, Event::Apply(node) if known.is_csi_node_unchanged(node, &driver)) {
+                known.invalidate();
+                changes.add(CapacityChange::CapacityObjects);
             }
         };
         let objects = Api::all(context.client.clone());
-        let watch =
-            WatchSpec { objects, labels: None, start: InitialSync::Stream, is_essential: false };
-        watches.add(watch, Box::new(listener));
+        let watch = WatchSpec {
+            objects,
+            label_selector: None,
+            initial_sync: InitialSync::Stream,
+            is_essential: false,
+        };
+        watches.add_watch(watch, Box::new(listener));
     }
     let context = context.clone();
     watches.spawn(async move {
@@ -116,7 +125,8 @@ type CapacityState<'a> = (PublishedCapacities<'a>, Vec<Topology>);
 
 impl CapacityPublisher {
     async fn run(&self) -> Infallible {
-        let ControllerContext { config, space, mut presence, .. } = self.context.clone();
+        let ControllerContext { config, capacity_changes, mut driver_watch, .. } =
+            self.context.clone();
         let (first, interval) = (config.retry_interval_start, config.capacity_poll_interval);
         let (mut state, mut backoff, mut next_poll) = (None, first, Instant::now());
         let mut has_api = true;
@@ -124,16 +134,16 @@ impl CapacityPublisher {
             let changes = tokio::select! {
                 biased;
                 () = sleep_until(next_poll) => vec![CapacityChange::Everything],
-                changes = space.next() => changes,
-                () = presence.health_changed() => vec![CapacityChange::Everything],
+                changes = capacity_changes.wait_and_take() => changes,
+                () = driver_watch.wait_for_health_change() => vec![CapacityChange::Everything],
             };
             let is_poll = changes.contains(&CapacityChange::Everything);
             // An idle node sends no request. In the whole cluster, labels of nodes may have changed.
             let is_current = |(objects, _): &CapacityState<'_>| {
-                self.context.driver.node().is_some() && objects.have(&self.versions)
+                self.context.driver.local_node().is_some() && objects.have(&self.versions)
             };
             state.take_if(|it| {
-                (is_poll && !is_current(it)) || changes.contains(&CapacityChange::Objects)
+                (is_poll && !is_current(it)) || changes.contains(&CapacityChange::CapacityObjects)
             });
             let result = self.refresh(state.take(), &changes).await;
             if is_poll {
@@ -148,15 +158,16 @@ impl CapacityPublisher {
                     }
                 }
                 Err(error) => {
-                    if !matches!(error, ReconcileError::Conflict | ReconcileError::Gone)
+                    if !matches!(error, ReconcileError::Conflict | ReconcileError::ObjectDeleted)
                         || backoff > first
                     {
                         tracing::warn!("cannot publish the free capacity: {error}");
                     }
                     next_poll = next_poll.min(Instant::now() + backoff);
                     // The scheduler needs the objects soon after an outage.
-                    if !matches!(error, ReconcileError::Unreachable(_)) || backoff == first {
-                        backoff = (backoff * 2).min(config.longest_backoff);
+                    if !matches!(error, ReconcileError::ApiServerUnavailable(_)) || backoff == first
+                    {
+                        backoff = (backoff * 2).min(config.max_backoff);
                     }
                 }
             }
@@ -169,7 +180,7 @@ impl CapacityPublisher {
         state: Option<CapacityState<'a>>,
         changes: &[CapacityChange],
     ) -> Result<CapacityState<'a>, ReconcileError> {
-        let ControllerContext { driver, config, stats, .. } = &self.context;
+        let ControllerContext { driver, config, metrics, .. } = &self.context;
         let (mut objects, segments) = match state {
             Some(state) => state,
             None => (
@@ -178,7 +189,7 @@ impl CapacityPublisher {
             ),
         };
         let mut classes = self.classes.all().await?;
-        classes.retain(|it| driver.replaces(&it.provisioner).is_none());
+        classes.retain(|it| driver.in_tree_plugin_named(&it.provisioner).is_none());
         // The scheduler does not look if volumes are created at once.
         classes.retain(|it| !is_immediate(it) || config.capacity_for_immediate_binding);
         let mut wanted = BTreeMap::<CapacityKey, _>::new();
@@ -188,7 +199,7 @@ impl CapacityPublisher {
                 wanted.insert((class.name_any(), labels), (class, segment));
             }
         }
-        stats.capacities.set(i64::try_from(wanted.len()).unwrap_or_default());
+        metrics.desired_capacity_objects.set(i64::try_from(wanted.len()).unwrap_or_default());
         let mut result = objects.retain(|subject| wanted.contains_key(subject)).await;
 
         wanted.retain(|subject, (class, segment)| {
@@ -211,38 +222,39 @@ impl CapacityPublisher {
 
     async fn segments(&self) -> Result<Vec<Topology>, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
-        match driver.topology() {
-            None if driver.has_topology() => self.locations.places(client, driver).await,
+        match driver.local_topology() {
+            None if driver.has_topology() => self.locations.all_topologies(client, driver).await,
             own => Ok(vec![own.cloned().unwrap_or_default()]),
         }
     }
 
     /// None if the capacity is unknown. Then its object stays as it is.
     async fn ask(&self, class: &StorageClass, segment: &Topology) -> Option<GetCapacityResponse> {
-        let ControllerContext { plugin, driver, presence, events, .. } = &self.context;
-        if presence.check_ready().is_err() {
+        let ControllerContext { driver_client, driver, driver_watch, events, .. } = &self.context;
+        if driver_watch.check_ready().is_err() {
             // So the scheduler avoids this node.
             let nothing =
                 GetCapacityResponse { maximum_volume_size: Some(0), ..Default::default() };
-            return driver.node().map(|_| nothing);
+            return driver.local_node().map(|_| nothing);
         }
         // As in external-provisioner, the driver also gets those that begin with `csi.storage.k8s.io/`.
         let parameters = class.parameters.clone().into_iter().flatten().collect();
-        let answer =
-            plugin.capacity_for(parameters, Some(segment).filter(|_| driver.has_topology())).await;
+        let answer = driver_client
+            .get_capacity(parameters, Some(segment).filter(|_| driver.has_topology()))
+            .await;
         let report = |error: &ReconcileError| {
             tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
-            events.warning(class.object_ref(&()), "GetCapacityFailed", error);
+            events.emit_warning(class.object_ref(&()), "GetCapacityFailed", error);
         };
-        answer.inspect_err(report).ok().map(|capacity| capacity.free)
+        answer.inspect_err(report).ok().map(|capacity| capacity.response)
     }
 }
 
 fn concerns(change: &CapacityChange, class: &StorageClass, segment: &Topology) -> bool {
     match change {
         CapacityChange::Everything => true,
-        CapacityChange::Objects => false,
-        CapacityChange::Nodes(nodes) => selects(nodes, segment),
-        CapacityChange::Class(name) => class.metadata.name.as_ref() == Some(name),
+        CapacityChange::CapacityObjects => false,
+        CapacityChange::Nodes(nodes) => affinity_matches(nodes, segment),
+        CapacityChange::StorageClass(name) => class.metadata.name.as_ref() == Some(name),
     }
 }

@@ -23,14 +23,14 @@ use crate::api::quantity;
 use crate::api::well_known_names::{
     BIND_COMPLETED_ANNOTATION, DELETION_SECRET_ANNOTATIONS, MODIFY_SECRET_ANNOTATIONS,
     PROVISIONED_BY_ANNOTATION, PROVISIONER_FINALIZER, SELECTED_NODE_ANNOTATION,
-    STORAGE_CLASS_ANNOTATION, generated_name,
+    STORAGE_CLASS_ANNOTATION, name_from_uid,
 };
 use crate::config::resolved::ResolvedConfig;
 use crate::volumes::csi_conversion::{access_mode, access_type};
 use crate::volumes::driver_info::DriverInfo;
-use crate::volumes::parameters::{for_driver, names_for_driver};
+use crate::volumes::parameters::{extra_metadata_parameters, parameters_for_driver};
 use crate::volumes::secrets::{PlaceholderValues, VolumeSecretRefs};
-use crate::volumes::topology::{AccessibilityRequirements, allows};
+use crate::volumes::topology::{AccessibilityRequirements, check_allowed_topologies};
 
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 
@@ -88,13 +88,13 @@ pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
 
 pub(super) fn volume_name(claim: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
-    generated_name(&config.volume_names.prefix, uid, config.volume_names.digits)
+    name_from_uid(&config.volume_name_format.prefix, uid, config.volume_name_format.uid_digits)
 }
 
 pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, String> {
     let requests = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
     let Some(size) = requests.and_then(|requests| requests.get("storage")) else { return Ok(0) };
-    quantity::to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
+    quantity::quantity_to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
 }
 
 impl ProvisioningRequest {
@@ -104,18 +104,20 @@ impl ProvisioningRequest {
         class: Arc<StorageClass>,
         config: &ResolvedConfig,
     ) -> Result<Self, String> {
-        let (key, name) = (ObjectKey::of(&claim), volume_name(&claim, config));
+        let (key, name) = (ObjectKey::from_object(&claim), volume_name(&claim, config));
         let reference =
             ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
         let annotations = claim.metadata.annotations.unwrap_or_default();
         let values = PlaceholderValues {
-            volume: &name,
-            namespace: &key.namespace,
-            claim: &key.name,
-            annotations: &annotations,
+            pv_name: &name,
+            pvc_namespace: &key.namespace,
+            pvc_name: &key.name,
+            pvc_annotations: &annotations,
         };
-        let secrets =
-            VolumeSecretRefs::of(class.parameters.as_ref().unwrap_or(&BTreeMap::new()), &values)?;
+        let secrets = VolumeSecretRefs::from_parameters(
+            class.parameters.as_ref().unwrap_or(&BTreeMap::new()),
+            &values,
+        )?;
         let spec = PersistentVolumeClaimSpec {
             storage_class_name: class.metadata.name.clone(),
             ..claim.spec.unwrap_or_default()
@@ -153,9 +155,9 @@ impl ProvisioningRequest {
             return Err("a PVC with a selector cannot be provisioned".to_owned());
         }
         let fs_type = self.fs_type(config)?;
-        let mut parameters = for_driver(self.class.parameters.iter().flatten());
+        let mut parameters = parameters_for_driver(self.class.parameters.iter().flatten());
         if config.extra_create_metadata {
-            parameters.extend(names_for_driver(&self.id().key, &self.name));
+            parameters.extend(extra_metadata_parameters(&self.id().key, &self.name));
         }
         let access =
             access_type(Some(self.mode()), Some(fs_type), self.class.mount_options.clone());
@@ -192,7 +194,7 @@ impl ProvisioningRequest {
         let is_read_only = config.controller_publish_readonly && modes == ["ReadOnlyMany"];
         let mut attributes = BTreeMap::from([(
             "storage.kubernetes.io/csiProvisionerIdentity".to_owned(),
-            driver.identity.clone(),
+            driver.provisioner_identity.clone(),
         )]);
         attributes.extend(created.volume_context);
         // Drivers may not know the size.
@@ -214,14 +216,14 @@ impl ProvisioningRequest {
         PersistentVolume {
             metadata: ObjectMeta {
                 name: Some(self.name.clone()),
-                labels: driver.node().is_some().then(|| driver.labels()),
+                labels: driver.local_node().is_some().then(|| driver.ownership_labels()),
                 annotations: Some(annotations.collect()),
                 finalizers: Some(vec![PROVISIONER_FINALIZER.to_owned()]),
                 ..ObjectMeta::default()
             },
             spec: Some(PersistentVolumeSpec {
                 access_modes: spec.access_modes.clone(),
-                capacity: Some([("storage".to_owned(), quantity::from_bytes(size))].into()),
+                capacity: Some([("storage".to_owned(), quantity::bytes_to_quantity(size))].into()),
                 claim_ref: Some(self.claim.clone()),
                 csi: Some(CSIPersistentVolumeSource {
                     driver: driver.name.clone(),
@@ -276,10 +278,10 @@ impl ProvisioningRequest {
 
     /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
     fn place(&self, driver: &DriverInfo) -> Result<Option<TopologyRequirement>, String> {
-        let Some(here) = driver.topology() else {
+        let Some(here) = driver.local_topology() else {
             return Ok(self.places.as_deref().map(TopologyRequirement::from));
         };
-        allows(&self.class, here)?;
+        check_allowed_topologies(&self.class, here)?;
         let here = vec![here.clone()];
         Ok(Some(TopologyRequirement { requisite: here.clone(), preferred: here }))
     }
@@ -320,7 +322,7 @@ mod tests {
         DriverInfo {
             scope: ManagedScope::Node(LocalNode { name: "node-1".into(), topology }),
             capabilities: vec![ControllerCapability::SingleNodeMultiWriter],
-            identity: "1-2-loop.csi.internal-node-1".into(),
+            provisioner_identity: "1-2-loop.csi.internal-node-1".into(),
             ..DriverInfo::example()
         }
     }
@@ -363,7 +365,7 @@ mod tests {
     #[test]
     fn plain_claim() {
         let pending = example(json!({}), json!({"mountOptions": ["noatime"]}));
-        let here = vec![driver().topology().unwrap().clone()];
+        let here = vec![driver().local_topology().unwrap().clone()];
         let expected = CreateVolumeRequest {
             name: "pvc-f0e1".into(),
             capacity_range: Some(CapacityRange { required_bytes: 50 << 20, limit_bytes: 0 }),

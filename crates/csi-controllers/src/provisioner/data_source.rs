@@ -18,7 +18,7 @@ use crate::volumes::migration::InTreePlugin;
 use crate::api::quantity;
 use crate::api::snapshot_types::{self, SnapshotContent, VolumeSnapshot};
 use crate::api::well_known_names::{
-    ALLOW_MODE_CHANGE_ANNOTATION, CLONE_FINALIZER, RESTORE_FINALIZER, parse_bool,
+    ALLOW_MODE_CHANGE_ANNOTATION, CLONE_FINALIZER, RESTORE_FINALIZER, parse_go_bool,
 };
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
@@ -26,7 +26,8 @@ use crate::volumes::ownership::ObjectOwner;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) enum SourceKind {
     Snapshot,
-    Claim,
+    #[serde(rename = "Claim")]
+    Pvc,
 }
 
 /// An object with something to copy. Nobody may delete it meanwhile.
@@ -67,7 +68,7 @@ impl PvcDataSource {
             (snapshot_types::SNAPSHOT_API_GROUP, "VolumeSnapshot") => {
                 Self::Copy(SourceKind::Snapshot, name.clone())
             }
-            ("", "PersistentVolumeClaim") => Self::Copy(SourceKind::Claim, name.clone()),
+            ("", "PersistentVolumeClaim") => Self::Copy(SourceKind::Pvc, name.clone()),
             _ => Self::Populator(kind.clone()),
         })
     }
@@ -100,19 +101,22 @@ impl ResolvedSource {
                     return Err(missing(format!("VolumeSnapshot {name} does not exist")));
                 };
                 let content = content_of(client, &snapshot).await?;
-                let owner = content.as_ref().map(|it| driver.owner_of_content(&it.spec.driver, it));
+                let owner = content
+                    .as_ref()
+                    .map(|it| driver.owner_of_snapshot_content(&it.spec.driver, it));
                 let is_here = owner != Some(ObjectOwner::OtherNode);
                 (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
             }
-            SourceKind::Claim => {
+            SourceKind::Pvc => {
                 let claims =
                     Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
                 let Some(claim) = claims.get_opt(name).await? else {
                     return Err(missing(format!("PVC {name} does not exist")));
                 };
                 let volume = volume_of(client, &claim).await?;
-                let is_here =
-                    volume.as_ref().is_some_and(|it| driver.owner_of_volume(it) == ObjectOwner::Us);
+                let is_here = volume
+                    .as_ref()
+                    .is_some_and(|it| driver.owner_of_pv(it) == ObjectOwner::ThisProcess);
                 (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
             }
         };
@@ -129,7 +133,7 @@ impl ResolvedSource {
         let handle = self.handle.clone();
         let source = match self.kind {
             SourceKind::Snapshot => Type::Snapshot(SnapshotSource { snapshot_id: handle }),
-            SourceKind::Claim => Type::Volume(VolumeSource { volume_id: handle }),
+            SourceKind::Pvc => Type::Volume(VolumeSource { volume_id: handle }),
         };
         VolumeContentSource { r#type: Some(source) }
     }
@@ -169,13 +173,13 @@ fn check_snapshot(
 ) -> Result<String, ReconcileError> {
     let name = snapshot.name_any();
     let RequestedVolume { driver, size, mode, .. } = target;
-    if !driver.can(ControllerCapability::CreateDeleteSnapshot) {
+    if !driver.has_capability(ControllerCapability::CreateDeleteSnapshot) {
         return Err("the driver does not support snapshots".into());
     }
     if is_leaving(snapshot, RESTORE_FINALIZER) {
         return Err(format!("VolumeSnapshot {name} is being deleted").into());
     }
-    let content = content.filter(|it| it.spec.user.uid == snapshot.metadata.uid);
+    let content = content.filter(|it| it.spec.snapshot_ref.uid == snapshot.metadata.uid);
     let status = snapshot.status.clone().unwrap_or_default();
     let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
     let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
@@ -184,19 +188,20 @@ fn check_snapshot(
             format!("VolumeSnapshot {name} is not ready"),
         ));
     };
-    if driver.owner_of_content(&content.spec.driver, content) == ObjectOwner::OtherDriver {
+    if driver.owner_of_snapshot_content(&content.spec.driver, content) == ObjectOwner::OtherDriver {
         return Err(
             format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver).into()
         );
     }
-    let min_size = status.restore_size.as_ref().and_then(quantity::to_bytes).unwrap_or_default();
+    let min_size =
+        status.restore_size.as_ref().and_then(quantity::quantity_to_bytes).unwrap_or_default();
     if size < min_size {
-        let min_size = quantity::from_bytes(min_size).0;
+        let min_size = quantity::bytes_to_quantity(min_size).0;
         return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}").into());
     }
     let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
     let may_change =
-        content.annotations().get(ALLOW_MODE_CHANGE_ANNOTATION).and_then(|it| parse_bool(it))
+        content.annotations().get(ALLOW_MODE_CHANGE_ANNOTATION).and_then(|it| parse_go_bool(it))
             == Some(true);
     if has_other_mode && !may_change && !target.may_convert {
         return Err(format!(
@@ -214,13 +219,13 @@ fn check_claim(
 ) -> Result<String, ReconcileError> {
     let name = claim.name_any();
     let RequestedVolume { driver, size, mode, .. } = target;
-    if !driver.can(ControllerCapability::CloneVolume) {
+    if !driver.has_capability(ControllerCapability::CloneVolume) {
         return Err("the driver cannot clone volumes".into());
     }
     if is_leaving(claim, CLONE_FINALIZER) {
         return Err(format!("PVC {name} is being deleted").into());
     }
-    let owner = volume.map(|it| driver.owner_of_volume(it));
+    let owner = volume.map(|it| driver.owner_of_pv(it));
     let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
         volume.claim_ref.as_ref().is_some_and(|reference| reference.uid == claim.metadata.uid)
     });
@@ -228,7 +233,7 @@ fn check_claim(
     let Some(volume) = volume.filter(|_| is_bound) else {
         return Err(missing(format!("PVC {name} has no volume yet")));
     };
-    if InTreePlugin::of_volume(volume).is_some() {
+    if InTreePlugin::from_pv_spec(volume).is_some() {
         return Err(format!("PVC {name} has an in-tree volume, which cannot be cloned").into());
     }
     let csi = volume.csi.as_ref().filter(|_| owner != Some(ObjectOwner::OtherDriver));
@@ -240,9 +245,9 @@ fn check_claim(
     }
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let min_size =
-        requests.and_then(|it| quantity::to_bytes(it.get("storage")?)).unwrap_or_default();
+        requests.and_then(|it| quantity::quantity_to_bytes(it.get("storage")?)).unwrap_or_default();
     if size < min_size {
-        let min_size = quantity::from_bytes(min_size).0;
+        let min_size = quantity::bytes_to_quantity(min_size).0;
         return Err(format!("a clone of PVC {name} needs at least {min_size}").into());
     }
     Ok(csi.volume_handle.clone())
@@ -285,11 +290,11 @@ mod tests {
             ),
             (
                 json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}),
-                Ok(PvcDataSource::Copy(SourceKind::Claim, "c".into())),
+                Ok(PvcDataSource::Copy(SourceKind::Pvc, "c".into())),
             ),
             (
                 json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c"}}),
-                Ok(PvcDataSource::Copy(SourceKind::Claim, "c".into())),
+                Ok(PvcDataSource::Copy(SourceKind::Pvc, "c".into())),
             ),
             (
                 json!({"dataSourceRef": {"apiGroup": "acme.io", "kind": "Backup", "name": "b"}}),

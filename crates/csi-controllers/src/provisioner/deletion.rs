@@ -45,23 +45,25 @@ const LABELLED: &str = "csi-identity/labelled-uid";
 const UPDATE: &str = "update";
 
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let attaches = context.driver.can(ControllerCapability::PublishUnpublishVolume);
+    let attaches = context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
     let worker = DeletionReconciler {
         context: context.clone(),
-        attached: attaches.then(|| watches.attached()),
+        attached: attaches.then(|| watches.attached_pvs()),
         references: PvReferenceIndex::watch(context, watches),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(worker));
     if attaches {
-        queue.wake_detached_volumes(watches);
+        queue.wake_pvs_on_detach(watches);
     }
-    let (driver, protects) =
-        (Arc::clone(&context.driver), context.config.features.volume_finalizer);
-    watches.volumes.push(Box::new(move |event| match event {
+    let (driver, protects) = (Arc::clone(&context.driver), context.config.features.pv_finalizer);
+    watches.pv_listeners.push(Box::new(move |event| match event {
         Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.see(volume, next_step(volume, &driver, protects) != DeletionStep::Nothing);
+            queue.on_watch_event(
+                volume,
+                next_step(volume, &driver, protects) != DeletionStep::Nothing,
+            );
         }
-        Event::Delete(volume) => queue.set(ObjectId::of(volume), false),
+        Event::Delete(volume) => queue.add_or_cancel(ObjectId::from_object(volume), false),
         Event::Init | Event::InitDone => {}
     }));
 }
@@ -91,7 +93,7 @@ fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> 
     let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
         return DeletionStep::Nothing;
     };
-    if !driver.may_delete(volume) {
+    if !driver.may_delete_pv(volume) {
         return DeletionStep::Nothing;
     }
     let is_protected = volume.finalizers().iter().any(|it| it == PROVISIONER_FINALIZER);
@@ -104,8 +106,8 @@ fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> 
             DeletionStep::Protect
         }
         (Some("Retain" | "Recycle"), _) if is_protected => DeletionStep::Release,
-        _ if driver.node().is_some()
-            && !driver.has_labelled(volume.labels())
+        _ if driver.local_node().is_some()
+            && !driver.matches_ownership_labels(volume.labels())
             && !is_labelled_since_creation(volume) =>
         {
             DeletionStep::Label
@@ -124,30 +126,34 @@ fn is_labelled_since_creation(volume: &PersistentVolume) -> bool {
 }
 
 impl Reconciler for DeletionReconciler {
-    const NAME: &str = "deletion";
+    const QUEUE_NAME: &str = "deletion";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, config, events, .. } = &self.context;
         let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), &id.key.name);
         if self.references.is_listing() {
-            return Err(attempts.wait(LIST_POLL_INTERVAL));
+            return Err(attempts.requeue_after(LIST_POLL_INTERVAL));
         }
         // What the watch has seen may be old, and a deleted volume does not come back.
         let volume = volumes.get(name).await?;
-        let step = next_step(&volume, driver, config.features.volume_finalizer);
+        let step = next_step(&volume, driver, config.features.pv_finalizer);
         if step == DeletionStep::Delete && self.is_attached(&volume).await? {
-            attempts.begin("wait", &id.uid)?;
-            events.normal(
+            attempts.begin_step("wait", &id.uid)?;
+            events.emit_normal(
                 volume.object_ref(&()),
                 "VolumeDelete",
                 "Waiting until the volume is detached",
             );
-            return Err(attempts.wait(DETACH_POLL_INTERVAL));
+            return Err(attempts.requeue_after(DETACH_POLL_INTERVAL));
         }
         match step {
             DeletionStep::Nothing => Ok(()),
             DeletionStep::Protect | DeletionStep::Release => {
-                attempts.begin(UPDATE, &(&id.uid, step == DeletionStep::Protect))?;
+                attempts.begin_step(UPDATE, &(&id.uid, step == DeletionStep::Protect))?;
                 merge_finalizer(
                     client,
                     &volume,
@@ -157,52 +163,69 @@ impl Reconciler for DeletionReconciler {
                 .await
             }
             DeletionStep::Label => {
-                attempts.begin(UPDATE, &id.uid)?;
+                attempts.begin_step(UPDATE, &id.uid)?;
                 let patch = json!({"metadata": {
                     "uid": volume.uid(),
-                    "labels": driver.labels(),
+                    "labels": driver.ownership_labels(),
                     "annotations": {LABELLED: volume.uid()},
                 }});
                 Ok(volumes.patch(name, &Patch::Merge(patch)).await.map(drop)?)
             }
             DeletionStep::Delete => {
-                attempts.begin("delete", &id.uid)?;
-                call_tracking::set_namespace(csi_conversion::claim_namespace(&volume));
+                attempts.begin_step("delete", &id.uid)?;
+                call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
                 self.delete(&volume).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });
                 let parameters = DeleteParams { preconditions, ..DeleteParams::default() };
-                volumes.delete(name, &parameters).await.map_err(ReconcileError::of_change)?;
+                volumes
+                    .delete(name, &parameters)
+                    .await
+                    .map_err(ReconcileError::from_write_error)?;
                 merge_finalizer(client, &volume, PROVISIONER_FINALIZER, false).await
             }
         }
     }
 
-    async fn report(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
+    async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let reason = if step == UPDATE { "VolumeFailedUpdate" } else { "VolumeFailedDelete" };
-        self.context.events.warning(id.reference::<PersistentVolume>(&()), reason, error);
+        self.context.events.emit_warning(
+            id.object_reference::<PersistentVolume>(&()),
+            reason,
+            error,
+        );
     }
 }
 
 impl DeletionReconciler {
     /// Deletes a volume in the driver, unless another PV needs the volume.
     async fn delete(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, plugin, stats, presence, space, events, .. } =
-            &self.context;
-        presence.check_ready()?;
+        let ControllerContext {
+            client,
+            driver,
+            driver_client,
+            metrics,
+            driver_watch,
+            capacity_changes,
+            events,
+            ..
+        } = &self.context;
+        driver_watch.check_ready()?;
         let (start, csi) = (Instant::now(), csi_conversion::csi_source(volume)?);
         let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
         let labels = [("class", class.unwrap_or_default())];
-        let (secrets, missing) = match secrets::read(client, self.secret(volume).await?.as_ref())
-            .await
-        {
-            // It may have gone with the PVC's namespace, and not every driver needs it here.
-            Err(error @ (ReconcileError::Failed(_) | ReconcileError::Forbidden(_))) => {
-                tracing::warn!(volume = volume.name_any(), "deleting without the secret: {error}");
-                (HashMap::new(), format!(" ({error})"))
-            }
-            secrets => (secrets?, String::new()),
-        };
+        let (secrets, missing) =
+            match secrets::read_secret(client, self.secret(volume).await?.as_ref()).await {
+                // It may have gone with the PVC's namespace, and not every driver needs it here.
+                Err(error @ (ReconcileError::Failed(_) | ReconcileError::Forbidden(_))) => {
+                    tracing::warn!(
+                        volume = volume.name_any(),
+                        "deleting without the secret: {error}"
+                    );
+                    (HashMap::new(), format!(" ({error})"))
+                }
+                secrets => (secrets?, String::new()),
+            };
         if let Some(other) = self.find_user(&csi.volume_handle, &volume.name_any()).await? {
             if other == volume.name_any() {
                 return Err(ReconcileError::Conflict);
@@ -213,23 +236,25 @@ impl DeletionReconciler {
                  reclaim policy now decides whether the volume is deleted",
                 csi.volume_handle
             );
-            events.leak(volume.object_ref(&()), &text);
+            events.report_leak(volume.object_ref(&()), &text);
             return Ok(());
         }
         let request = DeleteVolumeRequest { volume_id: csi.volume_handle.clone(), secrets };
-        if let Err(error) = plugin.call(plugin.controller().delete_volume(request)).await {
-            if error.code() == Some(Code::FailedPrecondition)
-                && driver.node().is_some()
+        if let Err(error) =
+            driver_client.call(driver_client.controller().delete_volume(request)).await
+        {
+            if error.grpc_code() == Some(Code::FailedPrecondition)
+                && driver.local_node().is_some()
                 && is_just_released(volume, Timestamp::now())
             {
                 return Err(ReconcileError::Pending("the volume may still be mounted"));
             }
-            stats.deleted.fail(&labels);
+            metrics.deletion.record_failure(&labels);
             return Err(format!("{error}{missing}").into());
         }
-        stats.deleted.succeed(&labels, start.elapsed());
+        metrics.deletion.record_success(&labels, start.elapsed());
         tracing::info!(volume = volume.name_any(), "volume deleted");
-        space.add(CapacityChange::of(volume));
+        capacity_changes.add(CapacityChange::from_pv(volume));
         Ok(())
     }
 
@@ -254,7 +279,7 @@ impl DeletionReconciler {
 
     async fn is_attached(&self, volume: &PersistentVolume) -> Result<bool, ReconcileError> {
         let Some(attached) = &self.attached else { return Ok(false) };
-        attached.has_now(&self.context.client, volume).await
+        attached.is_attached_now(&self.context.client, volume).await
     }
 
     /// The secret with which a volume is deleted.
@@ -263,7 +288,7 @@ impl DeletionReconciler {
         volume: &PersistentVolume,
     ) -> Result<Option<SecretReference>, ReconcileError> {
         if volume.annotations().contains_key(DELETION_SECRET_ANNOTATIONS[0]) {
-            return Ok(secrets::annotated(volume, DELETION_SECRET_ANNOTATIONS));
+            return Ok(secrets::secret_ref_from_annotations(volume, DELETION_SECRET_ANNOTATIONS));
         }
         // Releases of external-provisioner before 3.2 left no annotation.
         let Some(spec) = &volume.spec else { return Ok(None) };
@@ -273,12 +298,12 @@ impl DeletionReconciler {
         let class = classes.get_opt(class).await?.unwrap_or_default();
         let claim = spec.claim_ref.clone().unwrap_or_default();
         let values = PlaceholderValues {
-            volume: &volume.name_any(),
-            namespace: claim.namespace.as_deref().unwrap_or_default(),
-            claim: claim.name.as_deref().unwrap_or_default(),
-            annotations: &BTreeMap::new(),
+            pv_name: &volume.name_any(),
+            pvc_namespace: claim.namespace.as_deref().unwrap_or_default(),
+            pvc_name: claim.name.as_deref().unwrap_or_default(),
+            pvc_annotations: &BTreeMap::new(),
         };
-        Ok(secrets::for_provisioner(&class.parameters.unwrap_or_default(), &values)?)
+        Ok(secrets::provisioner_secret_ref(&class.parameters.unwrap_or_default(), &values)?)
     }
 }
 
@@ -300,7 +325,7 @@ mod tests {
         let mut volume = json!({
             "metadata": {
                 "finalizers": ["kubernetes.io/pv-protection", PROVISIONER_FINALIZER],
-                "labels": driver.labels(),
+                "labels": driver.ownership_labels(),
                 "annotations": {PROVISIONED_BY_ANNOTATION: "loop.csi.internal"},
             },
             "spec": {

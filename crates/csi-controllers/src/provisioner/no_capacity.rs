@@ -25,7 +25,7 @@ use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
-use crate::api::quantity::to_bytes;
+use crate::api::quantity::quantity_to_bytes;
 use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
@@ -46,9 +46,10 @@ pub(super) fn start(
     classes: &StorageClassCache,
 ) {
     let ControllerContext { driver, config, .. } = context;
-    let has_capacity =
-        driver.can(ControllerCapability::GetCapacity) && config.enable_capacity != Some(false);
-    let Some(node) = driver.node().filter(|_| has_capacity).map(|node| node.name.clone()) else {
+    let has_capacity = driver.has_capability(ControllerCapability::GetCapacity)
+        && config.enable_capacity != Some(false);
+    let Some(node) = driver.local_node().filter(|_| has_capacity).map(|node| node.name.clone())
+    else {
         return;
     };
     let (classes, claims) = (classes.clone(), Mutex::default());
@@ -56,9 +57,12 @@ pub(super) fn start(
     let shortage =
         Arc::new(NoCapacityReporter { context: context.clone(), node, classes, claims, ranks });
     let queue = WorkQueue::start(context, watches, Arc::clone(&shortage));
-    watches.claims.push(Box::new(move |event| {
+    watches.pvc_listeners.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            queue.set(ObjectId::of(claim), shortage.see(claim, matches!(event, Event::Delete(_))));
+            queue.add_or_cancel(
+                ObjectId::from_object(claim),
+                shortage.see(claim, matches!(event, Event::Delete(_))),
+            );
         }
     }));
 }
@@ -74,40 +78,44 @@ struct NoCapacityReporter {
 }
 
 impl Reconciler for NoCapacityReporter {
-    const NAME: &str = "shortage";
-    const BY_UID: bool = true;
+    const QUEUE_NAME: &str = "shortage";
+    const IS_KEYED_BY_UID: bool = true;
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let Some(class) = self.claims.lock().get(id).cloned() else { return Ok(()) };
-        attempts.begin("explain", &class)?;
-        attempts.delay(DELAY)?;
+        attempts.begin_step("explain", &class)?;
+        attempts.require_step_age(DELAY)?;
         let result = match self.reason(&class).await? {
             Some((rank, reason)) => {
-                attempts.delay(TIME_PER_REPORTER * rank)?;
+                attempts.require_step_age(TIME_PER_REPORTER * rank)?;
                 // A break of the watch can hide the deletion of a claim.
-                match id.read::<PersistentVolumeClaim>(&self.context.client).await {
+                match id.read_object::<PersistentVolumeClaim>(&self.context.client).await {
                     Ok(claim) if waits_for_scheduler(&claim) => return Err(reason.into()),
                     read => read.map(drop),
                 }
             }
             None => Ok(()),
         };
-        if matches!(result, Ok(()) | Err(ReconcileError::Gone)) {
+        if matches!(result, Ok(()) | Err(ReconcileError::ObjectDeleted)) {
             self.claims.lock().remove(id);
         }
         result
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.warning(about, "ProvisioningFailed", error);
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(about, "ProvisioningFailed", error);
     }
 }
 
 impl NoCapacityReporter {
     /// Returns whether the claim may need an explanation.
     fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
-        let (id, mut claims) = (ObjectId::of(claim), self.claims.lock());
+        let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
         claims.remove(&id);
         if is_deleted || claims.len() >= MAX_CLAIMS || !waits_for_scheduler(claim) {
             return false;
@@ -119,11 +127,11 @@ impl NoCapacityReporter {
     /// Why the class has no free space, and how many nodes report that before this one. None if some node
     /// may have free space, or if only other nodes report.
     async fn reason(&self, name: &str) -> Result<Option<(u32, String)>, ReconcileError> {
-        let ControllerContext { driver, plugin, .. } = &self.context;
+        let ControllerContext { driver, driver_client, .. } = &self.context;
         let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
         let Some(class) = class.filter(|class| !is_immediate(class)) else { return Ok(None) };
-        let answer = plugin.capacity(&class, driver.topology()).await;
-        let Some(refusal) = answer.ok().and_then(|capacity| capacity.refusal) else {
+        let answer = driver_client.get_class_capacity(&class, driver.local_topology()).await;
+        let Some(refusal) = answer.ok().and_then(|capacity| capacity.no_capacity_reason) else {
             return Ok(None);
         };
 
@@ -151,14 +159,14 @@ impl NoCapacityReporter {
         let query = ListParams::default().labels(&format!("{DRIVER_NAME_LABEL}={}", driver.name));
         // All nodes but the reporters stop reading after the first objects.
         let (mut count, mut rank) = (0, None);
-        let is_not_needed = pagination::any(&api, query, |capacity: CSIStorageCapacity| {
+        let is_not_needed = pagination::any_object(&api, query, |capacity: CSIStorageCapacity| {
             if capacity.storage_class_name != class {
                 return false;
             }
-            rank = rank.or(driver.has_labelled(capacity.labels()).then_some(count));
+            rank = rank.or(driver.matches_ownership_labels(capacity.labels()).then_some(count));
             count += 1;
             let largest = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
-            (rank.is_none() && count >= REPORTERS) || largest.and_then(to_bytes) > Some(0)
+            (rank.is_none() && count >= REPORTERS) || largest.and_then(quantity_to_bytes) > Some(0)
         });
         match is_not_needed.await.map_err(ReconcileError::from) {
             // The scheduler does not wait for capacities then, and the log already names the API.

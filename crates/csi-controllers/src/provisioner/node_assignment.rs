@@ -17,9 +17,9 @@ use super::create_request::{class_name, is_pending, requested_bytes};
 use super::selected_node::{self, REPORTER};
 use super::storage_classes::{StorageClassCache, is_immediate};
 use crate::api::error::ReconcileError;
-use crate::api::metadata::update;
+use crate::api::metadata::update_metadata;
 use crate::api::object_id::ObjectId;
-use crate::api::quantity::from_bytes;
+use crate::api::quantity::bytes_to_quantity;
 use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::node_count::NodeCount;
@@ -27,7 +27,7 @@ use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::LocalNode;
 use crate::volumes::ownership::ObjectOwner;
-use crate::volumes::topology::allows;
+use crate::volumes::topology::check_allowed_topologies;
 
 /// The mean time between the turns of two nodes. A change has to reach all nodes in much less.
 const TURN_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,19 +42,22 @@ pub(super) fn start(
     watches: &mut SharedWatches,
     classes: &StorageClassCache,
 ) {
-    let Some(node) = context.driver.node().cloned() else { return };
+    let Some(node) = context.driver.local_node().cloned() else { return };
     let placement = Arc::new(NodeAssignmentReconciler {
         context: context.clone(),
         node,
         classes: classes.clone(),
-        peers: watches.peers(),
+        node_count: watches.node_count(),
         claims: Mutex::default(),
         refused: Once::new(),
     });
     let queue = WorkQueue::start(context, watches, Arc::clone(&placement));
-    watches.claims.push(Box::new(move |event| {
+    watches.pvc_listeners.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            queue.set(ObjectId::of(claim), placement.see(claim, matches!(event, Event::Delete(_))));
+            queue.add_or_cancel(
+                ObjectId::from_object(claim),
+                placement.see(claim, matches!(event, Event::Delete(_))),
+            );
         }
     }));
 }
@@ -63,7 +66,7 @@ struct NodeAssignmentReconciler {
     context: ControllerContext,
     node: LocalNode,
     classes: StorageClassCache,
-    peers: NodeCount,
+    node_count: NodeCount,
     claims: Mutex<HashMap<ObjectId, PendingPvc>>,
     refused: Once,
 }
@@ -84,12 +87,16 @@ struct PendingPvc {
 }
 
 impl Reconciler for NodeAssignmentReconciler {
-    const NAME: &str = "placement";
-    const BY_UID: bool = true;
+    const QUEUE_NAME: &str = "placement";
+    const IS_KEYED_BY_UID: bool = true;
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let Some(claim) = self.claims.lock().get(id).cloned() else { return Ok(()) };
-        attempts.begin("place", &(&claim.node, claim.refusals))?;
+        attempts.begin_step("place", &(&claim.node, claim.refusals))?;
         match &claim.node {
             None => self.take(id, &claim, attempts).await,
             Some(node) if *node == self.node.name => Ok(()),
@@ -97,25 +104,25 @@ impl Reconciler for NodeAssignmentReconciler {
         }
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.warning(about, "ProvisioningFailed", error);
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(about, "ProvisioningFailed", error);
     }
 }
 
 impl NodeAssignmentReconciler {
     /// Remembers what is needed of a claim. Returns whether it waits for another node, or for any.
     fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
-        let (id, mut claims) = (ObjectId::of(claim), self.claims.lock());
+        let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
         let old = claims.remove(&id);
-        let owner = self.context.driver.owner_of_claim(claim).unwrap_or(ObjectOwner::OtherDriver);
+        let owner = self.context.driver.owner_of_pvc(claim).unwrap_or(ObjectOwner::OtherDriver);
         if is_deleted || owner == ObjectOwner::OtherDriver || !is_pending(claim) {
             return false;
         }
         let was_here = old.as_ref().is_some_and(|it| it.node.as_ref() == Some(&self.node.name));
         let (turn, refusals) =
             old.map_or_else(|| (fastrand::f64(), 0), |it| (it.turn, it.refusals));
-        let refusals = refusals + u32::from(was_here && owner != ObjectOwner::Us);
+        let refusals = refusals + u32::from(was_here && owner != ObjectOwner::ThisProcess);
         let [node, reporter] =
             [SELECTED_NODE_ANNOTATION, REPORTER].map(|it| claim.annotations().get(it).cloned());
         let size = claim.spec.as_ref().and_then(|it| requested_bytes(it).ok()).unwrap_or_default();
@@ -131,7 +138,7 @@ impl NodeAssignmentReconciler {
                 lacks_driver: false,
             },
         );
-        owner != ObjectOwner::Us
+        owner != ObjectOwner::ThisProcess
     }
 
     /// Takes a claim for this node, unless the scheduler will choose one.
@@ -142,15 +149,16 @@ impl NodeAssignmentReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let (ControllerContext { client, config, .. }, node) = (&self.context, &self.node.name);
-        let round =
-            config.node_deployment_base_delay.unwrap_or(self.peers.round(TURN_INTERVAL).await);
+        let round = config
+            .node_deployment_base_delay
+            .unwrap_or(self.node_count.interval_for_all_nodes(TURN_INTERVAL).await);
         let round = round.min(config.node_deployment_max_delay);
         // After this node has failed, the others come first.
         let backoff = round
             .max(config.retry_interval_start)
             .saturating_mul(2_u32.saturating_pow(claim.refusals) - 1);
-        let turn = round.mul_f64(claim.turn) + backoff.min(config.longest_backoff);
-        attempts.delay(turn)?;
+        let turn = round.mul_f64(claim.turn) + backoff.min(config.max_backoff);
+        attempts.require_step_age(turn)?;
 
         let reason = match self.can_take(claim).await {
             Ok(true) => return selected_node::select(client, id, None, Some(node)).await.map(drop),
@@ -158,8 +166,8 @@ impl NodeAssignmentReconciler {
             Err(reason) => reason,
         };
         // When all nodes have had their turn, one of them tells the user.
-        attempts.delay(turn + round)?;
-        attempts.retry_within(POLL_INTERVAL);
+        attempts.require_step_age(turn + round)?;
+        attempts.limit_backoff(POLL_INTERVAL);
         if !self.is_reporter(id, claim).await? {
             return Err(ReconcileError::Pending("waiting for free capacity, or for another node"));
         }
@@ -171,7 +179,9 @@ impl NodeAssignmentReconciler {
         let node = &self.node.name;
         let other = claim.reporter.as_ref().filter(|it| *it != node);
         // Now and then, some node checks that the other still exists.
-        if other.is_some() && self.peers.turn(REPORTER_CHECK_INTERVAL).await > POLL_INTERVAL {
+        if other.is_some()
+            && self.node_count.random_delay(REPORTER_CHECK_INTERVAL).await > POLL_INTERVAL
+        {
             return Ok(false);
         }
         self.forget_if_gone(id).await?;
@@ -187,7 +197,7 @@ impl NodeAssignmentReconciler {
             None if claim.reporter.is_some() => return Ok(true),
             _ => {}
         }
-        update::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
+        update_metadata::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.insert(REPORTER.to_owned(), node.clone()) == claim.reporter
                 && !annotations.contains_key(SELECTED_NODE_ANNOTATION)
@@ -197,7 +207,7 @@ impl NodeAssignmentReconciler {
 
     /// False if it is not for the nodes to choose. Fails with the reason why this node cannot.
     async fn can_take(&self, claim: &PendingPvc) -> Result<bool, ReconcileError> {
-        let ControllerContext { driver, config, presence, .. } = &self.context;
+        let ControllerContext { driver, config, driver_watch, .. } = &self.context;
         let mut classes = self.classes.all().await?.into_iter();
         let class = classes.find(|class| class.name_any() == claim.class);
         let class =
@@ -205,13 +215,17 @@ impl NodeAssignmentReconciler {
         if !is_immediate(&class) || !config.node_deployment_immediate_binding {
             return Ok(false);
         }
-        allows(&class, &self.node.topology)?;
-        presence.check_ready()?;
-        if driver.can(ControllerCapability::GetCapacity) {
-            let capacity = self.context.plugin.capacity(&class, driver.topology()).await?;
-            if capacity.largest_volume() < claim.size {
-                let full = || format!("less than {} free", from_bytes(claim.size).0);
-                return Err(capacity.refusal.unwrap_or_else(full).into());
+        check_allowed_topologies(&class, &self.node.topology)?;
+        driver_watch.check_ready()?;
+        if driver.has_capability(ControllerCapability::GetCapacity) {
+            let capacity = self
+                .context
+                .driver_client
+                .get_class_capacity(&class, driver.local_topology())
+                .await?;
+            if capacity.max_volume_size() < claim.size {
+                let full = || format!("less than {} free", bytes_to_quantity(claim.size).0);
+                return Err(capacity.no_capacity_reason.unwrap_or_else(full).into());
             }
         }
         Ok(true)
@@ -225,9 +239,9 @@ impl NodeAssignmentReconciler {
         node: &str,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let round = self.peers.round(CHECK_INTERVAL).await;
+        let round = self.node_count.interval_for_all_nodes(CHECK_INTERVAL).await;
         // Most claims have their volume long before.
-        attempts.delay(CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
+        attempts.require_step_age(CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
         self.forget_if_gone(id).await?;
         let problem = selected_node::problem(&self.context, node, Duration::MAX).await;
         let is_first = matches!(problem, Ok(Some(_))) && !claim.lacks_driver;
@@ -235,7 +249,7 @@ impl NodeAssignmentReconciler {
         // During a rolling update, the driver is missing for a moment.
         if is_first && selected_node::problem(&self.context, node, Duration::ZERO).await?.is_none()
         {
-            return Err(attempts.wait(selected_node::REGISTRATION_TIME));
+            return Err(attempts.requeue_after(selected_node::REGISTRATION_TIME));
         }
         match problem {
             Ok(Some(reason)) => {
@@ -245,14 +259,14 @@ impl NodeAssignmentReconciler {
                 self.refused.call_once(|| tracing::warn!("cannot check other nodes: {error}"));
                 Ok(())
             }
-            Ok(None) | Err(_) => Err(attempts.wait(round * 3)),
+            Ok(None) | Err(_) => Err(attempts.requeue_after(round * 3)),
         }
     }
 
     /// A break of the watch can hide the deletion of a claim.
     async fn forget_if_gone(&self, id: &ObjectId) -> Result<(), ReconcileError> {
-        let result = id.read::<PersistentVolumeClaim>(&self.context.client).await;
-        if matches!(result, Err(ReconcileError::Gone)) {
+        let result = id.read_object::<PersistentVolumeClaim>(&self.context.client).await;
+        if matches!(result, Err(ReconcileError::ObjectDeleted)) {
             self.claims.lock().remove(id);
         }
         result.map(drop)

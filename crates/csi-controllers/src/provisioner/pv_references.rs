@@ -51,7 +51,7 @@ impl PvReferenceIndex {
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let references = Self::default();
         let (state, driver) = (Arc::clone(&references.0), Arc::clone(&context.driver));
-        watches.volumes.push(Box::new(move |event| {
+        watches.pv_listeners.push(Box::new(move |event| {
             let mut state = state.lock();
             match event {
                 Event::Init => {
@@ -98,11 +98,15 @@ pub(super) async fn find(
     let driver = &context.driver;
     let key = disk_key(driver, volume_id);
     let mut found = Vec::new();
-    pagination::for_each(&Api::all(context.client.clone()), ListParams::default(), |volume| {
-        if id_of(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
-            found.push(volume);
-        }
-    })
+    pagination::for_each_object(
+        &Api::all(context.client.clone()),
+        ListParams::default(),
+        |volume| {
+            if id_of(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
+                found.push(volume);
+            }
+        },
+    )
     .await?;
     Ok(found)
 }
@@ -117,7 +121,7 @@ pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
 
 /// The ID of a PV's volume, unless the volume is surely managed elsewhere.
 fn id_of<'a>(volume: &'a PersistentVolume, driver: &DriverInfo) -> Option<Cow<'a, str>> {
-    let spec = volume.spec.as_ref().filter(|_| driver.may_be_here(volume))?;
+    let spec = volume.spec.as_ref().filter(|_| driver.may_manage_pv(volume))?;
     // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
     // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
     let ids = [
@@ -137,7 +141,7 @@ pub(super) fn refers_to(driver: &DriverInfo, volume: &PersistentVolume, volume_i
     let handle = &csi_source(volume).unwrap_or_default().volume_handle;
     let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     // The key of a GCE disk lacks the zone, but a CSI PV has the zone.
-    if is_csi && driver.in_tree() == Some(InTreePlugin::GcePd) {
+    if is_csi && driver.in_tree_plugin() == Some(InTreePlugin::GcePd) {
         return handle == volume_id;
     }
     disk_key(driver, handle) == disk_key(driver, volume_id)
@@ -145,7 +149,7 @@ pub(super) fn refers_to(driver: &DriverInfo, volume: &PersistentVolume, volume_i
 
 /// Equal for all IDs that may mean the same disk. A false match only leaks the disk.
 fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
-    match InTreePlugin::of_driver(&driver.name) {
+    match InTreePlugin::from_driver_name(&driver.name) {
         // An in-tree PV names no project, and perhaps no zone.
         Some(InTreePlugin::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
         Some(InTreePlugin::AzureDisk) => volume_id.to_lowercase().into(),

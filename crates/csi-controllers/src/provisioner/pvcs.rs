@@ -58,7 +58,7 @@ pub(super) fn start(
         unbound: WatchIndex::default(),
     };
     // With an old version of a PVC, two nodes could both create its volume.
-    if context.driver.node().is_none() {
+    if context.driver.local_node().is_none() {
         claims.fill_caches(watches);
     }
     let queue = WorkQueue::start(context, watches, Arc::new(claims));
@@ -66,14 +66,15 @@ pub(super) fn start(
 
     let (driver, unfinished, claims) =
         (Arc::clone(&context.driver), unfinished.clone(), queue.clone());
-    watches.claims.push(Box::new(move |event| {
+    watches.pvc_listeners.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            let (id, is_deleted) = (ObjectId::of(claim), matches!(event, Event::Delete(_)));
+            let (id, is_deleted) =
+                (ObjectId::from_object(claim), matches!(event, Event::Delete(_)));
             let state = PvcState::of(claim, is_deleted);
             unfinished.observe(&id, state);
             let is_needed = !is_deleted && needs_volume(claim, &driver);
             if is_needed || !unfinished.has(&id) {
-                claims.see(claim, is_needed);
+                claims.on_watch_event(claim, is_needed);
             } else if is_deleted || state == PvcState::Bound {
                 claims.wake(&id);
             }
@@ -81,9 +82,9 @@ pub(super) fn start(
     }));
     // A PVC may wait for its StorageClass or for a better one, or may lose its StorageClass.
     let driver = Arc::clone(&context.driver);
-    watches.classes.push(Box::new(move |event| {
+    watches.storage_class_listeners.push(Box::new(move |event| {
         if let Event::Apply(class) | Event::InitApply(class) | Event::Delete(class) = event
-            && driver.owns_class(class)
+            && driver.owns_storage_class(class)
         {
             queue.wake_all();
         }
@@ -123,7 +124,7 @@ struct PvcReconciler {
 
 /// Whether this process has to create the volume of a PVC. On a node, it has to be the selected one.
 fn needs_volume(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
-    is_pending(claim) && driver.owner_of_claim(claim) == Some(ObjectOwner::Us)
+    is_pending(claim) && driver.owner_of_pvc(claim) == Some(ObjectOwner::ThisProcess)
 }
 
 /// What a PVC needs that has no volume.
@@ -145,11 +146,15 @@ fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> Provisionin
 }
 
 impl Reconciler for PvcReconciler {
-    const NAME: &str = "claims";
-    const BY_UID: bool = true;
+    const QUEUE_NAME: &str = "claims";
+    const IS_KEYED_BY_UID: bool = true;
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, config, stats, .. } = &self.context;
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, config, metrics, .. } = &self.context;
         let (start, cached) = (Instant::now(), self.cache.lock().take(&id.key));
         let (labels, result) = match self.unfinished.get(id) {
             Some(request) => (
@@ -159,7 +164,7 @@ impl Reconciler for PvcReconciler {
             None => {
                 let (claim, is_cached) = match cached {
                     CacheLookup::NeedsWork(claim) if claim.metadata.uid == id.uid => (claim, true),
-                    _ => (Box::new(id.read(client).await?), false),
+                    _ => (Box::new(id.read_object(client).await?), false),
                 };
                 // Kubernetes may not have bound the PV yet. A false negative repeats CreateVolume.
                 let name = volume_name(&claim, config);
@@ -185,7 +190,7 @@ impl Reconciler for PvcReconciler {
         // What the watch has shown meanwhile may be from before our own changes.
         self.cache.lock().take(&id.key);
         match result {
-            Ok(true) => stats.created.succeed(&labels, start.elapsed()),
+            Ok(true) => metrics.provisioning.record_success(&labels, start.elapsed()),
             Err(
                 ReconcileError::Failed(_)
                 | ReconcileError::Blocked(..)
@@ -193,16 +198,16 @@ impl Reconciler for PvcReconciler {
                 | ReconcileError::MissingApi(_)
                 | ReconcileError::Driver(..),
             ) => {
-                stats.created.fail(&labels);
+                metrics.provisioning.record_failure(&labels);
             }
             _ => {}
         }
         result.map(drop)
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.warning(about, "ProvisioningFailed", error);
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(about, "ProvisioningFailed", error);
     }
 }
 
@@ -219,14 +224,14 @@ fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static
 impl PvcReconciler {
     fn fill_caches(&self, watches: &mut SharedWatches) {
         let (cache, driver) = (Arc::clone(&self.cache), Arc::clone(&self.context.driver));
-        watches.claims.push(Box::new(move |event| {
+        watches.pvc_listeners.push(Box::new(move |event| {
             cache.lock().update(event, |claim| needs_volume(claim, &driver));
         }));
         let (unbound, driver) = (self.unbound.clone(), Arc::clone(&self.context.driver));
-        watches.volumes.push(Box::new(move |event| {
+        watches.pv_listeners.push(Box::new(move |event| {
             unbound.update(event, |volume| {
                 let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-                (phase != Some("Bound") && driver.owner_of_volume(volume) == ObjectOwner::Us)
+                (phase != Some("Bound") && driver.owner_of_pv(volume) == ObjectOwner::ThisProcess)
                     .then_some(())
             });
         }));
@@ -237,8 +242,8 @@ impl PvcReconciler {
     /// new PV that deletes it.
     fn bypass_cache(&self, id: &ObjectId) {
         // On a node, no watch fills or clears the cache.
-        if self.context.driver.node().is_none() {
-            self.cache.lock().bypass(id);
+        if self.context.driver.local_node().is_none() {
+            self.cache.lock().always_read_from_api(id);
         }
     }
 
@@ -251,19 +256,19 @@ impl PvcReconciler {
     ) -> Result<bool, ReconcileError> {
         match next_step(&claim, &class) {
             // The PVC stays in the queue, so that its failures count for an outage.
-            ProvisioningStep::WaitForScheduler if attempts.has_begun() => {
-                attempts.begin("schedule", &())?;
-                attempts.delay(RESCHEDULING_TIME).map(|()| false)
+            ProvisioningStep::WaitForScheduler if attempts.has_begun_step() => {
+                attempts.begin_step("schedule", &())?;
+                attempts.require_step_age(RESCHEDULING_TIME).map(|()| false)
             }
             ProvisioningStep::WaitForScheduler => Ok(false),
             ProvisioningStep::WaitForPopulator(kind) => {
                 let note =
                     format!("Waiting for a volume populator to fill the volume from a {kind}");
-                self.context.events.normal(claim.object_ref(&()), "Provisioning", &note);
+                self.context.events.emit_normal(claim.object_ref(&()), "Provisioning", &note);
                 Ok(false)
             }
             ProvisioningStep::Create => {
-                attempts.begin(
+                attempts.begin_step(
                     "create",
                     &(class.uid(), claim.annotations().get(SELECTED_NODE_ANNOTATION)),
                 )?;
@@ -284,14 +289,16 @@ impl PvcReconciler {
         if !config.features.attributes_classes {
             claim.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
-        let class = match driver.replaces(&class.provisioner) {
-            Some(kind) => Arc::new(kind.class_to_csi(Arc::unwrap_or_clone(class))?),
+        let class = match driver.in_tree_plugin_named(&class.provisioner) {
+            Some(kind) => Arc::new(kind.storage_class_to_csi(Arc::unwrap_or_clone(class))?),
             None => class,
         };
         let request = ProvisioningRequest::new(*claim, class, config)?;
         let places = self.places(&request, attempts).await?.map(Arc::new);
         let attributes = match request.attributes_class() {
-            Some(class) => attributes_class::parameters(client, driver, class).await?,
+            Some(class) => {
+                attributes_class::read_attributes_class_parameters(client, driver, class).await?
+            }
             None => Default::default(),
         };
         let target = RequestedVolume {
@@ -321,16 +328,16 @@ impl PvcReconciler {
             return Ok(None);
         }
         let wanted = TopologyRequest {
-            claim: request.claim.name.as_deref().unwrap_or_default(),
-            node: request.node.as_deref(),
-            allowed: request.class.allowed_topologies.as_deref().unwrap_or_default(),
+            pvc_name: request.claim.name.as_deref().unwrap_or_default(),
+            selected_node: request.node.as_deref(),
+            allowed_topologies: request.class.allowed_topologies.as_deref().unwrap_or_default(),
             is_strict: config.strict_topology,
-            is_immediate: config.immediate_topology,
+            uses_immediate_topology: config.immediate_topology,
         };
-        let places = self.locations.choose(client, driver, wanted).await;
+        let places = self.locations.choose_requirements(client, driver, wanted).await;
         if let (Err(ReconcileError::Failed(_)), Some(node)) = (&places, &request.node)
             && let Some(reason) =
-                selected_node::problem(&self.context, node, attempts.age()).await?
+                selected_node::problem(&self.context, node, attempts.step_age()).await?
         {
             return Err(selected_node::reschedule(client, &request.id(), node, reason).await);
         }

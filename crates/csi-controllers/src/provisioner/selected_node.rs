@@ -8,7 +8,7 @@ use kube::Client;
 use kube::core::PartialObjectMeta;
 
 use crate::api::error::ReconcileError;
-use crate::api::metadata::update;
+use crate::api::metadata::update_metadata;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::well_known_names::{BIND_COMPLETED_ANNOTATION, SELECTED_NODE_ANNOTATION};
@@ -31,7 +31,9 @@ pub(super) async fn problem(
     }
     Ok(match Api::<CSINode>::all(client.clone()).get_opt(node).await? {
         None => Some(format!("node {node} has no CSINode")),
-        Some(drivers) if driver.entry_in(&drivers).is_none() && waited >= REGISTRATION_TIME => {
+        Some(drivers)
+            if driver.csi_node_entry(&drivers).is_none() && waited >= REGISTRATION_TIME =>
+        {
             Some(format!("the driver is not registered on node {node}"))
         }
         Some(_) => None,
@@ -45,7 +47,7 @@ pub(super) async fn select(
     from: Option<&str>,
     to: Option<&str>,
 ) -> Result<bool, ReconcileError> {
-    update::<PersistentVolumeClaim>(client, claim, |claim| {
+    update_metadata::<PersistentVolumeClaim>(client, claim, |claim| {
         let annotations = claim.annotations.get_or_insert_default();
         let old = annotations.remove(SELECTED_NODE_ANNOTATION);
         annotations.remove(REPORTER);

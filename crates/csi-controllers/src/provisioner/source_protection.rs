@@ -19,7 +19,7 @@ use super::create_request::{ProvisioningRequest, is_pending};
 use super::data_source::{PvcDataSource, SourceKind, content_of};
 use super::unfinished_volumes::UnfinishedVolumes;
 use crate::api::error::ReconcileError;
-use crate::api::metadata::{change_finalizer, update};
+use crate::api::metadata::{change_finalizer, update_metadata};
 use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::objects::Api;
 use crate::api::pagination;
@@ -56,30 +56,35 @@ pub(super) fn start(
     let protection = SourceProtection::new(context, unfinished, true);
     let queue = WorkQueue::start(&protection.context, watches, Arc::clone(&protection));
     let driver = Arc::clone(&protection.context.driver);
-    let default = if driver.node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
-    watches.claims.push(Box::new(move |event| {
+    let default =
+        if driver.local_node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
+    watches.pvc_listeners.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) = event
             && is_held(claim, &driver)
         {
-            queue.add(ObjectId::of(claim));
+            queue.add(ObjectId::from_object(claim));
         }
         if let Event::Apply(clone) | Event::Delete(clone) = event
             && (!is_pending(clone) || matches!(event, Event::Delete(_)))
-            && let Some(Ok(PvcDataSource::Copy(SourceKind::Claim, name))) =
+            && let Some(Ok(PvcDataSource::Copy(SourceKind::Pvc, name))) =
                 clone.spec.as_ref().map(PvcDataSource::of)
         {
-            queue.wake(&ObjectId { key: ObjectKey { name, ..ObjectKey::of(clone) }, uid: None });
+            queue.wake(&ObjectId {
+                key: ObjectKey { name, ..ObjectKey::from_object(clone) },
+                uid: None,
+            });
         }
     }));
     let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default);
-    let has_snapshots = protection.context.driver.can(CreateDeleteSnapshot);
+    let has_snapshots = protection.context.driver.has_capability(CreateDeleteSnapshot);
     if has_snapshots && !interval.is_zero() {
         let protection = Arc::clone(&protection);
         watches.spawn(async move {
             loop {
                 match protection.sweep().await {
                     // The cluster has no CRDs of snapshots.
-                    Ok(()) | Err(ReconcileError::Gone | ReconcileError::MissingApi(_)) => {}
+                    Ok(()) | Err(ReconcileError::ObjectDeleted | ReconcileError::MissingApi(_)) => {
+                    }
                     Err(error @ ReconcileError::Forbidden(_)) => protection.warn_once(&error),
                     Err(error) => tracing::warn!("cannot look for unused finalizers: {error}"),
                 }
@@ -99,28 +104,35 @@ fn is_held(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
 
 /// Whether this process removes a finalizer that is still there when the PVC is deleted.
 fn is_watched(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
-    matches!(driver.owner_of_claim(claim), None | Some(ObjectOwner::Us | ObjectOwner::SomeNode))
+    matches!(
+        driver.owner_of_pvc(claim),
+        None | Some(ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode)
+    )
 }
 
 impl Reconciler for SourceProtection {
-    const NAME: &str = "cloning_protection";
+    const QUEUE_NAME: &str = "cloning_protection";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
-        if self.release_if_unused(SourceKind::Claim, id).await? {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        if self.release_if_unused(SourceKind::Pvc, id).await? {
             return Ok(());
         }
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.normal(
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_normal(
             about,
             "CloningProtection",
             "Waiting until its clones are created",
         );
-        Err(attempts.wait(POLL_INTERVAL))
+        Err(attempts.requeue_after(POLL_INTERVAL))
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.warning(about, "CloningProtectionFailed", error);
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(about, "CloningProtectionFailed", error);
     }
 }
 
@@ -130,8 +142,8 @@ impl SourceProtection {
         unfinished: &UnfinishedVolumes,
         is_leader: bool,
     ) -> Arc<Self> {
-        let workers = context.config.cloning_protection_threads.get();
-        let context = ControllerContext { workers, ..context.clone() };
+        let worker_count = context.config.cloning_protection_threads.get();
+        let context = ControllerContext { worker_count, ..context.clone() };
         let (unfinished, locks) = (unfinished.clone(), Default::default());
         Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })
     }
@@ -191,9 +203,9 @@ impl SourceProtection {
             _lock = self.lock(&source.key).await;
             let mut is_needed =
                 self.unfinished.is_copied(|claim, it| it == source && *claim != request.id());
-            if !is_needed && source.kind == SourceKind::Claim {
+            if !is_needed && source.kind == SourceKind::Pvc {
                 // A clone that waits for its next attempt needs it too.
-                let (clones, is_watched) = self.copies(SourceKind::Claim, &source.key).await?;
+                let (clones, is_watched) = self.copies(SourceKind::Pvc, &source.key).await?;
                 is_needed =
                     is_watched && clones.iter().any(|it| !has_volume || *it != request.id());
             }
@@ -212,7 +224,7 @@ impl SourceProtection {
         let ControllerContext { client, driver, events, .. } = &self.context;
         let mut held = Vec::new();
         let snapshots = Api::<VolumeSnapshot>::all(client.clone());
-        pagination::for_each(&snapshots, ListParams::default(), |snapshot| {
+        pagination::for_each_object(&snapshots, ListParams::default(), |snapshot| {
             if snapshot.finalizers().iter().any(|it| it == RESTORE_FINALIZER) {
                 held.push(snapshot);
             }
@@ -220,13 +232,14 @@ impl SourceProtection {
         .await?;
         for snapshot in held {
             // The content goes first. Without it, there is nothing left to protect.
-            let (id, content) = (ObjectId::of(&snapshot), content_of(client, &snapshot).await?);
-            if content
-                .is_none_or(|it| driver.owner_of_content(&it.spec.driver, &it) == ObjectOwner::Us)
-                && let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await
+            let (id, content) =
+                (ObjectId::from_object(&snapshot), content_of(client, &snapshot).await?);
+            if content.is_none_or(|it| {
+                driver.owner_of_snapshot_content(&it.spec.driver, &it) == ObjectOwner::ThisProcess
+            }) && let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await
             {
-                events.warning(
-                    id.reference::<VolumeSnapshot>(&()),
+                events.emit_warning(
+                    id.object_reference::<VolumeSnapshot>(&()),
                     "SourceProtectionFailed",
                     &error,
                 );
@@ -262,10 +275,10 @@ impl SourceProtection {
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
         let copy = Some(Ok(PvcDataSource::Copy(kind, source.name.clone())));
         let (mut copies, mut is_source_watched) = (Vec::new(), false);
-        pagination::for_each(&claims, ListParams::default(), |claim| {
+        pagination::for_each_object(&claims, ListParams::default(), |claim| {
             is_source_watched |= claim.name_any() == source.name && is_watched(&claim, driver);
             if is_pending(&claim) && claim.spec.as_ref().map(PvcDataSource::of) == copy {
-                copies.push(ObjectId::of(&claim));
+                copies.push(ObjectId::from_object(&claim));
             }
         })
         .await?;
@@ -300,11 +313,12 @@ impl SourceProtection {
         let client = &self.context.client;
         let change = |finalizer| move |it: &mut _| change_finalizer(it, finalizer, is_needed);
         match kind {
-            SourceKind::Claim => {
-                update::<PersistentVolumeClaim>(client, source, change(CLONE_FINALIZER)).await?
+            SourceKind::Pvc => {
+                update_metadata::<PersistentVolumeClaim>(client, source, change(CLONE_FINALIZER))
+                    .await?
             }
             SourceKind::Snapshot => {
-                update::<VolumeSnapshot>(client, source, change(RESTORE_FINALIZER)).await?
+                update_metadata::<VolumeSnapshot>(client, source, change(RESTORE_FINALIZER)).await?
             }
         };
         Ok(())

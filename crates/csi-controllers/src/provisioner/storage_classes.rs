@@ -26,12 +26,12 @@ impl StorageClassCache {
         let (api, driver) = (Api::all(context.client.clone()), Arc::clone(&context.driver));
         let classes = Self { known: WatchIndex::default(), api, driver };
         let Self { known, driver, .. } = classes.clone();
-        watches.classes.push(Box::new(move |event| {
+        watches.storage_class_listeners.push(Box::new(move |event| {
             known.update(event, |class| {
                 let name = class.metadata.name.clone();
                 let metadata = ObjectMeta { name, uid: class.uid(), ..ObjectMeta::default() };
                 driver
-                    .owns_class(class)
+                    .owns_storage_class(class)
                     .then(|| Arc::new(StorageClass { metadata, ..class.clone() }))
             });
         }));
@@ -45,7 +45,7 @@ impl StorageClassCache {
         }
         // The watch may be late.
         match self.api.get_opt(name).await? {
-            Some(class) if self.driver.owns_class(&class) => Ok(Arc::new(class)),
+            Some(class) if self.driver.owns_storage_class(&class) => Ok(Arc::new(class)),
             Some(class) => {
                 Err(format!("StorageClass {name} belongs to the provisioner {}", class.provisioner)
                     .into())
@@ -59,7 +59,7 @@ impl StorageClassCache {
 
     /// Whether the watch shows a class as ours. None before it has shown all.
     pub(super) fn has(&self, name: &str) -> Option<bool> {
-        let is_ours = self.known.any(|class| class.metadata.name.as_deref() == Some(name));
+        let is_ours = self.known.any_value(|class| class.metadata.name.as_deref() == Some(name));
         (is_ours || self.known.is_complete()).then_some(is_ours)
     }
 
@@ -68,7 +68,7 @@ impl StorageClassCache {
             return Ok(self.known.values().into_iter().map(Arc::unwrap_or_clone).collect());
         }
         let all = self.api.list(&ListParams::default()).await?.items;
-        Ok(all.into_iter().filter(|class| self.driver.owns_class(class)).collect())
+        Ok(all.into_iter().filter(|class| self.driver.owns_storage_class(class)).collect())
     }
 }
 

@@ -28,9 +28,9 @@ pub(super) fn watch(
 ) {
     // Not all nodes should read each claim, so each knows the names of its volumes.
     let own = WatchIndex::<()>::default();
-    if context.driver.node().is_some() {
+    if context.driver.local_node().is_some() {
         let (own, queue) = (own.clone(), queue.clone());
-        watches.volumes.push(Box::new(move |event| {
+        watches.pv_listeners.push(Box::new(move |event| {
             let is_new = own.update(event, |volume| {
                 volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_ref().and(Some(()))
             });
@@ -41,14 +41,14 @@ pub(super) fn watch(
         }));
     }
     let (driver, queue) = (Arc::clone(&context.driver), queue.clone());
-    watches.claims.push(Box::new(move |event| match event {
+    watches.pvc_listeners.push(Box::new(move |event| match event {
         Event::Apply(claim) | Event::InitApply(claim) => {
-            let may_be_ours = driver.node().is_none()
-                || driver.owner_of_claim(claim) == Some(ObjectOwner::Us)
+            let may_be_ours = driver.local_node().is_none()
+                || driver.owner_of_pvc(claim) == Some(ObjectOwner::ThisProcess)
                 || own.get(volume_name(claim)).is_some();
-            queue.see(claim, may_be_ours && needs_work(claim));
+            queue.on_watch_event(claim, may_be_ours && needs_work(claim));
         }
-        Event::Delete(claim) => queue.set(ObjectId::of(claim), false),
+        Event::Delete(claim) => queue.add_or_cancel(ObjectId::from_object(claim), false),
         Event::Init | Event::InitDone => {}
     }));
 }
@@ -73,7 +73,7 @@ pub(super) async fn find_volume(
     let volume =
         Api::<PersistentVolume>::all(context.client.clone()).get(volume_name(claim)).await?;
     let bound_to = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    let is_ours = context.driver.owner_of_volume(&volume) == ObjectOwner::Us
+    let is_ours = context.driver.owner_of_pv(&volume) == ObjectOwner::ThisProcess
         && bound_to.is_some_and(|it| it.uid == claim.metadata.uid);
     Ok(is_ours.then_some(volume))
 }
@@ -86,7 +86,7 @@ pub(super) async fn patch_volume(
     patch["metadata"]["uid"] = json!(volume.metadata.uid);
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let saved = volumes.patch(&volume.name_any(), &Patch::Merge(patch)).await;
-    saved.map(drop).map_err(ReconcileError::of_change)
+    saved.map(drop).map_err(ReconcileError::from_write_error)
 }
 
 /// Merges a patch into the status of a claim.
@@ -97,7 +97,7 @@ pub(super) async fn patch_status(
 ) -> Result<PersistentVolumeClaim, ReconcileError> {
     let claims = Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
     let saved = claims.patch_status(&claim.name_any(), &Patch::Merge(patch)).await;
-    saved.map_err(ReconcileError::of_change)
+    saved.map_err(ReconcileError::from_write_error)
 }
 
 /// Saves what the driver has answered, also if the claim has changed during the call. Otherwise the
@@ -109,7 +109,7 @@ pub(super) async fn save_result(
 ) -> Result<(), ReconcileError> {
     let mut result = patch_status(client, claim, patch(claim)).await;
     while let Err(ReconcileError::Conflict) = result {
-        let claim = ObjectId::of(claim).read(client).await?;
+        let claim = ObjectId::from_object(claim).read_object(client).await?;
         result = patch_status(client, &claim, patch(&claim)).await;
     }
     result.map(drop)

@@ -24,7 +24,7 @@ use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
-use crate::api::quantity::{from_bytes, to_bytes};
+use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
@@ -40,9 +40,9 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     };
     let queue = WorkQueue::start(context, watches, Arc::new(expansion));
     bound_pvcs::watch(context, watches, &queue, |claim| !is_finished(claim));
-    if context.driver.node().is_some() {
+    if context.driver.local_node().is_some() {
         // There may be more space now.
-        watches.volumes.push(Box::new(move |_| queue.wake_all()));
+        watches.pv_listeners.push(Box::new(move |_| queue.wake_all()));
     }
 }
 
@@ -62,11 +62,15 @@ struct ExpansionTarget<'a> {
 }
 
 impl Reconciler for ExpansionReconciler {
-    const NAME: &str = "expansion";
+    const QUEUE_NAME: &str = "expansion";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, presence, config, .. } = &self.context;
-        let claim = &id.read(client).await?;
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver, driver_watch, config, .. } = &self.context;
+        let claim = &id.read_object(client).await?;
         if is_finished(claim) {
             return Ok(());
         }
@@ -76,37 +80,37 @@ impl Reconciler for ExpansionReconciler {
                 .await?;
             self.has_grown(volume, capacity(volume).unwrap_or(&Quantity::default()));
         }
-        let expands_itself = driver.can(ControllerCapability::ExpandVolume);
+        let expands_itself = driver.has_capability(ControllerCapability::ExpandVolume);
         let Some(size) = next_size(claim, volume, expands_itself) else { return Ok(()) };
         // This fails for the kinds of in-tree volumes that need the original.
         csi_conversion::csi_source(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
-        let delay = is_refused_by_node(claim, size).then(|| config.longest_backoff);
+        let delay = is_refused_by_node(claim, size).then(|| config.max_backoff);
         let job = ExpansionTarget { claim, volume, size };
         if expands_itself {
-            attempts.begin("expand", &(&id.uid, &size.0, delay))?;
-            attempts.delay(delay.unwrap_or_default())?;
-            presence.check_ready()?;
+            attempts.begin_step("expand", &(&id.uid, &size.0, delay))?;
+            attempts.require_step_age(delay.unwrap_or_default())?;
+            driver_watch.check_ready()?;
             return self.call_driver(job, attempts).await;
         }
 
-        presence.check_ready()?;
+        driver_watch.check_ready()?;
         let _promise = self.promise.lock().await;
         // Asking is cheap, so a claim that waits for space grows as soon as there is some.
         let obstacle = free_space::find_obstacle(&self.context, claim, volume, size).await?;
-        attempts.begin("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
-        attempts.delay(delay.unwrap_or_default())?;
+        attempts.begin_step("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
+        attempts.require_step_age(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {
             self.save(job, ExpansionProgress::Infeasible(&reason)).await?;
-            attempts.pause_for(config.longest_backoff);
+            attempts.delay_next_attempt(config.max_backoff);
             return Err(reason.into());
         }
         self.finish(ExpansionTarget { claim: &self.begin(job).await?, ..job }, true).await
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.warning(about, "VolumeResizeFailed", error);
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(about, "VolumeResizeFailed", error);
     }
 }
 
@@ -116,43 +120,47 @@ impl ExpansionReconciler {
         job: ExpansionTarget<'_>,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, plugin, config, .. } = &self.context;
+        let ControllerContext { client, driver, driver_client, config, .. } = &self.context;
         // The code can also mean a passing condition, so the driver is asked again from time to time.
-        let refusal = attempts.recent_driver_error(config.longest_backoff);
+        let refusal = attempts.recent_driver_error(config.max_backoff);
         if config.handle_volume_inuse_error && refusal == Some(Code::FailedPrecondition) {
             self.check_unused(job.claim).await?;
         }
         let csi = csi_conversion::csi_source(job.volume)?;
-        let required_bytes = to_bytes(job.size).unwrap_or_default();
+        let required_bytes = quantity_to_bytes(job.size).unwrap_or_default();
         let request = ControllerExpandVolumeRequest {
             volume_id: csi.volume_handle.clone(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-            volume_capability: Some(csi_conversion::capability(job.volume, driver, "")?),
-            secrets: secrets::read(client, csi.controller_expand_secret_ref.as_ref()).await?,
+            volume_capability: Some(csi_conversion::volume_capability(job.volume, driver, "")?),
+            secrets: secrets::read_secret(client, csi.controller_expand_secret_ref.as_ref())
+                .await?,
         };
         let has_secret = !request.secrets.is_empty();
         let job = ExpansionTarget { claim: &self.begin(job).await?, ..job };
-        let error = match plugin.call(plugin.controller().controller_expand_volume(request)).await {
+        let error = match driver_client
+            .call(driver_client.controller().controller_expand_volume(request))
+            .await
+        {
             Ok(answer) if (1..required_bytes).contains(&answer.capacity_bytes) => {
                 return Box::pin(self.fail_as_too_small(job, answer.capacity_bytes)).await;
             }
             Ok(answer) => {
                 // Some drivers report 0.
-                let size = &from_bytes(answer.capacity_bytes.max(required_bytes));
+                let size = &bytes_to_quantity(answer.capacity_bytes.max(required_bytes));
                 return self
                     .finish(ExpansionTarget { size, ..job }, answer.node_expansion_required)
                     .await;
             }
             Err(error) => error,
         };
-        match error.code() {
+        match error.grpc_code() {
             // The driver may still be busy with it.
             Some(code) if UNKNOWN_OUTCOME_CODES.contains(&code) => {}
             Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => {
                 self.save(job, ExpansionProgress::Infeasible(&error.to_string())).await?;
                 // Some drivers return INVALID_ARGUMENT for a wrong key, which may be corrected soon.
-                if !has_secret || error.code() != Some(Code::InvalidArgument) {
-                    attempts.pause_for(config.longest_backoff);
+                if !has_secret || error.grpc_code() != Some(Code::InvalidArgument) {
+                    attempts.delay_next_attempt(config.max_backoff);
                 }
             }
             _ => self.save(job, ExpansionProgress::Failed(&error.to_string())).await?,
@@ -168,8 +176,8 @@ impl ExpansionReconciler {
         job: ExpansionTarget<'_>,
         reported_bytes: i64,
     ) -> Result<(), ReconcileError> {
-        let reported = from_bytes(reported_bytes);
-        if capacity(job.volume).and_then(to_bytes) > Some(reported_bytes) {
+        let reported = bytes_to_quantity(reported_bytes);
+        if capacity(job.volume).and_then(quantity_to_bytes) > Some(reported_bytes) {
             let change = json!({"spec": {"capacity": {"storage": reported}}});
             patch_volume(&self.context.client, job.volume, change).await?;
         }
@@ -192,7 +200,7 @@ impl ExpansionReconciler {
             &ApiResource::erase::<Pod>(&()),
         );
         let mut user = None;
-        let listed = pagination::for_each(&pods, ListParams::default(), |pod| {
+        let listed = pagination::for_each_object(&pods, ListParams::default(), |pod| {
             if is_used_by(claim, &pod) {
                 user = pod.metadata.name;
             }
@@ -222,7 +230,7 @@ impl ExpansionReconciler {
             patch_status(client, job.claim, patch(job.claim, job.size, ExpansionProgress::Begun))
                 .await?;
         let note = format!("Expanding volume {}", job.volume.name_any());
-        events.normal(claim.object_ref(&()), "Resizing", &note);
+        events.emit_normal(claim.object_ref(&()), "Resizing", &note);
         Ok(claim)
     }
 
@@ -243,11 +251,11 @@ impl ExpansionReconciler {
             // After a conflict, the kubelet may have done its part already.
             patch_status(client, claim, patch(claim, size, ExpansionProgress::NodePending)).await?;
             let note = "The kubelet has to expand the volume on the node";
-            events.normal(claim.object_ref(&()), "FileSystemResizeRequired", note);
+            events.emit_normal(claim.object_ref(&()), "FileSystemResizeRequired", note);
         } else {
             self.save(job, ExpansionProgress::Finished).await?;
             let note = format!("Expanded volume {} to {}", volume.name_any(), size.0);
-            events.normal(claim.object_ref(&()), "VolumeResizeSuccessful", &note);
+            events.emit_normal(claim.object_ref(&()), "VolumeResizeSuccessful", &note);
             self.has_grown(volume, size);
         }
         Ok(())
@@ -263,6 +271,6 @@ impl ExpansionReconciler {
 
     fn has_grown(&self, volume: &PersistentVolume, size: &Quantity) {
         tracing::info!(volume = volume.name_any(), size = size.0, "volume expanded");
-        self.context.space.add(CapacityChange::of(volume));
+        self.context.capacity_changes.add(CapacityChange::from_pv(volume));
     }
 }

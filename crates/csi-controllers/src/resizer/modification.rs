@@ -18,7 +18,7 @@ use crate::api::well_known_names::MODIFY_SECRET_ANNOTATIONS;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
-use crate::volumes::parameters::names_for_driver;
+use crate::volumes::parameters::extra_metadata_parameters;
 use crate::volumes::{attributes_class, csi_conversion, secrets};
 
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
@@ -37,11 +37,15 @@ struct ModificationReconciler {
 }
 
 impl Reconciler for ModificationReconciler {
-    const NAME: &str = "modification";
+    const QUEUE_NAME: &str = "modification";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
-        let ControllerContext { client, events, config, presence, .. } = &self.context;
-        let claim = id.read(client).await?;
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, events, config, driver_watch, .. } = &self.context;
+        let claim = id.read_object(client).await?;
         let step = next_step(&claim);
         if step == ModificationStep::Nothing {
             return Ok(());
@@ -54,12 +58,12 @@ impl Reconciler for ModificationReconciler {
             if volume.spec.as_ref().is_some_and(|spec| spec.csi.is_none()) {
                 return Err("an in-tree volume cannot have a VolumeAttributesClass".into());
             }
-            attempts.begin("modify", &(&id.uid, class))?;
-            presence.check_ready()?;
+            attempts.begin_step("modify", &(&id.uid, class))?;
+            driver_watch.check_ready()?;
             return self.change(&claim, &volume, class, attempts).await;
         }
         patch_status(client, &claim, patch(&claim, "", ModificationProgress::Cancelled)).await?;
-        events.normal(
+        events.emit_normal(
             claim.object_ref(&()),
             "VolumeModifyCancelled",
             "The volume keeps its attributes",
@@ -67,9 +71,9 @@ impl Reconciler for ModificationReconciler {
         Ok(())
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.reference::<PersistentVolumeClaim>(&());
-        self.context.events.warning(about, "VolumeModifyFailed", error);
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        let about = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(about, "VolumeModifyFailed", error);
     }
 }
 
@@ -81,20 +85,21 @@ impl ModificationReconciler {
         class: &str,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, plugin, events, config, .. } = &self.context;
+        let ControllerContext { client, driver, driver_client, events, config, .. } = &self.context;
         let (about, name) = (claim.object_ref(&()), volume.name_any());
-        let parameters = attributes_class::parameters(client, driver, class).await;
+        let parameters =
+            attributes_class::read_attributes_class_parameters(client, driver, class).await;
         if let Err(ReconcileError::Failed(_) | ReconcileError::MissingApi(_)) = parameters {
             patch_status(client, claim, patch(claim, class, ModificationProgress::Pending)).await?;
         }
-        let names = names_for_driver(&ObjectKey::of(claim), &name);
+        let names = extra_metadata_parameters(&ObjectKey::from_object(claim), &name);
         let names = names.into_iter().filter(|_| config.extra_modify_metadata);
         let mutable_parameters = parameters?.into_iter().chain(names).collect();
         let csi = csi_conversion::csi_source(volume)?.into_owned();
         // Older PVs lack the annotations, and their drivers expect the secret for expansion.
-        let secret = secrets::annotated(volume, MODIFY_SECRET_ANNOTATIONS)
+        let secret = secrets::secret_ref_from_annotations(volume, MODIFY_SECRET_ANNOTATIONS)
             .or(csi.controller_expand_secret_ref);
-        let secrets = secrets::read(client, secret.as_ref()).await?;
+        let secrets = secrets::read_secret(client, secret.as_ref()).await?;
         let has_secret = !secrets.is_empty();
         let volume_id = csi.volume_handle;
         let request = ControllerModifyVolumeRequest { volume_id, secrets, mutable_parameters };
@@ -102,8 +107,9 @@ impl ModificationReconciler {
         let claim =
             &patch_status(client, claim, patch(claim, class, ModificationProgress::Begun)).await?;
         let note = format!("Changing volume {name} to VolumeAttributesClass {class}");
-        events.normal(about.clone(), "VolumeModify", &note);
-        let answer = plugin.call(plugin.controller().controller_modify_volume(request)).await;
+        events.emit_normal(about.clone(), "VolumeModify", &note);
+        let answer =
+            driver_client.call(driver_client.controller().controller_modify_volume(request)).await;
         if let Err(ReconcileError::Driver(code, message)) = &answer {
             let status = Status::new(*code, message);
             save_result(client, claim, |claim| {
@@ -113,7 +119,7 @@ impl ModificationReconciler {
             // Some drivers return this code for a wrong key, which may be corrected soon.
             if *code == Code::InvalidArgument && !has_secret {
                 // Until the user names another class
-                attempts.pause_for(config.longest_backoff);
+                attempts.delay_next_attempt(config.max_backoff);
             }
         }
         answer?;
@@ -123,7 +129,7 @@ impl ModificationReconciler {
             .await?;
         tracing::info!(volume = name, class, "volume changed");
         let note = format!("Volume {name} has VolumeAttributesClass {class} now");
-        events.normal(about, "VolumeModifySuccessful", &note);
+        events.emit_normal(about, "VolumeModifySuccessful", &note);
         Ok(())
     }
 }

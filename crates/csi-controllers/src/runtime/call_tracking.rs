@@ -1,6 +1,6 @@
 //! Records the calls that the controllers make for each object, to notice outages of the storage.
 //!
-//! A queue runs the work on an object in the [scope](TrackedObject::scope) of that object, and the functions of
+//! A queue runs the work on an object in the [scope](TrackedObject::run_in_scope) of that object, and the functions of
 //! this module refer to it. Calls outside such a scope, such as Probe, are not recorded.
 
 mod history;
@@ -41,7 +41,7 @@ struct TrackedObjectState {
 }
 
 impl CallTracker {
-    pub(crate) fn subject(&self, namespace: &str) -> Arc<TrackedObject> {
+    pub(crate) fn track_object(&self, namespace: &str) -> Arc<TrackedObject> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let purpose = CallContext { namespace: namespace.to_owned(), ..CallContext::default() };
@@ -56,7 +56,10 @@ impl CallTracker {
 
 impl TrackedObject {
     /// Attributes the calls in `work` to this object.
-    pub(crate) fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn run_in_scope<F: Future>(
+        self: Arc<Self>,
+        work: F,
+    ) -> impl Future<Output = F::Output> {
         CURRENT_OBJECT.scope(self, work)
     }
 
@@ -67,7 +70,9 @@ impl TrackedObject {
         let is_retried_soon = matches!(
             error,
             Some(
-                ReconcileError::Paused | ReconcileError::Conflict | ReconcileError::Unreachable(_)
+                ReconcileError::NotDue
+                    | ReconcileError::Conflict
+                    | ReconcileError::ApiServerUnavailable(_)
             )
         );
         if !state.was_called && !is_retried_soon {
@@ -85,33 +90,33 @@ impl Drop for TrackedObject {
 }
 
 /// Sets the namespace of the PVC or VolumeSnapshot for which a cluster-scoped object exists.
-pub(crate) fn set_namespace(namespace: &str) {
+pub(crate) fn set_call_namespace(namespace: &str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
         namespace.clone_into(&mut subject.state.lock().purpose.namespace);
         subject.calls.history().set_namespace(subject.number, namespace);
     });
 }
 
-/// Whether the object has a namespace, of its own or from [`set_namespace`].
-pub(crate) fn has_namespace() -> bool {
+/// Whether the object has a namespace, of its own or from [`set_call_namespace`].
+pub(crate) fn has_call_namespace() -> bool {
     CURRENT_OBJECT
         .try_with(|subject| !subject.state.lock().purpose.namespace.is_empty())
         .unwrap_or(false)
 }
 
 /// Sets the node that the next calls attach to or detach from.
-pub(crate) fn set_node(node: &str) {
+pub(crate) fn set_call_node(node: &str) {
     _ = CURRENT_OBJECT
         .try_with(|subject| subject.state.lock().purpose.node = Some(node.to_owned()));
 }
 
 /// Sets whether the next calls copy data, so that being slow is not a failure.
-pub(crate) fn set_copy(is_copy: bool) {
+pub(crate) fn set_call_copies_data(is_copy: bool) {
     _ = CURRENT_OBJECT.try_with(|subject| subject.state.lock().purpose.is_copy = is_copy);
 }
 
 /// Forgets the object's failed calls, and does not count the failures of this attempt.
-pub(crate) fn ignore() {
+pub(crate) fn ignore_call_failures() {
     _ = CURRENT_OBJECT.try_with(|subject| {
         subject.state.lock().is_ignored = true;
         subject.calls.history().forget(subject.number);
@@ -119,7 +124,7 @@ pub(crate) fn ignore() {
 }
 
 /// Records the start of a call.
-pub(crate) fn begin(method: &'static str) {
+pub(crate) fn record_call_start(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
         let mut state = subject.state.lock();
         state.was_called = true;
@@ -130,14 +135,14 @@ pub(crate) fn begin(method: &'static str) {
     });
 }
 
-pub(crate) fn succeed(method: &'static str) {
+pub(crate) fn record_call_success(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
         subject.calls.history().succeed(subject.number, method, Timestamp::now());
     });
 }
 
 /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
-pub(crate) fn fail(error: &ReconcileError, has_response: bool) -> Option<String> {
+pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) -> Option<String> {
     let record = |subject: &Arc<TrackedObject>| {
         subject.calls.history().fail(subject.number, error, has_response, Timestamp::now())
     };
@@ -145,9 +150,9 @@ pub(crate) fn fail(error: &ReconcileError, has_response: bool) -> Option<String>
 }
 
 /// Records a call that cannot be made without its Secret. One Secret often serves all namespaces.
-pub(crate) fn fail_without_secret(method: &'static str, error: &ReconcileError) {
+pub(crate) fn record_secret_failure(method: &'static str, error: &ReconcileError) {
     if matches!(error, ReconcileError::Failed(_) | ReconcileError::Forbidden(_)) {
-        begin(method);
-        fail(error, false);
+        record_call_start(method);
+        record_call_failure(error, false);
     }
 }

@@ -18,16 +18,16 @@ pub(crate) struct ControllerContext {
     /// The API server.
     pub(crate) client: Client,
     /// With the time limit of this controller.
-    pub(crate) plugin: DriverClient,
+    pub(crate) driver_client: DriverClient,
     /// On how many objects each queue of this controller works at once.
-    pub(crate) workers: usize,
+    pub(crate) worker_count: usize,
     pub(crate) driver: Arc<DriverInfo>,
-    pub(crate) presence: DriverWatch,
+    pub(crate) driver_watch: DriverWatch,
     pub(crate) config: Arc<ResolvedConfig>,
     pub(crate) events: EventRecorder,
-    pub(crate) stats: ControllerMetrics,
-    pub(crate) busy: InFlightWork,
-    pub(crate) space: Arc<CapacityChanges>,
+    pub(crate) metrics: ControllerMetrics,
+    pub(crate) in_flight: InFlightWork,
+    pub(crate) capacity_changes: Arc<CapacityChanges>,
 }
 
 /// The work on objects that is going on, including its calls to the driver.

@@ -38,7 +38,7 @@ use crate::api::error::ReconcileError;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::runtime::call_tracking;
 use crate::volumes::driver_info::{DriverInfo, LocalNode, ManagedScope};
-use crate::volumes::parameters::for_driver;
+use crate::volumes::parameters::parameters_for_driver;
 
 /// After these errors, a driver may still be busy with the call, or have done it.
 pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
@@ -89,14 +89,14 @@ impl Interceptor for TimeoutInterceptor {
 
 /// The answer to GetCapacity.
 pub(crate) struct CapacityReport {
-    pub(crate) free: GetCapacityResponse,
+    pub(crate) response: GetCapacityResponse,
     /// Why the class can have no volumes in this place, if the driver says so.
-    pub(crate) refusal: Option<String>,
+    pub(crate) no_capacity_reason: Option<String>,
 }
 
 impl CapacityReport {
-    pub(crate) fn largest_volume(&self) -> i64 {
-        self.free.maximum_volume_size.unwrap_or(self.free.available_capacity)
+    pub(crate) fn max_volume_size(&self) -> i64 {
+        self.response.maximum_volume_size.unwrap_or(self.response.available_capacity)
     }
 }
 
@@ -108,11 +108,11 @@ impl DriverClient {
         Self { channel, is_silent, socket, name, is_abandoned, metrics, time_limit }
     }
 
-    pub(crate) fn with_time_limit(&self, time_limit: Duration) -> Self {
+    pub(crate) fn with_timeout(&self, time_limit: Duration) -> Self {
         Self { time_limit, ..self.clone() }
     }
 
-    pub(crate) fn name(&self) -> Option<String> {
+    pub(crate) fn driver_name(&self) -> Option<String> {
         self.name.lock().clone()
     }
 
@@ -149,7 +149,7 @@ impl DriverClient {
     }
 
     /// Waits until the connection is lost.
-    pub(crate) async fn closed(&self) {
+    pub(crate) async fn wait_until_disconnected(&self) {
         let (mut replaced, channel) = (self.channel.subscribe(), self.channel());
         tokio::select! {
             () = channel.closed() => {}
@@ -185,17 +185,17 @@ impl DriverClient {
         }
     }
 
-    /// Waits for an answer, but not too long. Each error is an [`ReconcileError::Driver`].
+    /// Waits for an answer, but not too long. Each error is a [`ReconcileError::Driver`].
     pub(crate) async fn call<T>(
         &self,
         answer: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, ReconcileError> {
         let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
         let method = response.trim_end_matches("Response");
-        call_tracking::begin(method);
+        call_tracking::record_call_start(method);
         let failed = |code, message: String, has_response| {
             let error = ReconcileError::Driver(code, message.clone());
-            Err(match call_tracking::fail(&error, has_response) {
+            Err(match call_tracking::record_call_failure(&error, has_response) {
                 Some(earlier) => {
                     ReconcileError::Driver(code, format!("{message}; the last error was {earlier}"))
                 }
@@ -222,7 +222,7 @@ impl DriverClient {
         let (code, message) = match answer {
             Ok(Ok(Ok(answer))) => {
                 tracing::debug!(method, took = ?start.elapsed(), "driver responded");
-                call_tracking::succeed(method);
+                call_tracking::record_call_success(method);
                 return Ok(answer.into_inner());
             }
             // At the deadline, grpc-go resets the stream. Only such errors of the transport have a source.
@@ -242,17 +242,17 @@ impl DriverClient {
     }
 
     /// Asks how much free space there is for one volume of a class.
-    pub(crate) async fn capacity(
+    pub(crate) async fn get_class_capacity(
         &self,
         class: &StorageClass,
         segment: Option<&Topology>,
     ) -> Result<CapacityReport, ReconcileError> {
         // A wrong parameter is reported on the claim, which needs a node with capacity for that.
-        self.capacity_for(for_driver(class.parameters.iter().flatten()), segment).await
+        self.get_capacity(parameters_for_driver(class.parameters.iter().flatten()), segment).await
     }
 
-    /// Like `capacity`, but the driver gets exactly these parameters.
-    pub(crate) async fn capacity_for(
+    /// Like `get_class_capacity`, but the driver gets exactly these parameters.
+    pub(crate) async fn get_capacity(
         &self,
         parameters: HashMap<String, String>,
         segment: Option<&Topology>,
@@ -268,15 +268,15 @@ impl DriverClient {
             refusal = answer.metadata().get_bin(NO_CAPACITY).and_then(|it| it.to_bytes().ok());
             Ok(answer)
         };
-        let free = self.call(answer).await?;
+        let response = self.call(answer).await?;
         Ok(CapacityReport {
-            free,
-            refusal: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()),
+            response,
+            no_capacity_reason: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()),
         })
     }
 
     /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
-    pub(crate) async fn describe(
+    pub(crate) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
     ) -> Result<DriverInfo, ReconcileError> {
@@ -309,16 +309,23 @@ impl DriverClient {
         capabilities.sort();
 
         let mut identity = format!("{}-{name}", config.process_id);
-        let scope = if config.deployment == DeploymentMode::Node {
+        let scope = if config.deployment == DeploymentMode::PerNode {
             let node = self.describe_node(config, has_topology).await?;
             identity = format!("{identity}-{}", node.name);
             ManagedScope::Node(node)
         } else {
             ManagedScope::Cluster { has_topology: has_topology && !config.ignore_topology }
         };
-        let wants_groups = config.runs(Controller::Snapshotter) && config.features.group_snapshots;
-        let has_groups = wants_groups && self.has_groups().await?;
-        Ok(DriverInfo { name, scope, capabilities, has_groups, identity })
+        let wants_groups =
+            config.runs_controller(Controller::Snapshotter) && config.features.group_snapshots;
+        let has_group_snapshots = wants_groups && self.has_groups().await?;
+        Ok(DriverInfo {
+            name,
+            scope,
+            capabilities,
+            has_group_snapshots,
+            provisioner_identity: identity,
+        })
     }
 
     /// Asks the service itself, as csi-snapshotter does: not each driver that has it declares it.
@@ -408,7 +415,7 @@ mod tests {
             driver.run_until(options, std::future::pending()).await
         };
         let calls = async {
-            assert_eq!(probe().await.unwrap_err().code(), Some(Code::Unavailable));
+            assert_eq!(probe().await.unwrap_err().grpc_code(), Some(Code::Unavailable));
             probe().await
         };
         tokio::select! {

@@ -38,7 +38,7 @@ pub(crate) struct DriverWatch {
 
 impl DriverWatch {
     /// Also returns the future that keeps it up to date.
-    pub(crate) fn follow<'a>(
+    pub(crate) fn start<'a>(
         plugin: &'a DriverClient,
         config: &'a ResolvedConfig,
         monitor: &Monitor,
@@ -48,9 +48,9 @@ impl DriverWatch {
         let (problems, problem) = watch::channel(Some(NO_RESPONSE.to_owned()));
         let gate = config.gate_on_readiness.subscribe();
         let readiness = monitor.readiness();
-        let presence =
+        let driver_watch =
             Self { driver, recoveries, problem, gate, readiness, faults: monitor.faults() };
-        let mut own = presence.clone();
+        let mut own = driver_watch.clone();
         let follow = async move {
             tokio::select! {
                 _ = own.readiness.wait_for(Option::is_some) => {}
@@ -69,16 +69,19 @@ impl DriverWatch {
                 recovered.send_replace(());
                 current.send_replace(Some(Arc::new(driver)));
                 tokio::select! {
-                    () = plugin.closed() => sleep(POLL_INTERVAL).await,
+                    () = plugin.wait_until_disconnected() => sleep(POLL_INTERVAL).await,
                     () = own.becomes_ready(&recovered) => {}
                 }
             }
         };
-        (presence, async move { tokio::join!(plugin.keep_connected(), follow).0 })
+        (driver_watch, async move { tokio::join!(plugin.keep_connected(), follow).0 })
     }
 
     /// Waits until the driver is there, and is what `accept` wants.
-    pub(crate) async fn driver(&self, accept: impl Fn(&DriverInfo) -> bool) -> Arc<DriverInfo> {
+    pub(crate) async fn wait_for_matching_driver(
+        &self,
+        accept: impl Fn(&DriverInfo) -> bool,
+    ) -> Arc<DriverInfo> {
         let mut driver = self.driver.clone();
         let found = driver.wait_for(|it| it.as_deref().is_some_and(&accept));
         let found = found.await.ok().and_then(|it| it.clone());
@@ -89,17 +92,17 @@ impl DriverWatch {
     }
 
     /// Waits until the driver with this name stays away.
-    pub(crate) async fn gone(&self, name: &str) {
+    pub(crate) async fn wait_until_gone(&self, name: &str) {
         _ = self.driver.clone().wait_for(|it| it.as_ref().is_none_or(|it| it.name != name)).await;
     }
 
     /// Waits until the driver is back, or ready again.
-    pub(crate) async fn recovered(&mut self) {
+    pub(crate) async fn wait_for_recovery(&mut self) {
         changed(&mut self.recoveries).await;
     }
 
     /// Waits until the readiness changes, or the faults of the storage do.
-    pub(crate) async fn health_changed(&mut self) {
+    pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = gate_changed(&mut self.gate, &mut self.readiness) => {}
             () = changed(&mut self.faults) => {}
@@ -124,8 +127,8 @@ impl DriverWatch {
     }
 
     /// The node of a driver with local volumes.
-    pub(crate) fn node(&self) -> Option<String> {
-        Some(self.driver.borrow().as_ref()?.node()?.name.clone())
+    pub(crate) fn node_name(&self) -> Option<String> {
+        Some(self.driver.borrow().as_ref()?.local_node()?.name.clone())
     }
 
     /// Waits until the driver is ready again. Turning the gate off only ends the backoffs.
@@ -167,7 +170,7 @@ async fn wait_for_driver(
     let mut backoff = plugin.backoff();
     problems.send_replace(Some(NO_RESPONSE.to_owned()));
     loop {
-        let result = plugin.describe(config).await;
+        let result = plugin.describe_driver(config).await;
         let last_problem =
             problems.send_replace(result.as_ref().err().map(ReconcileError::to_string));
         let error = match result {

@@ -20,7 +20,7 @@ use crate::api::health_report::{
     HealthReport, Outage, Pause,
 };
 use crate::api::objects::Api;
-use crate::api::single_line::one_line;
+use crate::api::single_line::to_single_line;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::runtime::driver_client::DriverClient;
 use crate::runtime::driver_watch::DriverWatch;
@@ -38,9 +38,9 @@ const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) struct HealthReporter<'a> {
     pub(crate) client: Client,
     pub(crate) config: &'a ResolvedConfig,
-    pub(crate) plugin: &'a DriverClient,
-    pub(crate) presence: &'a DriverWatch,
-    pub(crate) stats: &'a ControllerMetrics,
+    pub(crate) driver_client: &'a DriverClient,
+    pub(crate) driver_watch: &'a DriverWatch,
+    pub(crate) metrics: &'a ControllerMetrics,
 }
 
 impl HealthReporter<'_> {
@@ -63,10 +63,10 @@ impl HealthReporter<'_> {
         loop {
             sleep(INTERVAL).await;
             let now = Timestamp::now();
-            let reason = self.presence.pause_reason();
+            let reason = self.driver_watch.pause_reason();
             paused_since = reason.as_ref().and(paused_since.or(Some(now)));
             let since = paused_since.filter(|since| now.duration_since(*since) >= SHORT_PAUSE);
-            self.stats.paused.set(since.is_some().into());
+            self.metrics.paused.set(since.is_some().into());
             let pause = reason.zip(since).and_then(|(reason, since)| self.pause(&reason, since));
             let warnings = reports.borrow().warnings.clone();
             let report = HealthReport { outages: self.outages(now), pause, warnings };
@@ -88,18 +88,18 @@ impl HealthReporter<'_> {
     /// because thousands of nodes would repeat them.
     async fn watch_apis(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
         loop {
-            let driver = self.presence.driver(|_| true).await;
+            let driver = self.driver_watch.wait_for_matching_driver(|_| true).await;
             match outdated_apis::warnings(&self.client, self.config, &driver).await {
                 Ok(warnings) if warnings != reports.borrow().warnings => {
                     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-                    if self.config.deployment != DeploymentMode::Node {
+                    if self.config.deployment != DeploymentMode::PerNode {
                         reports.send_modify(|report| report.warnings = warnings);
                     }
                 }
                 Ok(_) => {}
                 Err(error) => tracing::debug!("cannot read the API versions: {error}"),
             }
-            if self.config.deployment == DeploymentMode::Node {
+            if self.config.deployment == DeploymentMode::PerNode {
                 return pending().await;
             }
             sleep(DISCOVERY_INTERVAL).await;
@@ -108,10 +108,10 @@ impl HealthReporter<'_> {
 
     fn outages(&self, now: Timestamp) -> Vec<Outage> {
         let mut outages = Vec::new();
-        let history = self.stats.calls.history();
+        let history = self.metrics.call_tracker.history();
         for (method, last_success) in &history.last_success {
             let outage = history.outage(method, now);
-            self.stats.set_calls(method, outage.as_ref(), *last_success, now);
+            self.metrics.set_outage(method, outage.as_ref(), *last_success, now);
             outages.extend(outage.map(|outage| Outage {
                 instance: self.instance(),
                 since: whole_seconds(outage.since),
@@ -125,22 +125,22 @@ impl HealthReporter<'_> {
 
     /// None if the CSINode already shows why the driver on this node is not ready.
     fn pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
-        let is_published = self.config.deployment == DeploymentMode::Node
-            && self.config.identity.borrow().publish_identity;
+        let is_published = self.config.deployment == DeploymentMode::PerNode
+            && self.config.identity_options.borrow().publish_identity;
         let controllers = self.controllers().map(str::to_owned).collect();
         let since = whole_seconds(since);
         (!is_published).then(|| Pause {
             instance: self.instance(),
             controllers,
             since,
-            reason: one_line(reason),
+            reason: to_single_line(reason),
         })
     }
 
     async fn publish(&self, mut reports: watch::Receiver<HealthReport>) -> Infallible {
         // A killed container may have left a report.
         tokio::select! {
-            _ = self.presence.driver(|_| true) => drop(self.write(&HealthReport::default()).await),
+            _ = self.driver_watch.wait_for_matching_driver(|_| true) => drop(self.write(&HealthReport::default()).await),
             _ = reports.changed() => reports.mark_changed(),
         }
         let mut needs_write = false;
@@ -153,8 +153,8 @@ impl HealthReporter<'_> {
             }
             let report = reports.borrow_and_update().clone();
             let result = self.write(&report).await.map_err(ReconcileError::from);
-            needs_write =
-                !report.is_empty() || matches!(result, Err(ReconcileError::Unreachable(_)));
+            needs_write = !report.is_empty()
+                || matches!(result, Err(ReconcileError::ApiServerUnavailable(_)));
             if let Err(error) = &result
                 && !has_warned
             {
@@ -165,7 +165,7 @@ impl HealthReporter<'_> {
     }
 
     async fn write(&self, report: &HealthReport) -> kube::Result<()> {
-        let Some(driver) = self.plugin.name() else { return Ok(()) };
+        let Some(driver) = self.driver_client.driver_name() else { return Ok(()) };
         let instance = self.instance();
         // A restarted container continues with the same event.
         let hash = Sha256::digest(format!("{instance}/{}", String::from_iter(self.controllers())));
@@ -188,7 +188,7 @@ impl HealthReporter<'_> {
                 ..ObjectReference::default()
             },
             last_timestamp: now.clone(),
-            message: Some(one_line(&report.to_string())),
+            message: Some(to_single_line(&report.to_string())),
             reason: Some(HEALTH_EVENT_REASON.to_owned()),
             source: Some(EventSource { component: Some(driver), host: Some(instance) }),
             type_: Some(if report.is_empty() { "Normal" } else { "Warning" }.to_owned()),
@@ -198,7 +198,13 @@ impl HealthReporter<'_> {
         match events.patch(&name, &Patch::Merge(json!(event))).await {
             Err(kube::Error::Api(status)) if status.is_not_found() && report.is_empty() => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => {
-                events.add(&Event { first_timestamp: now, count: Some(1), ..event }).await
+                events
+                    .create_without_parsing(&Event {
+                        first_timestamp: now,
+                        count: Some(1),
+                        ..event
+                    })
+                    .await
             }
             result => result.map(drop),
         }
@@ -209,9 +215,9 @@ impl HealthReporter<'_> {
     }
 
     fn instance(&self) -> String {
-        let node = self.config.node_name.clone().or_else(|| self.presence.node());
-        let node = node.filter(|_| self.config.deployment == DeploymentMode::Node);
-        node.unwrap_or_else(|| self.config.replica())
+        let node = self.config.node_name.clone().or_else(|| self.driver_watch.node_name());
+        let node = node.filter(|_| self.config.deployment == DeploymentMode::PerNode);
+        node.unwrap_or_else(|| self.config.replica_name())
     }
 }
 

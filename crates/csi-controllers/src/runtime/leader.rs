@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::election::{ElectionState, LeaseAction};
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
-use crate::api::well_known_names::object_name;
+use crate::api::well_known_names::sanitize_name;
 use crate::config::resolved::ResolvedConfig;
 use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::stuck_detection::STUCK_AFTER;
@@ -34,7 +34,7 @@ pub(crate) struct LeaseCandidate<'a> {
     leases: Api<Lease>,
     name: String,
     config: &'a ResolvedConfig,
-    presence: &'a DriverWatch,
+    driver_watch: &'a DriverWatch,
     election: ElectionState,
     /// From before the request, because its answer may be late.
     renewed: Instant,
@@ -42,8 +42,8 @@ pub(crate) struct LeaseCandidate<'a> {
 }
 
 /// A name for this process. Pods with `hostNetwork` can have the same host name.
-pub(crate) fn unique_identity(config: &ResolvedConfig) -> String {
-    format!("{}_{:08x}", object_name(&config.replica()), fastrand::u32(..))
+pub(crate) fn unique_holder_identity(config: &ResolvedConfig) -> String {
+    format!("{}_{:08x}", sanitize_name(&config.replica_name()), fastrand::u32(..))
 }
 
 impl<'a> LeaseCandidate<'a> {
@@ -51,7 +51,7 @@ impl<'a> LeaseCandidate<'a> {
         client: Client,
         identity: &str,
         config: &'a ResolvedConfig,
-        presence: &'a DriverWatch,
+        driver_watch: &'a DriverWatch,
     ) -> Self {
         // In the order of the sidecars. Otherwise an old and a new replica would both lead.
         let namespaces = [
@@ -65,7 +65,7 @@ impl<'a> LeaseCandidate<'a> {
         let election =
             ElectionState::new(identity.to_owned(), config.leader_election_lease_duration);
         let (name, renewed) = (String::new(), Instant::now());
-        Self { leases, name, config, presence, election, renewed, holder: None }
+        Self { leases, name, config, driver_watch, election, renewed, holder: None }
     }
 
     /// Waits until this replica holds a Lease.
@@ -73,7 +73,7 @@ impl<'a> LeaseCandidate<'a> {
     /// Calls `set_stuck` with the reason while the Lease cannot be used, and with `None` when it can be
     /// used again or another replica leads.
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
-        let lease = object_name(lease);
+        let lease = sanitize_name(lease);
         self.name.clone_from(&lease);
         let (mut logged, mut failing_since) = (None, None);
         loop {
@@ -115,7 +115,7 @@ impl<'a> LeaseCandidate<'a> {
     /// Renews the Lease. Returns when this replica does not surely hold it any more.
     ///
     /// Notifies `successor` if our driver is not ready, and a replica with a ready one waits or may wait.
-    pub(crate) async fn keep(&mut self, successor: &Notify) {
+    pub(crate) async fn keep_renewing(&mut self, successor: &Notify) {
         let deadline = self.config.leader_election_renew_deadline;
         let default = RENEW_INTERVAL.min(deadline / 3);
         let interval = self.config.leader_election_retry_period.unwrap_or(default);
@@ -144,7 +144,7 @@ impl<'a> LeaseCandidate<'a> {
     }
 
     /// Leaves a free Lease to other replicas for one lease duration, because this one could not work.
-    pub(crate) fn step_back(&mut self) {
+    pub(crate) fn let_others_lead_first(&mut self) {
         self.election.step_back();
     }
 
@@ -157,7 +157,7 @@ impl<'a> LeaseCandidate<'a> {
             loop {
                 match self.try_release().await {
                     Err(ReconcileError::Conflict) => {}
-                    Err(ReconcileError::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
+                    Err(ReconcileError::ApiServerUnavailable(_)) => sleep(RETRY_INTERVAL).await,
                     result => return result,
                 }
             }
@@ -178,7 +178,7 @@ impl<'a> LeaseCandidate<'a> {
         lease.metadata.name = Some(self.name.clone());
         self.holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         let now = Instant::now();
-        let action = self.election.step(&mut lease, self.presence.check_ready().is_ok(), now);
+        let action = self.election.step(&mut lease, self.driver_watch.check_ready().is_ok(), now);
         match action {
             LeaseAction::Wait => {}
             LeaseAction::Apply => _ = self.write(&lease).await?,

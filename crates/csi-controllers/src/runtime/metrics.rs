@@ -28,12 +28,12 @@ type MetricLabels<const N: usize> = [(&'static str, String); N];
 #[derive(Clone)]
 pub(crate) struct ControllerMetrics {
     /// Volumes for claims, by StorageClass and kind of source.
-    pub(crate) created: OperationMetrics<2>,
+    pub(crate) provisioning: OperationMetrics<2>,
     /// Volumes by StorageClass.
-    pub(crate) deleted: OperationMetrics<1>,
+    pub(crate) deletion: OperationMetrics<1>,
     /// CSIStorageCapacities that there should be.
-    pub(crate) capacities: Gauge,
-    pub(crate) calls: CallTracker,
+    pub(crate) desired_capacity_objects: Gauge,
+    pub(crate) call_tracker: CallTracker,
     pub(crate) paused: Gauge,
     outage_seconds: Family<MetricLabels<1>, Gauge>,
     outage_objects: Family<MetricLabels<1>, Gauge>,
@@ -67,9 +67,13 @@ impl ControllerMetrics {
         let waiting = Family::<MetricLabels<3>, Gauge>::default();
         let text = "Objects whose last attempt failed; their events say why";
         registry.register("csi_controller_waiting", text, waiting.clone());
-        let capacities = Gauge::default();
+        let desired_capacity_objects = Gauge::default();
         let text = "Number of CSIStorageCapacity objects that are supposed to be managed";
-        registry.register("csistoragecapacities_desired_goal", text, capacities.clone());
+        registry.register(
+            "csistoragecapacities_desired_goal",
+            text,
+            desired_capacity_objects.clone(),
+        );
         let (stuck, queues, watches) = (Family::default(), Family::default(), Family::default());
         let text = "1 if a controller cannot work; its log says why";
         registry.register("csi_controller_stuck", text, stuck.clone());
@@ -89,7 +93,7 @@ impl ControllerMetrics {
             family
         };
         let stats = Self {
-            calls: CallTracker::default(),
+            call_tracker: CallTracker::default(),
             paused,
             outage_seconds: by_method(
                 "outage_seconds",
@@ -97,13 +101,13 @@ impl ControllerMetrics {
             ),
             outage_objects: by_method("outage_objects", "Objects that the outage affects"),
             last_success: by_method("last_success_timestamp_seconds", "When a call last succeeded"),
-            created: OperationMetrics::new(
+            provisioning: OperationMetrics::new(
                 &mut registry,
                 "persistentvolumeclaim_provision",
                 "provisioned",
             ),
-            deleted: OperationMetrics::new(&mut registry, "persistentvolume_delete", "deleted"),
-            capacities,
+            deletion: OperationMetrics::new(&mut registry, "persistentvolume_delete", "deleted"),
+            desired_capacity_objects,
             waiting,
             stuck,
             leader,
@@ -125,7 +129,7 @@ impl ControllerMetrics {
         self.leader.get_or_create(&[("name", lease.to_owned())]).set(is_leader.into());
     }
 
-    pub(crate) fn set_calls(
+    pub(crate) fn set_outage(
         &self,
         method: &str,
         outage: Option<&Outage>,
@@ -219,12 +223,12 @@ where
         Self { succeeded, failed, seconds }
     }
 
-    pub(crate) fn succeed(&self, labels: &MetricLabels<N>, took: Duration) {
+    pub(crate) fn record_success(&self, labels: &MetricLabels<N>, took: Duration) {
         self.succeeded.get_or_create(labels).inc();
         self.seconds.get_or_create(labels).observe(took.as_secs_f64());
     }
 
-    pub(crate) fn fail(&self, labels: &MetricLabels<N>) {
+    pub(crate) fn record_failure(&self, labels: &MetricLabels<N>) {
         self.failed.get_or_create(labels).inc();
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct NodeCount(watch::Receiver<u32>);
 
 impl NodeCount {
     /// Also returns the future that counts them.
-    pub(crate) fn follow(
+    pub(crate) fn start(
         client: Client,
         driver: Arc<DriverInfo>,
     ) -> (Self, impl Future<Output = Infallible>) {
@@ -53,13 +53,13 @@ impl NodeCount {
     }
 
     /// The time in which each node has one turn, if some node has one each `interval`.
-    pub(crate) async fn round(&self, interval: Duration) -> Duration {
+    pub(crate) async fn interval_for_all_nodes(&self, interval: Duration) -> Duration {
         interval * self.0.clone().wait_for(|nodes| *nodes > 0).await.map_or(GUESS, |nodes| *nodes)
     }
 
-    /// A random time within a [round](Self::round).
-    pub(crate) async fn turn(&self, interval: Duration) -> Duration {
-        self.round(interval).await.mul_f64(fastrand::f64())
+    /// A random time within the [interval for all nodes](Self::interval_for_all_nodes).
+    pub(crate) async fn random_delay(&self, interval: Duration) -> Duration {
+        self.interval_for_all_nodes(interval).await.mul_f64(fastrand::f64())
     }
 }
 
@@ -67,7 +67,7 @@ impl NodeCount {
 async fn count(client: &Client, driver: &DriverInfo) -> Result<u32, ReconcileError> {
     let page =
         Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;
-    let first = page.items.iter().filter(|node| driver.entry_in(node).is_some()).count();
+    let first = page.items.iter().filter(|node| driver.csi_node_entry(node).is_some()).count();
     let rest = page.metadata.remaining_item_count.unwrap_or_default();
     Ok(u32::try_from(first as i64 + rest).unwrap_or(GUESS).max(1))
 }

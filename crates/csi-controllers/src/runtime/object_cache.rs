@@ -53,7 +53,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
                 return self.apply(object, needs_work(object));
             }
             Event::Delete(object) => {
-                let id = ObjectId::of(object);
+                let id = ObjectId::from_object(object);
                 self.entries.remove(&*id.key.to_string());
                 self.finalized.remove(&id);
                 self.bypassed.remove(uid(object));
@@ -93,13 +93,13 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
 
     /// Makes all later attempts read the object, until the watch shows that it needs no more work.
     /// This outlasts a new list, whose pages can be as late as a watch.
-    pub(crate) fn bypass(&mut self, id: &ObjectId) {
+    pub(crate) fn always_read_from_api(&mut self, id: &ObjectId) {
         self.bypassed.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
 
     /// Takes the result of a write or read after which nothing is left to do.
-    pub(crate) fn finish(&mut self, object: &K) {
-        let key = ObjectKey::of(object).to_string();
+    pub(crate) fn mark_done(&mut self, object: &K) {
+        let key = ObjectKey::from_object(object).to_string();
         let Some((seen, state)) = self.entries.get_mut(&*key) else { return };
         match seen.zip(version(object)) {
             Some((old, new)) if old < new => (*seen, *state) = (Some(new), CacheEntryState::Done),
@@ -111,15 +111,15 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
 
     /// Never returns this object again, because a late version would repeat a destructive call.
     pub(crate) fn mark_finalized(&mut self, object: &K) {
-        self.finalized.insert(ObjectId::of(object), true);
+        self.finalized.insert(ObjectId::from_object(object), true);
     }
 
     pub(crate) fn is_finalized(&self, object: &K) -> bool {
-        self.finalized.contains_key(&ObjectId::of(object))
+        self.finalized.contains_key(&ObjectId::from_object(object))
     }
 
     fn apply(&mut self, object: &K, needs_work: bool) -> bool {
-        let (id, seen) = (ObjectId::of(object), version(object));
+        let (id, seen) = (ObjectId::from_object(object), version(object));
         let key = id.key.to_string();
         self.finalized.entry(id).and_modify(|exists| *exists = true);
         if let Some(exists) = self.bypassed.get_mut(uid(object)) {
@@ -186,7 +186,7 @@ mod tests {
             cache.update(&Event::Apply(object.clone()), |_| true);
         }
         for object in objects {
-            let cached = cache.take(&ObjectKey::of(&object));
+            let cached = cache.take(&ObjectKey::from_object(&object));
             assert!(matches!(cached, CacheLookup::NeedsWork(cached) if *cached == object));
             cache.update(&Event::Delete(object), |_| true);
             cache.update(&Event::Apply(at(2)), |_| true);
@@ -196,11 +196,11 @@ mod tests {
     /// Version 1 is the deletion, and 2 has the error of a first attempt.
     #[test]
     fn a_late_version_does_not_detach_again() {
-        let (mut cache, key) = (ObjectCache::default(), ObjectKey::of(&at(1)));
+        let (mut cache, key) = (ObjectCache::default(), ObjectKey::from_object(&at(1)));
         cache.update(&Event::Apply(at(1)), |_| true);
         assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(_)));
         cache.mark_finalized(&at(1));
-        cache.finish(&at(1));
+        cache.mark_done(&at(1));
         for event in [Event::Init, Event::InitApply(at(1)), Event::InitDone, Event::Apply(at(2))] {
             cache.update(&event, |_| true);
             assert!(matches!(cache.take(&key), CacheLookup::Unknown));
@@ -220,11 +220,11 @@ mod tests {
             Event::Apply(at(2)),
         ];
         for call_after in 0..events.len() {
-            let (mut cache, id) = (ObjectCache::default(), ObjectId::of(&at(1)));
+            let (mut cache, id) = (ObjectCache::default(), ObjectId::from_object(&at(1)));
             for (number, event) in events.iter().enumerate() {
                 cache.update(event, |_| true);
                 if number == call_after {
-                    cache.bypass(&id);
+                    cache.always_read_from_api(&id);
                 }
                 if number >= call_after {
                     assert!(matches!(cache.take(&id.key), CacheLookup::Unknown), "{call_after}");
@@ -239,7 +239,7 @@ mod tests {
     fn a_bypassed_object_is_forgotten_after_its_deletion() {
         for events in [vec![Event::Delete(at(2))], vec![Event::Init, Event::InitDone]] {
             let mut cache = ObjectCache::default();
-            cache.bypass(&ObjectId::of(&at(1)));
+            cache.always_read_from_api(&ObjectId::from_object(&at(1)));
             for event in &events {
                 cache.update(event, |_| true);
             }
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn a_deletion_is_seen_whenever_our_write_returns() {
         for returns_after in 1..=4 {
-            let (mut cache, key) = (ObjectCache::default(), ObjectKey::of(&at(1)));
+            let (mut cache, key) = (ObjectCache::default(), ObjectKey::from_object(&at(1)));
             cache.update(&Event::InitDone, |_| true);
             for version in 1..=4 {
                 cache.update(&Event::Apply(at(version)), |_| version != 3);
@@ -260,7 +260,7 @@ mod tests {
                     assert!(matches!(cache.take(&key), CacheLookup::Unknown));
                 }
                 if version == returns_after {
-                    cache.finish(&at(3));
+                    cache.mark_done(&at(3));
                 }
                 if (returns_after..4).contains(&version) {
                     assert!(

@@ -57,16 +57,19 @@ pub(super) async fn warnings(
     config: &ResolvedConfig,
     driver: &DriverInfo,
 ) -> kube::Result<Vec<String>> {
-    let snapshots = config.runs(Controller::Snapshotter);
-    let provisions = config.runs(Controller::Provisioner);
-    let modifies =
-        (provisions || config.runs(Controller::Resizer)) && config.features.attributes_classes;
+    let snapshots = config.runs_controller(Controller::Snapshotter);
+    let provisions = config.runs_controller(Controller::Provisioner);
+    let modifies = (provisions || config.runs_controller(Controller::Resizer))
+        && config.features.attributes_classes;
     let publishes_capacity = provisions && config.enable_capacity == Some(true);
     let features = [
-        (SNAPSHOTS, snapshots && driver.can(ControllerCapability::CreateDeleteSnapshot)),
-        (GROUP_SNAPSHOTS, driver.has_groups),
-        (ATTRIBUTES_CLASSES, modifies && driver.can(ControllerCapability::ModifyVolume)),
-        (CAPACITIES, publishes_capacity && driver.can(ControllerCapability::GetCapacity)),
+        (SNAPSHOTS, snapshots && driver.has_capability(ControllerCapability::CreateDeleteSnapshot)),
+        (GROUP_SNAPSHOTS, driver.has_group_snapshots),
+        (ATTRIBUTES_CLASSES, modifies && driver.has_capability(ControllerCapability::ModifyVolume)),
+        (
+            CAPACITIES,
+            publishes_capacity && driver.has_capability(ControllerCapability::GetCapacity),
+        ),
     ];
     let mut warnings = Vec::new();
     for (resource, is_used) in features {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 use self::attempts::BackoffRange;
 pub(crate) use self::attempts::RetryState;
 use self::schedule::QueueSchedule;
-use crate::api::client::mark_retry;
+use crate::api::client::with_retry_flag;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::runtime::context::ControllerContext;
@@ -34,25 +34,25 @@ use crate::runtime::shared_watches::SharedWatches;
 /// What a controller does with one object.
 pub(crate) trait Reconciler: Send + Sync + 'static {
     /// What it is called in metrics.
-    const NAME: &str;
+    const QUEUE_NAME: &str;
     /// Whether the work on a deleted object goes on while a new one has its name.
-    const BY_UID: bool = false;
+    const IS_KEYED_BY_UID: bool = false;
 
     /// Reads the object and does what is missing.
     ///
     /// Called after each change, and again after a failure. A change can come during the backoff, so
-    /// [`RetryState::begin`] has to stand before everything that must not be repeated too often.
+    /// [`RetryState::begin_step`] has to stand before everything that must not be repeated too often.
     ///
     /// The future is copied several times, and each worker has one. So box a PV or a
     /// VolumeAttachment, which takes over 3 kB, if it lives across an `await` in the usual case.
-    fn work(
+    fn reconcile(
         &self,
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
-    /// Tells the user why `work` has failed. The `step` is the last one that was begun, or empty.
-    fn report(
+    /// Tells the user why `reconcile` has failed. The `step` is the last one that was begun, or empty.
+    fn report_failure(
         &self,
         id: &ObjectId,
         step: &'static str,
@@ -66,7 +66,7 @@ pub(crate) struct WorkQueue(Arc<WorkQueueState>);
 
 struct WorkQueueState {
     name: &'static str,
-    stats: ControllerMetrics,
+    metrics: ControllerMetrics,
     schedule: Mutex<QueueSchedule>,
     changed: Notify,
 }
@@ -78,10 +78,11 @@ impl WorkQueue {
         watches: &mut SharedWatches,
         worker: Arc<W>,
     ) -> Self {
-        let (schedule, stats) = (Mutex::new(QueueSchedule::new(W::BY_UID)), context.stats.clone());
+        let (schedule, metrics) =
+            (Mutex::new(QueueSchedule::new(W::IS_KEYED_BY_UID)), context.metrics.clone());
         let queue = Self(Arc::new(WorkQueueState {
-            name: W::NAME,
-            stats,
+            name: W::QUEUE_NAME,
+            metrics,
             schedule,
             changed: Notify::new(),
         }));
@@ -95,24 +96,24 @@ impl WorkQueue {
     }
 
     /// Looks at an object if its latest version needs work, and otherwise saves that request.
-    pub(crate) fn set(&self, id: ObjectId, needs_work: bool) {
+    pub(crate) fn add_or_cancel(&self, id: ObjectId, needs_work: bool) {
         if needs_work {
             self.add(id);
         } else if self.0.schedule.lock().cancel(&id) {
-            self.0.stats.set_waiting(self.0.name, &id.key, false);
+            self.0.metrics.set_waiting(self.0.name, &id.key, false);
             self.0.changed.notify_one();
         }
     }
 
-    /// Like `set`, for an object from a watch. If somebody has edited its labels or annotations, its
+    /// Like `add_or_cancel`, for an object from a watch. If somebody has edited its labels or annotations, its
     /// backoff ends: that is how operators ask for another attempt.
-    pub(crate) fn see(&self, object: &impl Resource, needs_work: bool) {
-        let id = ObjectId::of(object);
+    pub(crate) fn on_watch_event(&self, object: &impl Resource, needs_work: bool) {
+        let id = ObjectId::from_object(object);
         if needs_work {
             let fingerprint = user_edits::fingerprint(object);
             self.change(|schedule| schedule.see(id, fingerprint, Instant::now()));
         } else {
-            self.set(id, false);
+            self.add_or_cancel(id, false);
         }
     }
 
@@ -127,12 +128,12 @@ impl WorkQueue {
     }
 
     /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
-    pub(crate) fn wake_detached_volumes(&self, watches: &mut SharedWatches) {
+    pub(crate) fn wake_pvs_on_detach(&self, watches: &mut SharedWatches) {
         let queue = self.clone();
-        watches.attachments.push(Box::new(move |event| match event {
+        watches.attachment_listeners.push(Box::new(move |event| match event {
             Event::Delete(attachment) => {
                 if let Some(volume) = &attachment.spec.source.persistent_volume_name {
-                    queue.wake(&ObjectId::named(volume));
+                    queue.wake(&ObjectId::from_name(volume));
                 }
             }
             Event::InitDone => queue.wake_all(),
@@ -151,36 +152,37 @@ impl WorkQueue {
     }
 
     async fn run<W: Reconciler>(self, context: ControllerContext, worker: Arc<W>) -> Infallible {
-        let ControllerContext { config, busy, workers, mut presence, .. } = context;
+        let ControllerContext { config, in_flight, worker_count, mut driver_watch, .. } = context;
         let first = config.retry_interval_start;
-        let backoff = BackoffRange { first, longest: config.longest_backoff };
+        let backoff = BackoffRange { first, longest: config.max_backoff };
         let mut running = JoinSet::new();
         // Retries can be slow, so some workers stay free for objects that have not failed.
-        let max_retries = workers - workers / 4;
+        let max_retries = worker_count - worker_count / 4;
         let mut retries = 0;
-        let mut length = QueueLengthGauge { gauge: self.0.stats.queue_length(W::NAME), own: 0 };
+        let mut length =
+            QueueLengthGauge { gauge: self.0.metrics.queue_length(W::QUEUE_NAME), own: 0 };
         loop {
             length.set(self.0.schedule.lock().len());
-            while running.len() < workers {
-                let guard = busy.enter().await;
+            while running.len() < worker_count {
+                let guard = in_flight.enter().await;
                 let next = self.0.schedule.lock().begin(Instant::now(), retries < max_retries);
                 let Some((id, attempts, is_retry)) = next else { break };
                 retries += usize::from(is_retry);
                 let work = self.clone().attempt(Arc::clone(&worker), id, attempts, backoff);
-                running.spawn(mark_retry(is_retry, work).map(move |()| {
+                running.spawn(with_retry_flag(is_retry, work).map(move |()| {
                     drop(guard);
                     is_retry
                 }));
             }
             let due = self.0.schedule.lock().next_due(retries < max_retries);
-            let is_waiting = due.is_some() && running.len() < workers;
+            let is_waiting = due.is_some() && running.len() < worker_count;
             tokio::select! {
                 Some(was_retry) = running.join_next() => {
                     retries -= usize::from(was_retry.unwrap_or(false));
                 }
                 () = self.0.changed.notified() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if is_waiting => {}
-                () = presence.recovered() => self.change(|it| it.end_backoffs(Instant::now())),
+                () = driver_watch.wait_for_recovery() => self.change(|it| it.end_backoffs(Instant::now())),
             }
         }
     }
@@ -193,26 +195,29 @@ impl WorkQueue {
         backoff: BackoffRange,
     ) {
         let subject = attempts.subject.take();
-        let subject = subject.unwrap_or_else(|| self.0.stats.calls.subject(&id.key.namespace));
+        let subject =
+            subject.unwrap_or_else(|| self.0.metrics.call_tracker.track_object(&id.key.namespace));
         let began = Instant::now();
         // One unexpected object must not stop the work on all others.
-        let result = AssertUnwindSafe(Arc::clone(&subject).scope(worker.work(&id, &mut attempts)))
-            .catch_unwind()
-            .await;
+        let result = AssertUnwindSafe(
+            Arc::clone(&subject).run_in_scope(worker.reconcile(&id, &mut attempts)),
+        )
+        .catch_unwind()
+        .await;
         let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
-        let error = result.err().filter(|error| !matches!(error, ReconcileError::Gone));
+        let error = result.err().filter(|error| !matches!(error, ReconcileError::ObjectDeleted));
         subject.end_attempt(error.as_ref());
         attempts.subject = Some(subject);
-        if !matches!(error, Some(ReconcileError::Conflict | ReconcileError::Paused)) {
-            self.0.stats.set_waiting(W::NAME, &id.key, error.is_some());
+        if !matches!(error, Some(ReconcileError::Conflict | ReconcileError::NotDue)) {
+            self.0.metrics.set_waiting(W::QUEUE_NAME, &id.key, error.is_some());
         }
         if let Some(error) = &error {
-            let (controller, object) = (W::NAME, &id.key);
+            let (controller, object) = (W::QUEUE_NAME, &id.key);
             if attempts.fail(error, began, backoff) {
                 let rest = attempts.paused_until() - Instant::now();
                 let retry_in = Duration::new(rest.as_secs(), rest.subsec_millis() * 1_000_000);
                 tracing::warn!(controller, %object, ?retry_in, "{error}");
-                _ = AssertUnwindSafe(worker.report(&id, attempts.step(), error))
+                _ = AssertUnwindSafe(worker.report_failure(&id, attempts.step(), error))
                     .catch_unwind()
                     .await;
             } else {
@@ -246,7 +251,7 @@ impl Drop for WorkQueueState {
     fn drop(&mut self) {
         // They wait for the next leader now.
         for id in self.schedule.get_mut().ids() {
-            self.stats.set_waiting(self.name, &id.key, false);
+            self.metrics.set_waiting(self.name, &id.key, false);
         }
     }
 }

@@ -34,19 +34,19 @@ const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
 /// Who wants to know of which changes, and what else the controllers do all the time.
 pub(crate) struct SharedWatches {
     /// All claims in the cluster.
-    pub(crate) claims: WatchListeners<PersistentVolumeClaim>,
+    pub(crate) pvc_listeners: WatchListeners<PersistentVolumeClaim>,
     /// The volumes of this driver on this node, or all volumes in the cluster.
-    pub(crate) volumes: WatchListeners<PersistentVolume>,
-    pub(crate) classes: WatchListeners<StorageClass>,
-    pub(crate) attachments: WatchListeners<VolumeAttachment>,
+    pub(crate) pv_listeners: WatchListeners<PersistentVolume>,
+    pub(crate) storage_class_listeners: WatchListeners<StorageClass>,
+    pub(crate) attachment_listeners: WatchListeners<VolumeAttachment>,
     /// Whether the attachments are the work itself, and not only a condition for deletions.
-    pub(crate) needs_attachments: bool,
+    pub(crate) is_attachment_watch_essential: bool,
     pub(crate) session: WatchSession,
     client: Client,
     driver: Arc<DriverInfo>,
     tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
     attached: Option<AttachedPvs>,
-    peers: Option<NodeCount>,
+    node_count: Option<NodeCount>,
 }
 
 /// They get each event in this order.
@@ -54,19 +54,20 @@ pub(crate) type WatchListeners<K> = Vec<WatchListener<K>>;
 
 impl SharedWatches {
     pub(crate) fn new(client: Client, session: WatchSession, driver: Arc<DriverInfo>) -> Self {
-        let (claims, volumes, classes, attachments, tasks) = Default::default();
+        let (pvc_listeners, pv_listeners, storage_class_listeners, attachment_listeners, tasks) =
+            Default::default();
         Self {
-            claims,
-            volumes,
-            classes,
-            attachments,
-            needs_attachments: false,
+            pvc_listeners,
+            pv_listeners,
+            storage_class_listeners,
+            attachment_listeners,
+            is_attachment_watch_essential: false,
             session,
             client,
             driver,
             tasks,
             attached: None,
-            peers: None,
+            node_count: None,
         }
     }
 
@@ -76,55 +77,61 @@ impl SharedWatches {
     }
 
     /// Runs a watch that only one controller needs.
-    pub(crate) fn add<K: ApiObject>(&mut self, watch: WatchSpec<K>, listener: WatchListener<K>) {
+    pub(crate) fn add_watch<K: ApiObject>(
+        &mut self,
+        watch: WatchSpec<K>,
+        listener: WatchListener<K>,
+    ) {
         self.spawn(watch.run(self.session.clone(), listener));
     }
 
     /// Which volumes are attached. Each change is known here before the listeners that are added later.
-    pub(crate) fn attached(&mut self) -> AttachedPvs {
+    pub(crate) fn attached_pvs(&mut self) -> AttachedPvs {
         let attached = self.attached.get_or_insert_with(|| {
             let attached = AttachedPvs::default();
             let listener = attached.clone();
-            self.attachments.push(Box::new(move |event| listener.update(event)));
+            self.attachment_listeners.push(Box::new(move |event| listener.update(event)));
             attached
         });
         attached.clone()
     }
 
     /// What the driver calls our volumes, by the name of their PersistentVolume.
-    pub(crate) fn handles(&mut self) -> WatchIndex<String> {
+    pub(crate) fn volume_handles(&mut self) -> WatchIndex<String> {
         let handles = WatchIndex::default();
         let (known, driver) = (handles.clone(), Arc::clone(&self.driver));
-        self.volumes.push(Box::new(move |event| {
+        self.pv_listeners.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let own =
-                    Some(volume).filter(|it| driver.owner_of_volume(it) == ObjectOwner::Us)?;
+                    Some(volume).filter(|it| driver.owner_of_pv(it) == ObjectOwner::ThisProcess)?;
                 Some(csi_source(own).ok()?.volume_handle.clone())
             });
         }));
         handles
     }
 
-    pub(crate) fn peers(&mut self) -> NodeCount {
-        let peers = self.peers.get_or_insert_with(|| {
-            let (peers, task) = NodeCount::follow(self.client.clone(), Arc::clone(&self.driver));
+    pub(crate) fn node_count(&mut self) -> NodeCount {
+        let node_count = self.node_count.get_or_insert_with(|| {
+            let (node_count, task) =
+                NodeCount::start(self.client.clone(), Arc::clone(&self.driver));
             self.tasks.push(Box::pin(task));
-            peers
+            node_count
         });
-        peers.clone()
+        node_count.clone()
     }
 
     /// Runs what was asked for. Panics if one of the listeners does.
     pub(crate) async fn run(mut self) -> Infallible {
-        let lists = join(listed(&mut self.classes), listed(&mut self.volumes));
-        let (claims, volumes) = (take(&mut self.claims), take(&mut self.volumes));
-        let (classes, attachments) = (take(&mut self.classes), take(&mut self.attachments));
+        let lists = join(listed(&mut self.storage_class_listeners), listed(&mut self.pv_listeners));
+        let (claims, volumes) = (take(&mut self.pvc_listeners), take(&mut self.pv_listeners));
+        let (classes, attachments) =
+            (take(&mut self.storage_class_listeners), take(&mut self.attachment_listeners));
         let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
-        self.spawn(async move { session.keep_checking().await });
+        self.spawn(async move { session.keep_checking_connection().await });
         // A class that the watch has not shown is read.
         self.share(InitialSync::List, false, classes, |_| true);
-        self.share(InitialSync::List, self.needs_attachments, attachments, |_| true);
-        if driver.node().is_none() {
+        self.share(InitialSync::List, self.is_attachment_watch_essential, attachments, |_| true);
+        if driver.local_node().is_none() {
             self.share(InitialSync::List, true, volumes, |_| true);
             // A claim that comes before these lists costs three more requests.
             tokio::select! {
@@ -138,7 +145,7 @@ impl SharedWatches {
             // Only the affinity says where a volume is. A selector would hide a PV that was written
             // again for this node with the labels of another.
             self.share(InitialSync::Stream, true, volumes, move |volume: &PersistentVolume| {
-                driver.may_be_here(volume) || driver.has_labelled(volume.labels())
+                driver.may_manage_pv(volume) || driver.matches_ownership_labels(volume.labels())
             });
         }
         self.tasks.next().await;
@@ -147,12 +154,14 @@ impl SharedWatches {
 
     /// Lets the time between the resyncs of a node grow with the number of nodes.
     fn spread_resyncs(&mut self) {
-        let Some(peers) = self.peers.clone() else { return };
+        let Some(node_count) = self.node_count.clone() else { return };
         // Nodes start together, and should not read together.
         let (session, share) = (self.session.clone(), 1.0 + fastrand::f64());
         self.spawn(async move {
             loop {
-                session.delay_resyncs(peers.round(RESYNC_TIME_PER_NODE).await.mul_f64(share));
+                session.set_min_resync_interval(
+                    node_count.interval_for_all_nodes(RESYNC_TIME_PER_NODE).await.mul_f64(share),
+                );
                 sleep(RESYNC_TIME_PER_NODE).await;
             }
         });
@@ -160,7 +169,7 @@ impl SharedWatches {
 
     fn share<K: ApiObject<DynamicType = ()>>(
         &mut self,
-        start: InitialSync,
+        initial_sync: InitialSync,
         is_essential: bool,
         listeners: WatchListeners<K>,
         is_wanted: impl Fn(&K) -> bool + Send + Sync + 'static,
@@ -173,7 +182,10 @@ impl SharedWatches {
             _ => listeners.iter().for_each(|listener| listener(event)),
         };
         let objects = Api::all(self.client.clone());
-        self.add(WatchSpec { objects, labels: None, start, is_essential }, Box::new(tell));
+        self.add_watch(
+            WatchSpec { objects, label_selector: None, initial_sync, is_essential },
+            Box::new(tell),
+        );
     }
 }
 

@@ -28,22 +28,26 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct StuckDetector {
     monitor: Monitor,
-    stats: ControllerMetrics,
+    metrics: ControllerMetrics,
     server: Arc<ApiServer>,
     /// Why each controller is stuck, by its name.
     reasons: Arc<Mutex<BTreeMap<&'static str, String>>>,
 }
 
 impl StuckDetector {
-    pub(crate) fn new(monitor: Monitor, stats: ControllerMetrics, server: Arc<ApiServer>) -> Self {
-        Self { monitor, stats, server, reasons: Arc::default() }
+    pub(crate) fn new(
+        monitor: Monitor,
+        metrics: ControllerMetrics,
+        server: Arc<ApiServer>,
+    ) -> Self {
+        Self { monitor, metrics, server, reasons: Arc::default() }
     }
 
     /// Sets why some controllers are stuck, or that they are not.
-    pub(crate) fn set(&self, controllers: &[Controller], reason: Option<&str>) {
+    pub(crate) fn set_stuck_reason(&self, controllers: &[Controller], reason: Option<&str>) {
         let mut reasons = self.reasons.lock();
         for controller in controllers.iter().map(|controller| controller.name()) {
-            self.stats.set_stuck(controller, reason.is_some());
+            self.metrics.set_stuck(controller, reason.is_some());
             let old = match reason {
                 Some(reason) => reasons.insert(controller, reason.to_owned()),
                 None => reasons.remove(controller),
@@ -65,27 +69,30 @@ impl StuckDetector {
     }
 
     /// Follows the watches of some controllers, and notifies `is_stuck` while they are stuck.
-    pub(crate) async fn follow(
+    pub(crate) async fn monitor_watches(
         &self,
         controllers: &[Controller],
         session: &WatchSession,
         is_stuck: &Notify,
     ) -> Infallible {
-        let (start, mut gauges) = (Instant::now(), self.stats.watch_gauges(controllers));
+        let (start, mut gauges) = (Instant::now(), self.metrics.watch_gauges(controllers));
         loop {
             sleep(INTERVAL).await;
-            let vitals = session.vitals();
-            let problems = vitals.iter().map(|vitals| (vitals.subject.as_str(), vitals.problem()));
+            let vitals = session.health_of_watches();
+            let problems = vitals.iter().map(|vitals| (vitals.resource.as_str(), vitals.failure()));
             gauges.set(problems.clone());
             let blocking = problems.filter_map(|(subject, problem)| {
                 Some((subject, problem.filter(|problem| problem.is_blocking)?))
             });
             match blocking.min_by_key(|(_, problem)| problem.since) {
                 Some((subject, problem)) if problem.since.elapsed() >= STUCK_AFTER => {
-                    self.set(controllers, Some(&format!("{subject}: {}", problem.text)));
+                    self.set_stuck_reason(
+                        controllers,
+                        Some(&format!("{subject}: {}", problem.message)),
+                    );
                     is_stuck.notify_one();
                 }
-                None if start.elapsed() >= TIME_TO_FAIL => self.set(controllers, None),
+                None if start.elapsed() >= TIME_TO_FAIL => self.set_stuck_reason(controllers, None),
                 _ => {}
             }
         }

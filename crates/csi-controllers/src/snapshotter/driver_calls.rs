@@ -69,7 +69,7 @@ pub(super) async fn create(
     parameters: StringMap,
     secrets: StringMap,
 ) -> Result<SnapshotResponse, ReconcileError> {
-    let plugin = &context.plugin;
+    let plugin = &context.driver_client;
     let response: Option<SnapshotResponse> = match volumes {
         SourceVolumes::Single(id) => {
             let source_volume_id = id.clone();
@@ -108,16 +108,21 @@ pub(super) async fn find(
     handle: SnapshotHandle<'_>,
     secrets: StringMap,
 ) -> Result<Option<SnapshotResponse>, ReconcileError> {
-    let ControllerContext { plugin, driver, .. } = context;
+    let ControllerContext { driver_client, driver, .. } = context;
     match handle {
         // There is no way to ask, so it has to be ready.
-        SnapshotHandle::Single(_) if !driver.can(ControllerCapability::ListSnapshots) => {
+        SnapshotHandle::Single(_)
+            if !driver.has_capability(ControllerCapability::ListSnapshots) =>
+        {
             Ok(Some(Snapshot { ready_to_use: true, ..Snapshot::default() }.into()))
         }
         SnapshotHandle::Single(id) => {
             let request =
                 ListSnapshotsRequest { snapshot_id: id.to_owned(), secrets, ..Default::default() };
-            let entries = plugin.call(plugin.controller().list_snapshots(request)).await?.entries;
+            let entries = driver_client
+                .call(driver_client.controller().list_snapshots(request))
+                .await?
+                .entries;
             // A driver may ignore the filter.
             let is_only = entries.len() == 1;
             let mut snapshots = entries.into_iter().filter_map(|entry| entry.snapshot);
@@ -129,7 +134,10 @@ pub(super) async fn find(
                 snapshot_ids,
                 secrets,
             };
-            match plugin.call(plugin.group_controller().get_volume_group_snapshot(request)).await {
+            match driver_client
+                .call(driver_client.group_controller().get_volume_group_snapshot(request))
+                .await
+            {
                 Err(ReconcileError::Driver(Code::NotFound, _)) => Ok(None),
                 // The user imports the members one by one.
                 response => Ok(response?
@@ -145,7 +153,7 @@ pub(super) async fn delete(
     handle: SnapshotHandle<'_>,
     secrets: StringMap,
 ) -> Result<(), ReconcileError> {
-    let plugin = &context.plugin;
+    let plugin = &context.driver_client;
     match handle {
         SnapshotHandle::Single(id) => {
             let request = DeleteSnapshotRequest { snapshot_id: id.to_owned(), secrets };

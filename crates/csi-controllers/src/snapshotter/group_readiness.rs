@@ -59,11 +59,14 @@ async fn unready_groups(
 ) -> Result<Vec<SnapshotContentStatus>, ReconcileError> {
     for kind in VERSIONS {
         let (contents, mut groups) = (Api::all_with(context.client.clone(), &kind), Vec::new());
-        let listed =
-            pagination::for_each(&contents, ListParams::default(), |content: SnapshotContent| {
+        let listed = pagination::for_each_object(
+            &contents,
+            ListParams::default(),
+            |content: SnapshotContent| {
                 let status = content.status.filter(|_| content.spec.driver == context.driver.name);
                 groups.extend(status.filter(|status| status.ready_to_use != Some(true)));
-            });
+            },
+        );
         match listed.await.map_err(ReconcileError::from) {
             Err(ReconcileError::MissingApi(_) | ReconcileError::Forbidden(_)) => {}
             listed => return listed.map(|()| groups),

@@ -36,20 +36,20 @@ pub(super) fn start(
     watches: &mut SharedWatches,
     snapshots: Arc<SnapshotReconciler>,
 ) -> impl Fn(&Event<SnapshotContent>) + use<> {
-    let (handles, peers) = (watches.handles(), watches.peers());
+    let (handles, node_count) = (watches.volume_handles(), watches.node_count());
     let adoption =
-        Arc::new(AdoptionReconciler { snapshots, handles, peers, contents: Mutex::default() });
+        Arc::new(AdoptionReconciler { snapshots, handles, node_count, contents: Mutex::default() });
     let queue = WorkQueue::start(&adoption.snapshots.context, watches, Arc::clone(&adoption));
     let waiting = queue.clone();
-    watches.volumes.push(Box::new(move |_| waiting.wake_all()));
+    watches.pv_listeners.push(Box::new(move |_| waiting.wake_all()));
     move |event| {
         let (Event::Apply(content) | Event::Delete(content)) = event else { return };
-        let (id, mut contents) = (ObjectId::of(content), adoption.contents.lock());
+        let (id, mut contents) = (ObjectId::from_object(content), adoption.contents.lock());
         let is_open = matches!(event, Event::Apply(_))
             && content.next_step(&adoption.snapshots.context.driver) == SnapshotStep::Adopt;
         contents.remove(&id);
         contents.extend(is_open.then(|| (id.clone(), content.clone())));
-        queue.set(id, is_open);
+        queue.add_or_cancel(id, is_open);
     }
 }
 
@@ -57,15 +57,19 @@ struct AdoptionReconciler {
     snapshots: Arc<SnapshotReconciler>,
     /// The volumes of this node.
     handles: WatchIndex<String>,
-    peers: NodeCount,
+    node_count: NodeCount,
     /// From the watch, so that not all nodes have to read each of them.
     contents: Mutex<HashMap<ObjectId, SnapshotContent>>,
 }
 
 impl Reconciler for AdoptionReconciler {
-    const NAME: &str = "snapshot_adoption";
+    const QUEUE_NAME: &str = "snapshot_adoption";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let Some(content) = self.contents.lock().get(id).cloned() else { return Ok(()) };
         let is_here = match content.source() {
             Some(SnapshotOrigin::New(SourceVolumes::Single(volume))) => {
@@ -76,7 +80,7 @@ impl Reconciler for AdoptionReconciler {
             }
             // CSI wants IDs to be unique among all snapshots of a driver.
             Some(SnapshotOrigin::Existing(handle)) => {
-                attempts.begin("adopt", &id.uid)?;
+                attempts.begin_step("adopt", &id.uid)?;
                 let found = self.snapshots.find(&content, handle.clone()).await?;
                 found.is_some_and(|it| it.snapshot.snapshot_id == handle.id())
             }
@@ -84,7 +88,7 @@ impl Reconciler for AdoptionReconciler {
         };
         let result = if is_here {
             // With the version, another node that was faster stays the owner.
-            let node = self.snapshots.context.driver.node().map(|node| &node.name);
+            let node = self.snapshots.context.driver.local_node().map(|node| &node.name);
             let version = &content.metadata.resource_version;
             let metadata = json!({"resourceVersion": version, "labels": {MANAGED_BY_LABEL: node}});
             match self.snapshots.patch(id, json!({"metadata": metadata})).await {
@@ -95,14 +99,14 @@ impl Reconciler for AdoptionReconciler {
         } else {
             self.wait_for_other_node(id, attempts).await
         };
-        if let Err(ReconcileError::Gone) = result {
+        if let Err(ReconcileError::ObjectDeleted) = result {
             self.contents.lock().remove(id);
         }
         result
     }
 
-    async fn report(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        self.snapshots.report(id, "", error).await;
+    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
+        self.snapshots.report_failure(id, "", error).await;
     }
 }
 
@@ -113,9 +117,11 @@ impl AdoptionReconciler {
         let driver = &self.snapshots.context.driver;
         for handle in handles {
             loop {
-                let Some(name) = self.handles.find(|it| it == handle) else { return Ok(false) };
+                let Some(name) = self.handles.find_name(|it| it == handle) else {
+                    return Ok(false);
+                };
                 let is_same = |volume: PersistentVolume| {
-                    driver.owner_of_volume(&volume) == ObjectOwner::Us
+                    driver.owner_of_pv(&volume) == ObjectOwner::ThisProcess
                         && csi_source(&volume).is_ok_and(|csi| csi.volume_handle == *handle)
                 };
                 if volumes.get_opt(&name).await?.is_some_and(is_same) {
@@ -132,9 +138,11 @@ impl AdoptionReconciler {
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        attempts.begin("adopt", &id.uid)?;
-        let pause = attempts.wait(REPORT_INTERVAL / 4 + self.peers.turn(REPORT_INTERVAL).await);
-        if attempts.age() < REPORT_INTERVAL / 4 {
+        attempts.begin_step("adopt", &id.uid)?;
+        let pause = attempts.requeue_after(
+            REPORT_INTERVAL / 4 + self.node_count.random_delay(REPORT_INTERVAL).await,
+        );
+        if attempts.step_age() < REPORT_INTERVAL / 4 {
             return Err(pause);
         }
         // A break of the watch can hide that it was labelled or deleted.
@@ -146,7 +154,7 @@ impl AdoptionReconciler {
             .next_step(&self.snapshots.context.driver)
             != SnapshotStep::Adopt
         {
-            return Err(ReconcileError::Gone);
+            return Err(ReconcileError::ObjectDeleted);
         }
         Err(format!("no node has the source of the snapshot; if you know the node, put its name in the label {MANAGED_BY_LABEL}").into())
     }

@@ -16,12 +16,12 @@ use super::group_readiness::UnreadyGroupCache;
 use super::kind_names::{GROUP, IMPORTED_MEMBER, SINGLE};
 use super::snapshot_content::{SnapshotOrigin, SnapshotStep};
 use crate::api::error::ReconcileError;
-use crate::api::metadata::set_finalizer;
+use crate::api::metadata::set_custom_resource_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::single_line::one_line;
+use crate::api::single_line::to_single_line;
 use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
-use crate::runtime::call_tracking::{set_copy, set_namespace};
+use crate::runtime::call_tracking::{set_call_copies_data, set_call_namespace};
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 use crate::runtime::queue::{Reconciler, RetryState};
@@ -36,19 +36,23 @@ pub(super) struct SnapshotReconciler {
 }
 
 impl Reconciler for SnapshotReconciler {
-    const NAME: &str = "snapshots";
+    const QUEUE_NAME: &str = "snapshots";
 
-    async fn work(&self, id: &ObjectId, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+    async fn reconcile(
+        &self,
+        id: &ObjectId,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
         let content = &self.contents().get(&id.key.name).await?;
-        let id = &ObjectId::of(content);
+        let id = &ObjectId::from_object(content);
         let step = content.next_step(&self.context.driver);
-        set_namespace(content.spec.user.namespace.as_deref().unwrap_or_default());
-        set_copy(matches!(step, SnapshotStep::Make(SnapshotOrigin::New(_))));
+        set_call_namespace(content.spec.snapshot_ref.namespace.as_deref().unwrap_or_default());
+        set_call_copies_data(matches!(step, SnapshotStep::Make(SnapshotOrigin::New(_))));
         match step {
             SnapshotStep::Nothing | SnapshotStep::Adopt => Ok(()),
             SnapshotStep::Make(source) => {
                 let is_creation = matches!(source, SnapshotOrigin::New(_));
-                attempts.begin(if is_creation { "create" } else { "check" }, &id.uid)?;
+                attempts.begin_step(if is_creation { "create" } else { "check" }, &id.uid)?;
                 let response = match source {
                     SnapshotOrigin::New(volumes) => self.create(content, volumes).await?,
                     SnapshotOrigin::Existing(handle) => self.check(content, handle).await?,
@@ -62,19 +66,21 @@ impl Reconciler for SnapshotReconciler {
                     return Err(reason.into());
                 }
                 let saved = self.patch_status(id, content.status_for(&response)).await;
-                if let Err(ReconcileError::Gone) = saved {
+                if let Err(ReconcileError::ObjectDeleted) = saved {
                     let text = format!(
                         "the content of snapshot {} was removed during the call; if nobody needs the \
                          snapshot, delete it in the storage system",
                         response.snapshot.snapshot_id
                     );
-                    self.context.events.leak(id.reference::<SnapshotContent>(&self.kind()), &text);
+                    self.context
+                        .events
+                        .report_leak(id.object_reference::<SnapshotContent>(&self.kind()), &text);
                 }
                 saved?;
                 let is_ready = response.snapshot.ready_to_use;
                 if is_ready {
                     // A failure from here on must not call it unready.
-                    attempts.begin("unmark", &id.uid)?;
+                    attempts.begin_step("unmark", &id.uid)?;
                     tracing::info!(content = %id.key, snapshot = response.snapshot.snapshot_id, "snapshot ready");
                     self.has_changed_space();
                 }
@@ -86,11 +92,11 @@ impl Reconciler for SnapshotReconciler {
                 }
             }
             SnapshotStep::Unmark => {
-                attempts.begin("unmark", &id.uid)?;
+                attempts.begin_step("unmark", &id.uid)?;
                 self.unmark(content).await
             }
             SnapshotStep::Delete(handle) => {
-                attempts.begin("delete", &id.uid)?;
+                attempts.begin_step("delete", &id.uid)?;
                 if let Some(handle) = handle {
                     self.delete(content, handle).await?;
                 }
@@ -100,17 +106,20 @@ impl Reconciler for SnapshotReconciler {
     }
 
     /// The snapshot-controller copies the error in the status to where users look.
-    async fn report(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
+    async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let names = if self.kind() == SnapshotKind::Single { SINGLE } else { GROUP };
         let reason = match step {
             "create" => names.creation_failed,
             "delete" => names.deletion_failed,
             _ => names.check_failed,
         };
-        self.context.events.warning(id.reference::<SnapshotContent>(&self.kind()), reason, error);
+        self.context.events.emit_warning(
+            id.object_reference::<SnapshotContent>(&self.kind()),
+            reason,
+            error,
+        );
         if ["create", "check"].contains(&step) {
-            let error =
-                json!({"message": one_line(&error.to_string()), "time": Time(Timestamp::now())});
+            let error = json!({"message": to_single_line(&error.to_string()), "time": Time(Timestamp::now())});
             // If this fails, the event still says it.
             _ = self.patch_status(id, json!({"readyToUse": false, "error": error})).await;
         }
@@ -143,19 +152,23 @@ impl SnapshotReconciler {
         } else {
             let parameters = self.class_parameters(content).await?.unwrap_or_default();
             let placeholder = format!("{}content.name", names.object);
-            secrets::for_lookup(&parameters, names.lookup_secret, (&placeholder, &name))?
+            secrets::snapshot_lookup_secret_ref(
+                &parameters,
+                names.lookup_secret,
+                (&placeholder, &name),
+            )?
         };
         driver_calls::find(
             &self.context,
             handle,
-            secrets::read(&self.context.client, secret.as_ref()).await?,
+            secrets::read_secret(&self.context.client, secret.as_ref()).await?,
         )
         .await
     }
 
     pub(super) async fn patch(&self, id: &ObjectId, patch: Value) -> Result<(), ReconcileError> {
         let (name, patch) = (&id.key.name, Patch::Merge(patch));
-        self.contents().patch(name, &patch).await.map_err(ReconcileError::of_change)?;
+        self.contents().patch(name, &patch).await.map_err(ReconcileError::from_write_error)?;
         Ok(())
     }
 
@@ -166,15 +179,17 @@ impl SnapshotReconciler {
         volumes: SourceVolumes<'_>,
     ) -> Result<SnapshotResponse, ReconcileError> {
         let (ControllerContext { client, config, .. }, id) =
-            (&self.context, &ObjectId::of(content));
+            (&self.context, &ObjectId::from_object(content));
         self.check_driver()?;
         let Some(class) = self.class_parameters(content).await? else {
-            let (kind, name) =
-                (self.kind().class().kind, content.spec.class.as_deref().unwrap_or_default());
+            let (kind, name) = (
+                self.kind().class_resource().kind,
+                content.spec.class_name.as_deref().unwrap_or_default(),
+            );
             return Err(format!("{kind} {name:?} does not exist").into());
         };
         let (name, parameters) = content.request(&class, config)?;
-        let secrets = secrets::read(client, content.secret().as_ref()).await?;
+        let secrets = secrets::read_secret(client, content.secret().as_ref()).await?;
         // The snapshot-controller adds it too, but maybe only after somebody has deleted the object.
         self.protect(content, true).await?;
         // If the response gets lost, the ID is unknown with which the snapshot can be deleted.
@@ -184,7 +199,7 @@ impl SnapshotReconciler {
         let response =
             driver_calls::create(&self.context, volumes, name, parameters, secrets).await;
         if let Err(ReconcileError::Driver(code, _)) = response
-            && !may_exist(code, content.is_unfinished(), self.context.driver.node().is_some())
+            && !may_exist(code, content.is_unfinished(), self.context.driver.local_node().is_some())
         {
             self.unmark(content).await?;
         }
@@ -194,7 +209,7 @@ impl SnapshotReconciler {
     /// Removes the mark that the content had before this attempt, or that `create` has added.
     async fn unmark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
         if content.is_unfinished() || content.handle().is_none() {
-            self.patch(&ObjectId::of(content), content.mark(false)).await?;
+            self.patch(&ObjectId::from_object(content), content.mark(false)).await?;
         }
         Ok(())
     }
@@ -212,14 +227,14 @@ impl SnapshotReconciler {
         // Such a driver cannot be asked, and says it only with the group. Writing that it is not ready
         // could undo what the snapshot-controller has just written.
         if content.is_made_with_group()
-            && !self.context.driver.can(ControllerCapability::ListSnapshots)
+            && !self.context.driver.has_capability(ControllerCapability::ListSnapshots)
             && self.groups.is_waiting(&self.context, content).await?
         {
             return Err(ReconcileError::Pending("its group is not ready yet"));
         }
         if !response.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
             let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
-            self.patch(&ObjectId::of(content), json!({"metadata": metadata})).await?;
+            self.patch(&ObjectId::from_object(content), json!({"metadata": metadata})).await?;
         }
         Ok(response)
     }
@@ -231,7 +246,7 @@ impl SnapshotReconciler {
     ) -> Result<(), ReconcileError> {
         self.check_driver()?;
         // Without it, a driver could look in another account and find nothing to delete.
-        let secrets = secrets::read(&self.context.client, content.secret().as_ref()).await?;
+        let secrets = secrets::read_secret(&self.context.client, content.secret().as_ref()).await?;
         let result = driver_calls::delete(&self.context, handle.clone(), secrets).await;
         // So drivers refuse the member of a group whose label is missing. It goes with its group.
         if let Err(ReconcileError::Driver(Code::InvalidArgument, _)) = result
@@ -245,19 +260,21 @@ impl SnapshotReconciler {
         result?;
         tracing::info!(content = content.name_any(), snapshot = handle.id(), "snapshot deleted");
         self.has_changed_space();
-        self.patch_status(&ObjectId::of(content), content.status_after_deletion()).await
+        self.patch_status(&ObjectId::from_object(content), content.status_after_deletion()).await
     }
 
     fn check_driver(&self) -> Result<(), ReconcileError> {
-        let ControllerContext { driver, presence, .. } = &self.context;
+        let ControllerContext { driver, driver_watch, .. } = &self.context;
         match self.kind() {
-            SnapshotKind::Single if !driver.can(ControllerCapability::CreateDeleteSnapshot) => {
+            SnapshotKind::Single
+                if !driver.has_capability(ControllerCapability::CreateDeleteSnapshot) =>
+            {
                 Err("the driver does not support snapshots".into())
             }
-            SnapshotKind::Group(_) if !driver.has_groups => {
+            SnapshotKind::Group(_) if !driver.has_group_snapshots => {
                 Err("the driver does not support group snapshots".into())
             }
-            _ => presence.check_ready(),
+            _ => driver_watch.check_ready(),
         }
     }
 
@@ -266,11 +283,13 @@ impl SnapshotReconciler {
         &self,
         content: &SnapshotContent,
     ) -> Result<Option<BTreeMap<String, String>>, ReconcileError> {
-        let Some(name) = content.spec.class.as_ref().filter(|it| !it.is_empty()) else {
+        let Some(name) = content.spec.class_name.as_ref().filter(|it| !it.is_empty()) else {
             return Ok(None);
         };
-        let classes =
-            Api::<DynamicObject>::all_with(self.context.client.clone(), &self.kind().class());
+        let classes = Api::<DynamicObject>::all_with(
+            self.context.client.clone(),
+            &self.kind().class_resource(),
+        );
         Ok(classes
             .get_opt(name)
             .await?
@@ -283,19 +302,26 @@ impl SnapshotReconciler {
         is_wanted: bool,
     ) -> Result<(), ReconcileError> {
         let (name, uid) = (content.name_any(), content.metadata.uid.as_deref());
-        set_finalizer(&self.contents(), &name, uid, content.names().finalizer, is_wanted).await
+        set_custom_resource_finalizer(
+            &self.contents(),
+            &name,
+            uid,
+            content.names().finalizer,
+            is_wanted,
+        )
+        .await
     }
 
     async fn patch_status(&self, id: &ObjectId, status: Value) -> Result<(), ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let saved = self.contents().patch_status(&id.key.name, &patch).await;
-        saved.map(drop).map_err(ReconcileError::of_change)
+        saved.map(drop).map_err(ReconcileError::from_write_error)
     }
 
     /// For the whole cluster it is unknown where, so that is left to the next poll.
     fn has_changed_space(&self) {
-        if self.context.driver.node().is_some() {
-            self.context.space.add(CapacityChange::Everything);
+        if self.context.driver.local_node().is_some() {
+            self.context.capacity_changes.add(CapacityChange::Everything);
         }
     }
 

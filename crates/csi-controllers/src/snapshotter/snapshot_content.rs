@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use super::driver_calls::{SnapshotHandle, SnapshotResponse, SourceVolumes};
 use super::kind_names::{GROUP, IMPORTED_MEMBER, MEMBER, SECRETS, SINGLE, SnapshotKindNames};
 use crate::api::snapshot_types::SnapshotContent;
-use crate::api::well_known_names::{RESERVED_PARAMETER_PREFIX, generated_name};
+use crate::api::well_known_names::{RESERVED_PARAMETER_PREFIX, name_from_uid};
 use crate::config::resolved::ResolvedConfig;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
-use crate::volumes::parameters::{find_unknown, for_driver};
+use crate::volumes::parameters::{find_unknown_parameter, parameters_for_driver};
 use crate::volumes::secrets;
 
 /// Where a snapshot or group comes from.
@@ -42,8 +42,11 @@ pub(super) enum SnapshotStep<'a> {
 
 impl SnapshotContent {
     pub(super) fn next_step(&self, driver: &DriverInfo) -> SnapshotStep<'_> {
-        let (owner, names) = (driver.owner_of_content(&self.spec.driver, self), self.names());
-        let (ObjectOwner::Us | ObjectOwner::SomeNode, Some(source)) = (owner, self.source()) else {
+        let (owner, names) =
+            (driver.owner_of_snapshot_content(&self.spec.driver, self), self.names());
+        let (ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode, Some(source)) =
+            (owner, self.source())
+        else {
             return SnapshotStep::Nothing;
         };
         let is_unfinished = self.is_unfinished();
@@ -60,11 +63,11 @@ impl SnapshotContent {
             {
                 return SnapshotStep::Delete(None);
             }
-            if owner == ObjectOwner::Us {
+            if owner == ObjectOwner::ThisProcess {
                 return SnapshotStep::Delete(self.handle());
             }
         }
-        if owner != ObjectOwner::Us {
+        if owner != ObjectOwner::ThisProcess {
             return SnapshotStep::Adopt;
         }
         if self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true)) {
@@ -151,15 +154,15 @@ impl SnapshotContent {
         class: &BTreeMap<String, String>,
         config: &ResolvedConfig,
     ) -> Result<(String, HashMap<String, String>), String> {
-        if let Some(key) = find_unknown(class, &[], &SECRETS) {
+        if let Some(key) = find_unknown_parameter(class, &[], &SECRETS) {
             return Err(format!("the snapshot class has an unknown parameter {key}"));
         }
         let object = self.names().object;
         let uid =
             self.user_uid().ok_or_else(|| format!("the content is not bound to a {object}"))?;
-        let mut parameters = for_driver(class);
+        let mut parameters = parameters_for_driver(class);
         if config.extra_create_metadata {
-            let ObjectReference { name, namespace, .. } = self.spec.user.clone();
+            let ObjectReference { name, namespace, .. } = self.spec.snapshot_ref.clone();
             let names = [
                 ("/name", name),
                 ("/namespace", namespace),
@@ -169,14 +172,17 @@ impl SnapshotContent {
                 (format!("{RESERVED_PARAMETER_PREFIX}{object}{key}"), it.unwrap_or_default())
             }));
         }
-        let names =
-            if self.is_group() { &config.group_snapshot_names } else { &config.snapshot_names };
-        Ok((generated_name(&names.prefix, uid, names.digits), parameters))
+        let names = if self.is_group() {
+            &config.group_snapshot_name_format
+        } else {
+            &config.snapshot_name_format
+        };
+        Ok((name_from_uid(&names.prefix, uid, names.uid_digits), parameters))
     }
 
     /// The secret that the driver needs to create and delete it.
     pub(super) fn secret(&self) -> Option<SecretReference> {
-        secrets::annotated(self, self.names().secret)
+        secrets::secret_ref_from_annotations(self, self.names().secret)
     }
 
     /// Fails if the driver has returned another snapshot than before. A new snapshot has the data of a
@@ -240,7 +246,7 @@ impl SnapshotContent {
 
     /// The VolumeSnapshot or VolumeGroupSnapshot that this is bound to.
     fn user_uid(&self) -> Option<&str> {
-        self.spec.user.uid.as_deref().filter(|uid| !uid.is_empty())
+        self.spec.snapshot_ref.uid.as_deref().filter(|uid| !uid.is_empty())
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) enum PodStage {
 
 pub(super) enum PodVolumeSource {
     /// As `namespace/name`.
-    Claim(String),
+    Pvc(String),
     /// The PVC that Kubernetes creates for the pod, as `namespace/name`.
     Ephemeral(String, PvcTemplate),
     Inline(DriverVolume),
@@ -135,7 +135,7 @@ impl PartialConsumerPod {
         let Self { metadata: PartialMetadata { namespace, name, uid, .. }, spec, .. } = self;
         let source = |it: PodVolume| match (it.persistent_volume_claim, it.csi, it.ephemeral) {
             (Some(claim), ..) => {
-                Some(PodVolumeSource::Claim(format!("{namespace}/{}", claim.claim_name)))
+                Some(PodVolumeSource::Pvc(format!("{namespace}/{}", claim.claim_name)))
             }
             (_, Some(csi), _) => {
                 Some(PodVolumeSource::Inline(DriverVolume { driver: csi.driver, name: it.name }))
@@ -197,9 +197,7 @@ impl PartialConsumerPod {
 impl ConsumerPod {
     pub(super) fn claims(&self) -> impl Iterator<Item = &str> {
         self.volumes.iter().filter_map(|it| match it {
-            PodVolumeSource::Claim(name) | PodVolumeSource::Ephemeral(name, _) => {
-                Some(name.as_str())
-            }
+            PodVolumeSource::Pvc(name) | PodVolumeSource::Ephemeral(name, _) => Some(name.as_str()),
             PodVolumeSource::Inline(_) => None,
         })
     }

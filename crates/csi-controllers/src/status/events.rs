@@ -125,7 +125,7 @@ impl EventsByUid {
                 .metadata
                 .annotations
                 .get(event_cause::CAUSE_ANNOTATION)
-                .map(|it| FailureCause::parse(it)),
+                .map(|it| FailureCause::from_annotation_value(it)),
             is_warning: object.r#type == "Warning",
             count: object.count.map_or(1, i32::unsigned_abs),
             first: object.first_timestamp.0.or(created),

@@ -11,7 +11,7 @@ use super::driver_pods::DriverPods;
 use super::driver_workloads::plugin_namespaces;
 use super::reader::{ClusterReader, ListRequest, ReadError};
 use crate::Controller;
-use crate::api::well_known_names::object_name;
+use crate::api::well_known_names::sanitize_name;
 
 /// A holder writes the time of its own clock, which may differ from the API server's.
 const CLOCK_SLACK_SECONDS: i64 = 30;
@@ -82,7 +82,7 @@ impl ClusterLeases {
         node: Option<&str>,
     ) -> Result<Vec<Leader>, ReadError> {
         let candidates = |controller: &Controller| {
-            let name = object_name(&controller.lease(driver));
+            let name = sanitize_name(&controller.lease_name(driver));
             self.all.iter().filter(move |lease| lease.metadata.name == name)
         };
         let controllers = Controller::value_variants();

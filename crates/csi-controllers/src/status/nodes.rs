@@ -111,14 +111,14 @@ impl DriverNodes {
         let mut namespaces = BTreeMap::<_, BTreeSet<_>>::new();
         for (driver, name, entry) in entries {
             let writer =
-                entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change()));
+                entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change_time()));
             // Uninstalling a chart takes the driver's rights away before it can clean up.
             if !entry.is_listed && writer == Some(PublisherState::PodGone) {
                 continue;
             }
             let (state, reason) = entry.judge(topology.health(&name), writer);
             let pod = entry.identity().and_then(|it| it.pod.as_deref());
-            let ran_at = entry.identity().map(Identity::last_change);
+            let ran_at = entry.identity().map(Identity::last_change_time);
             let updating =
                 entry.is_updating(state, pod.and_then(|it| pods.change(it, Some(&name), ran_at)));
             if let Some((namespace, _)) = pod.and_then(|it| it.split_once('/')) {
@@ -195,7 +195,7 @@ impl CsiNodeEntry {
             }
             (PublisherState::Ended(reason), _) => (Stale, reason),
             _ if !identity.is_ready() => (NotReady, identity.readiness.reason.clone()),
-            (_, Some(it)) if !identity.registration_is(State::Registered) => {
+            (_, Some(it)) if !identity.has_registration_state(State::Registered) => {
                 let colon = if it.reason.is_empty() { "" } else { ": " };
                 (NotRegistered, format!("{}{colon}{}", it.state, it.reason))
             }
@@ -214,11 +214,13 @@ impl CsiNodeEntry {
 
 /// Whether a report shows more than a driver that is still starting.
 fn has_failed(identity: &Identity) -> bool {
-    let registered =
-        identity.registration.as_ref().filter(|_| identity.registration_is(State::Registered));
+    let registered = identity
+        .registration
+        .as_ref()
+        .filter(|_| identity.has_registration_state(State::Registered));
     let has_worked = registered.is_some_and(|it| it.since < identity.readiness.since);
     let is_refused =
-        [State::Refused, State::Blocked].into_iter().any(|it| identity.registration_is(it));
+        [State::Refused, State::Blocked].into_iter().any(|it| identity.has_registration_state(it));
     is_refused
         || registered.is_some_and(|it| !it.reason.is_empty())
         || !identity.is_ready() && (has_worked || !identity.is_starting())

@@ -197,7 +197,7 @@ impl PartialPvc {
     }
 
     fn expansion(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
-        let bytes = |size: &StorageSize| quantity::to_bytes(size.storage.as_ref()?);
+        let bytes = |size: &StorageSize| quantity::quantity_to_bytes(size.storage.as_ref()?);
         if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
             return None;
         }

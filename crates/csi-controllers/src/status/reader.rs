@@ -23,7 +23,7 @@ use serde_json::value::RawValue;
 use tokio::time::timeout;
 use tower::BoxError;
 
-use crate::api::error::with_causes;
+use crate::api::error::format_with_causes;
 use crate::api::missing_api::is_missing_api;
 
 pub(super) const CORE: &str = "/api/v1";
@@ -339,7 +339,7 @@ impl ClusterReader {
             let body = match timeout(self.limit, self.get(list, format, token)).await {
                 Ok(Ok(Ok(body))) => body,
                 Ok(Ok(Err(access))) => return Ok(access),
-                Ok(Err(error)) => return Err(failed(with_causes(&*error))),
+                Ok(Err(error)) => return Err(failed(format_with_causes(&*error))),
                 Err(_) => return Err(failed(format!("no response within {:?}", self.limit))),
             };
             // The parser's messages quote the response, so they are not shown.

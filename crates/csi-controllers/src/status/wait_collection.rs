@@ -293,7 +293,7 @@ fn used_volumes<'a>(
 ) -> Vec<VolumeUse<'a>> {
     let sources = pods.iter().flat_map(|pod| pod.volumes.iter().map(move |it| (pod, it)));
     let all = sources.filter_map(|(pod, source)| match source {
-        PodVolumeSource::Claim(name) | PodVolumeSource::Ephemeral(name, _) => {
+        PodVolumeSource::Pvc(name) | PodVolumeSource::Ephemeral(name, _) => {
             Some((pod, volumes.get(&**name)?.as_ref()?, &**name))
         }
         PodVolumeSource::Inline(volume) => Some((pod, volume, &*volume.name)),

@@ -356,7 +356,7 @@ mod tests {
             (FailureCause::Other, "INTERNAL: port not bound", StuckAfter::Now),
             (FailureCause::Other, "ABORTED: any words", StuckAfter::AfterPatience),
         ] {
-            let cause = Some(FailureCause::parse(cause.name()));
+            let cause = Some(FailureCause::from_annotation_value(cause.annotation_value()));
             let events = [AggregatedEvent { cause, ..event("ProvisioningFailed", text, 101) }];
             let wait = ObservedWait::new("disk", Provision, String::new(), "").explained(&events);
             assert_eq!(wait.limit, limit, "{cause:?}: {text}");

@@ -39,27 +39,31 @@ impl AttachedPvs {
     }
 
     /// Whether the watch shows that a volume is needed. Fails until all attachments are known.
-    pub(crate) async fn has(&self, client: &Client, volume: &str) -> Result<bool, ReconcileError> {
+    pub(crate) async fn is_attached(
+        &self,
+        client: &Client,
+        volume: &str,
+    ) -> Result<bool, ReconcileError> {
         if self.volumes.is_complete() {
-            return Ok(self.volumes.any(|it| **it == *volume));
+            return Ok(self.volumes.any_value(|it| **it == *volume));
         }
         // The user has to know if a missing permission is the cause.
         Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default().limit(1)).await?;
         Err(ReconcileError::Pending("the VolumeAttachments are not known yet"))
     }
 
-    /// Like `has`, but it does not trust a watch that may be older than this version of the PV.
+    /// Like `is_attached`, but it does not trust a watch that may be older than this version of the PV.
     ///
     /// It compares the watch with the API server's list. If there are more than 100 VolumeAttachments,
     /// it compares only the first 100 and the total number.
-    pub(crate) async fn has_now(
+    pub(crate) async fn is_attached_now(
         &self,
         client: &Client,
         volume: &PersistentVolume,
     ) -> Result<bool, ReconcileError> {
         let (name, wanted) = (volume.name_any(), number(volume.resource_version()));
         let _checking = self.checking.lock().await;
-        if self.has(client, &name).await? {
+        if self.is_attached(client, &name).await? {
             return Ok(true);
         }
         if wanted > 0 && self.version.load(Relaxed) >= wanted {
@@ -78,13 +82,13 @@ impl AttachedPvs {
         } else if page.metadata.continue_.is_some_and(|token| !token.is_empty())
             || page.items.iter().any(|attachment| volume_of(attachment) == name)
         {
-            return Err(ReconcileError::Unreachable(
+            return Err(ReconcileError::ApiServerUnavailable(
                 "the watch of VolumeAttachments is behind".to_owned(),
             ));
         } else {
             return Ok(false);
         }
-        self.has(client, &name).await
+        self.is_attached(client, &name).await
     }
 }
 

@@ -12,12 +12,12 @@ use crate::api::objects::Api;
 use crate::volumes::driver_info::DriverInfo;
 
 /// What a class means for the driver, or why it cannot be used.
-pub(crate) async fn parameters(
+pub(crate) async fn read_attributes_class_parameters(
     client: &Client,
     driver: &DriverInfo,
     name: &str,
 ) -> Result<BTreeMap<String, String>, ReconcileError> {
-    if !driver.can(ControllerCapability::ModifyVolume) {
+    if !driver.has_capability(ControllerCapability::ModifyVolume) {
         return Err("the driver does not support VolumeAttributesClasses".into());
     }
     let kind = GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass");

@@ -13,19 +13,19 @@ const MAX_CHANGES: usize = 100;
 pub(crate) enum CapacityChange {
     Everything,
     /// Which CSIStorageCapacities there are, or should be.
-    Objects,
+    CapacityObjects,
     /// All StorageClasses in some topology segments.
     Nodes(NodeSelector),
     /// One StorageClass in all segments.
-    Class(String),
+    StorageClass(String),
 }
 
 impl CapacityChange {
     /// What changes when a volume is created, expanded or deleted.
-    pub(crate) fn of(volume: &PersistentVolume) -> Self {
+    pub(crate) fn from_pv(volume: &PersistentVolume) -> Self {
         let spec = volume.spec.as_ref();
         let nodes = spec.and_then(|it| it.node_affinity.clone()?.required).map(Self::Nodes);
-        let class = || spec?.storage_class_name.clone().map(Self::Class);
+        let class = || spec?.storage_class_name.clone().map(Self::StorageClass);
         nodes.or_else(class).unwrap_or(Self::Everything)
     }
 }
@@ -48,7 +48,7 @@ impl CapacityChanges {
     }
 
     /// Waits for changes, and takes them.
-    pub(crate) async fn next(&self) -> Vec<CapacityChange> {
+    pub(crate) async fn wait_and_take(&self) -> Vec<CapacityChange> {
         self.added.notified().await;
         take(&mut self.changes.lock())
     }

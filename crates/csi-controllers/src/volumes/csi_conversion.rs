@@ -16,7 +16,7 @@ use crate::volumes::migration::InTreePlugin;
 const NOT_CSI: &str = "the PV is not a CSI volume";
 
 /// Returns the namespace of the PVC that a PV is or was bound to. It is empty if the PV has no `claimRef`.
-pub(crate) fn claim_namespace(volume: &PersistentVolume) -> &str {
+pub(crate) fn pvc_namespace(volume: &PersistentVolume) -> &str {
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     claim.and_then(|claim| claim.namespace.as_deref()).unwrap_or_default()
 }
@@ -33,7 +33,7 @@ pub(crate) fn csi_source(
 }
 
 /// What a driver has to know about a volume to publish or expand it. The volume may have no file system yet.
-pub(crate) fn capability(
+pub(crate) fn volume_capability(
     volume: &PersistentVolume,
     driver: &DriverInfo,
     default_fs_type: &str,
@@ -71,7 +71,8 @@ pub(crate) fn access_type(
 }
 
 pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, String> {
-    let knows_single_node_modes = driver.can(ControllerCapability::SingleNodeMultiWriter);
+    let knows_single_node_modes =
+        driver.has_capability(ControllerCapability::SingleNodeMultiWriter);
     Ok(match mode {
         "ReadWriteOnce" if knows_single_node_modes => Mode::SingleNodeMultiWriter,
         "ReadWriteOncePod" if knows_single_node_modes => Mode::SingleNodeSingleWriter,
@@ -85,8 +86,8 @@ pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, Strin
 /// The spec of a PV as its CSI driver sees it.
 fn translated(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
     let spec = volume.spec.as_ref().ok_or(NOT_CSI)?;
-    match InTreePlugin::of_volume(spec) {
-        Some(kind) => Ok(Cow::Owned(kind.volume_to_csi(volume.clone())?.spec.ok_or(NOT_CSI)?)),
+    match InTreePlugin::from_pv_spec(spec) {
+        Some(kind) => Ok(Cow::Owned(kind.pv_to_csi(volume.clone())?.spec.ok_or(NOT_CSI)?)),
         None => Ok(Cow::Borrowed(spec)),
     }
 }
@@ -107,7 +108,7 @@ mod tests {
             let access_modes = Some(modes.iter().map(|mode| (*mode).to_owned()).collect());
             let spec = Some(PersistentVolumeSpec { access_modes, ..Default::default() });
             let volume = PersistentVolume { spec, ..Default::default() };
-            let capability = capability(&volume, &DriverInfo::example(), "");
+            let capability = volume_capability(&volume, &DriverInfo::example(), "");
             let mode = capability.map(|it| it.access_mode.unwrap_or_default().mode());
             assert_eq!(mode.map_err(drop), expected, "{modes:?}");
         }

@@ -18,9 +18,9 @@ pub(crate) struct DriverInfo {
     pub(crate) scope: ManagedScope,
     pub(crate) capabilities: Vec<ControllerCapability>,
     /// Whether it makes snapshots of several volumes at once.
-    pub(crate) has_groups: bool,
+    pub(crate) has_group_snapshots: bool,
     /// Tells volumes of this process from those of others, as external-provisioner does.
-    pub(crate) identity: String,
+    pub(crate) provisioner_identity: String,
 }
 
 /// Which volumes of the driver this process manages.
@@ -41,12 +41,12 @@ pub(crate) struct LocalNode {
 }
 
 impl DriverInfo {
-    pub(crate) fn can(&self, capability: ControllerCapability) -> bool {
+    pub(crate) fn has_capability(&self, capability: ControllerCapability) -> bool {
         self.capabilities.contains(&capability)
     }
 
     /// None if this process works for the whole cluster.
-    pub(crate) fn node(&self) -> Option<&LocalNode> {
+    pub(crate) fn local_node(&self) -> Option<&LocalNode> {
         match &self.scope {
             ManagedScope::Node(node) => Some(node),
             ManagedScope::Cluster { .. } => None,
@@ -58,16 +58,16 @@ impl DriverInfo {
     }
 
     /// Where the volumes of this node can be used.
-    pub(crate) fn topology(&self) -> Option<&Topology> {
-        self.node().map(|node| &node.topology)
+    pub(crate) fn local_topology(&self) -> Option<&Topology> {
+        self.local_node().map(|node| &node.topology)
     }
 
     /// Labels of objects that are taken care of here.
     ///
     /// external-provisioner puts them on CSIStorageCapacities, with the same values. We put them on
     /// PersistentVolumes too, so that a node can list its volumes.
-    pub(crate) fn labels(&self) -> BTreeMap<String, String> {
-        let manager = self.node().map(|node| managed_by(&node.name));
+    pub(crate) fn ownership_labels(&self) -> BTreeMap<String, String> {
+        let manager = self.local_node().map(|node| managed_by(&node.name));
         BTreeMap::from([
             (DRIVER_NAME_LABEL.to_owned(), self.name.clone()),
             (
@@ -77,15 +77,15 @@ impl DriverInfo {
         ])
     }
 
-    /// Whether an object has the [`labels`](Self::labels) of this process.
-    pub(crate) fn has_labelled(&self, labels: &BTreeMap<String, String>) -> bool {
+    /// Whether an object has the [ownership labels](Self::ownership_labels) of this process.
+    pub(crate) fn matches_ownership_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         labels.get(DRIVER_NAME_LABEL) == Some(&self.name)
-            && self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
+            && self.ownership_labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    /// The [`labels`](Self::labels) as the API server wants them in a query.
-    pub(crate) fn selector(&self) -> String {
-        let labels = self.labels();
+    /// The [ownership labels](Self::ownership_labels) as the API server wants them in a query.
+    pub(crate) fn ownership_selector(&self) -> String {
+        let labels = self.ownership_labels();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     }
 }
@@ -117,8 +117,8 @@ impl DriverInfo {
                 topology: Topology { segments: [("node".into(), "node-1".into())].into() },
             }),
             capabilities: vec![],
-            has_groups: false,
-            identity: String::new(),
+            has_group_snapshots: false,
+            provisioner_identity: String::new(),
         }
     }
 }

@@ -37,12 +37,12 @@ impl InTreePlugin {
     ];
 
     /// The plugin that a CSI driver replaces.
-    pub(crate) fn of_driver(csi_driver_name: &str) -> Option<Self> {
+    pub(crate) fn from_driver_name(csi_driver_name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.driver() == csi_driver_name)
     }
 
     /// The plugin of a volume's source.
-    pub(crate) fn of_volume(spec: &PersistentVolumeSpec) -> Option<Self> {
+    pub(crate) fn from_pv_spec(spec: &PersistentVolumeSpec) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| match kind {
             Self::AwsEbs => spec.aws_elastic_block_store.is_some(),
             Self::GcePd => spec.gce_persistent_disk.is_some(),
@@ -55,7 +55,7 @@ impl InTreePlugin {
     }
 
     /// The plugin's name, as in the `provisioner` of a StorageClass.
-    pub(crate) fn plugin(self) -> &'static str {
+    pub(crate) fn plugin_name(self) -> &'static str {
         match self {
             Self::AwsEbs => "kubernetes.io/aws-ebs",
             Self::GcePd => "kubernetes.io/gce-pd",
@@ -68,7 +68,7 @@ impl InTreePlugin {
     }
 
     /// Fails for a plugin that we cannot translate, with the same message as the translations.
-    pub(crate) fn check(self) -> Result<(), String> {
+    pub(crate) fn check_supported(self) -> Result<(), String> {
         match self {
             Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),
             _ => Err(self.unsupported()),
@@ -76,7 +76,10 @@ impl InTreePlugin {
     }
 
     /// Translates the parameters and allowed topologies of a class. Its `provisioner` stays the plugin's name.
-    pub(crate) fn class_to_csi(self, mut class: StorageClass) -> Result<StorageClass, String> {
+    pub(crate) fn storage_class_to_csi(
+        self,
+        mut class: StorageClass,
+    ) -> Result<StorageClass, String> {
         match self {
             Self::AwsEbs => aws::class_to_csi(&mut class)?,
             Self::GcePd => gce::class_to_csi(&mut class)?,
@@ -91,7 +94,7 @@ impl InTreePlugin {
     }
 
     /// Turns an in-tree volume into a CSI volume, for calls to the driver. The result must not be written back.
-    pub(crate) fn volume_to_csi(
+    pub(crate) fn pv_to_csi(
         self,
         mut volume: PersistentVolume,
     ) -> Result<PersistentVolume, String> {
@@ -110,11 +113,11 @@ impl InTreePlugin {
     /// Turns a new CSI volume into the in-tree volume that is stored for a class of this plugin.
     ///
     /// Secret references and most attributes are lost, because in-tree sources have no fields for them.
-    pub(crate) fn volume_from_csi(
+    pub(crate) fn pv_from_csi(
         self,
         mut volume: PersistentVolume,
     ) -> Result<PersistentVolume, String> {
-        self.check()?;
+        self.check_supported()?;
         let spec = volume.spec.get_or_insert_default();
         let source = spec.csi.take().filter(|source| source.driver == self.driver());
         let source = source.ok_or_else(|| format!("expected a CSI volume of {}", self.driver()))?;
@@ -130,7 +133,7 @@ impl InTreePlugin {
 
     /// Completes the handle of a translated volume from the ID of its node, so that it matches ListVolumes.
     pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
-        self.check()?;
+        self.check_supported()?;
         require_handle(handle)?;
         match self {
             Self::GcePd => gce::repair_handle(handle, node_id),
@@ -153,7 +156,7 @@ impl InTreePlugin {
     fn unsupported(self) -> String {
         format!(
             "in-tree volumes of {} are not supported; keep the upstream sidecar for them",
-            self.plugin()
+            self.plugin_name()
         )
     }
 }
@@ -230,7 +233,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(kind.class_to_csi(old), Ok(new));
+            assert_eq!(kind.storage_class_to_csi(old), Ok(new));
         }
     }
 
@@ -242,7 +245,7 @@ mod tests {
         ] {
             let expected =
                 "expected only one of zone, zones and allowedTopologies in the StorageClass";
-            assert_eq!(GcePd.class_to_csi(class).unwrap_err(), expected);
+            assert_eq!(GcePd.storage_class_to_csi(class).unwrap_err(), expected);
         }
     }
 
@@ -256,7 +259,7 @@ mod tests {
             "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "fsType": "xfs", "volumeAttributes": {"partition": "0"}},
             "nodeAffinity": affinity(&[(EBS_ZONE, &["a"]), (REGION, &["r"])]),
         });
-        assert_eq!(AwsEbs.volume_to_csi(volume(json!({}), old)), Ok(volume(json!({}), new)));
+        assert_eq!(AwsEbs.pv_to_csi(volume(json!({}), old)), Ok(volume(json!({}), new)));
     }
 
     #[test]
@@ -270,7 +273,7 @@ mod tests {
             "nodeAffinity": affinity(&[(ZONE, &["eu-west-1a"]), (REGION, &["eu-west-1"])]),
         });
         let labels = json!({ZONE: "eu-west-1a", REGION: "eu-west-1"});
-        assert_eq!(AwsEbs.volume_from_csi(volume(json!({}), new)), Ok(volume(labels, stored)));
+        assert_eq!(AwsEbs.pv_from_csi(volume(json!({}), new)), Ok(volume(labels, stored)));
     }
 
     #[test]
@@ -283,7 +286,7 @@ mod tests {
             "nodeAffinity": affinity(&[(GKE_ZONE, &["us-east1-b", "us-east1-c"])]),
             "accessModes": ["ReadWriteOnce"],
         });
-        assert_eq!(GcePd.volume_to_csi(volume(labels.clone(), old)), Ok(volume(labels, new)));
+        assert_eq!(GcePd.pv_to_csi(volume(labels.clone(), old)), Ok(volume(labels, new)));
     }
 
     #[test]
@@ -297,8 +300,8 @@ mod tests {
             "volumeAttributes": {"kind": "Managed", "cachingmode": "None", "fstype": "xfs"},
         }});
         let (old, new) = (volume(json!({}), old), volume(json!({}), new));
-        assert_eq!(AzureDisk.volume_to_csi(old.clone()).unwrap(), new);
-        assert_eq!(AzureDisk.volume_from_csi(new).unwrap(), old);
+        assert_eq!(AzureDisk.pv_to_csi(old.clone()).unwrap(), new);
+        assert_eq!(AzureDisk.pv_from_csi(new).unwrap(), old);
     }
 
     #[test]
@@ -317,20 +320,20 @@ mod tests {
                 r#"expected an Azure disk of kind Managed, got "Shared""#,
             ),
         ] {
-            assert_eq!(kind.volume_to_csi(volume(json!({}), spec)).unwrap_err(), message);
+            assert_eq!(kind.pv_to_csi(volume(json!({}), spec)).unwrap_err(), message);
         }
     }
 
     #[test]
     fn other_plugins_need_the_original_sidecar() {
         let volume = volume(json!({}), json!({"cinder": {"volumeID": "1"}}));
-        let kind = InTreePlugin::of_driver("cinder.csi.openstack.org").unwrap();
-        assert_eq!(InTreePlugin::of_volume(volume.spec.as_ref().unwrap()), Some(kind));
+        let kind = InTreePlugin::from_driver_name("cinder.csi.openstack.org").unwrap();
+        assert_eq!(InTreePlugin::from_pv_spec(volume.spec.as_ref().unwrap()), Some(kind));
         let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the upstream sidecar for them";
-        assert_eq!(kind.check().unwrap_err(), message);
-        assert_eq!(kind.class_to_csi(StorageClass::default()).unwrap_err(), message);
-        assert_eq!(kind.volume_to_csi(volume.clone()).unwrap_err(), message);
-        assert_eq!(kind.volume_from_csi(volume).unwrap_err(), message);
+        assert_eq!(kind.check_supported().unwrap_err(), message);
+        assert_eq!(kind.storage_class_to_csi(StorageClass::default()).unwrap_err(), message);
+        assert_eq!(kind.pv_to_csi(volume.clone()).unwrap_err(), message);
+        assert_eq!(kind.pv_from_csi(volume).unwrap_err(), message);
         assert_eq!(kind.repair_handle("1", "node").unwrap_err(), message);
     }
 }

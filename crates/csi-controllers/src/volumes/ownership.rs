@@ -21,9 +21,9 @@ use crate::volumes::migration::InTreePlugin;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectOwner {
     /// This process.
-    Us,
+    ThisProcess,
     /// This driver, on a node that the object does not name.
-    SomeNode,
+    UnspecifiedNode,
     /// This driver, on another node.
     OtherNode,
     OtherDriver,
@@ -31,36 +31,38 @@ pub(crate) enum ObjectOwner {
 
 impl DriverInfo {
     /// Who creates the volume of a claim. None if Kubernetes has not asked any driver.
-    pub(crate) fn owner_of_claim(&self, claim: &PersistentVolumeClaim) -> Option<ObjectOwner> {
+    pub(crate) fn owner_of_pvc(&self, claim: &PersistentVolumeClaim) -> Option<ObjectOwner> {
         let annotations = claim.annotations();
         let provisioner = PROVISIONER_ANNOTATIONS.iter().find_map(|key| annotations.get(*key))?;
-        let is_migrated = self.replaces(provisioner).is_some() && self.is_migration_target(claim);
+        let is_migrated =
+            self.in_tree_plugin_named(provisioner).is_some() && self.is_migration_target(claim);
         Some(self.owner(
             *provisioner == self.name || is_migrated,
             annotations.get(SELECTED_NODE_ANNOTATION),
         ))
     }
 
-    pub(crate) fn owner_of_volume(&self, volume: &PersistentVolume) -> ObjectOwner {
+    pub(crate) fn owner_of_pv(&self, volume: &PersistentVolume) -> ObjectOwner {
         let Some(spec) = &volume.spec else { return ObjectOwner::OtherDriver };
         let is_migrated =
-            InTreePlugin::of_volume(spec).is_some_and(|it| self.in_tree() == Some(it));
+            InTreePlugin::from_pv_spec(spec).is_some_and(|it| self.in_tree_plugin() == Some(it));
         if !is_migrated && spec.csi.as_ref().is_none_or(|csi| csi.driver != self.name) {
             return ObjectOwner::OtherDriver;
         }
-        let Some(node) = self.node() else { return ObjectOwner::Us };
+        let Some(node) = self.local_node() else { return ObjectOwner::ThisProcess };
         match spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) {
-            Some(nodes) if selects(nodes, &node.topology) => ObjectOwner::Us,
+            Some(nodes) if affinity_matches(nodes, &node.topology) => ObjectOwner::ThisProcess,
             Some(_) => ObjectOwner::OtherNode,
-            None => ObjectOwner::SomeNode,
+            None => ObjectOwner::UnspecifiedNode,
         }
     }
 
     /// Whether a PV may refer to a volume that this process manages. A handwritten PV can select our
     /// node by labels that are not in the driver's topology.
-    pub(crate) fn may_be_here(&self, volume: &PersistentVolume) -> bool {
+    pub(crate) fn may_manage_pv(&self, volume: &PersistentVolume) -> bool {
         let excludes_us = |requirement: &NodeSelectorRequirement| {
-            let own = self.topology().and_then(|topology| topology.segments.get(&requirement.key));
+            let own =
+                self.local_topology().and_then(|topology| topology.segments.get(&requirement.key));
             requirement.operator == "In"
                 && own.is_some_and(|own| {
                     requirement.values.iter().flatten().all(|value| value != own)
@@ -68,7 +70,7 @@ impl DriverInfo {
         };
         let affinity =
             volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
-        self.owner_of_volume(volume) != ObjectOwner::OtherDriver
+        self.owner_of_pv(volume) != ObjectOwner::OtherDriver
             && affinity.is_none_or(|nodes| {
                 let mut terms = nodes.node_selector_terms.iter();
                 terms.any(|term| !term.match_expressions.iter().flatten().any(excludes_us))
@@ -76,23 +78,29 @@ impl DriverInfo {
     }
 
     /// Whether a volume is ours, and no other provisioner has made it.
-    pub(crate) fn may_delete(&self, volume: &PersistentVolume) -> bool {
+    pub(crate) fn may_delete_pv(&self, volume: &PersistentVolume) -> bool {
         let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
         let is_made_here = match volume.annotations().get(PROVISIONED_BY_ANNOTATION) {
-            Some(provisioner) => *provisioner == self.name || self.replaces(provisioner).is_some(),
+            Some(provisioner) => {
+                *provisioner == self.name || self.in_tree_plugin_named(provisioner).is_some()
+            }
             // People can also write PersistentVolumes themselves, without the annotation.
             None => is_csi || self.is_migration_target(volume),
         };
-        is_made_here && self.owner_of_volume(volume) == ObjectOwner::Us
+        is_made_here && self.owner_of_pv(volume) == ObjectOwner::ThisProcess
     }
 
     /// Who manages the content of a snapshot, which names a `driver`.
-    pub(crate) fn owner_of_content(&self, driver: &str, content: &impl ResourceExt) -> ObjectOwner {
+    pub(crate) fn owner_of_snapshot_content(
+        &self,
+        driver: &str,
+        content: &impl ResourceExt,
+    ) -> ObjectOwner {
         self.owner(driver == self.name, content.labels().get(MANAGED_BY_LABEL))
     }
 
-    pub(crate) fn owns_class(&self, class: &StorageClass) -> bool {
-        class.provisioner == self.name || self.replaces(&class.provisioner).is_some()
+    pub(crate) fn owns_storage_class(&self, class: &StorageClass) -> bool {
+        class.provisioner == self.name || self.in_tree_plugin_named(&class.provisioner).is_some()
     }
 
     pub(crate) fn owns_attachment(&self, attachment: &VolumeAttachment) -> bool {
@@ -100,18 +108,18 @@ impl DriverInfo {
     }
 
     /// What the kubelet of a node has registered of this driver.
-    pub(crate) fn entry_in<'a>(&self, node: &'a CSINode) -> Option<&'a CSINodeDriver> {
+    pub(crate) fn csi_node_entry<'a>(&self, node: &'a CSINode) -> Option<&'a CSINodeDriver> {
         node.spec.drivers.iter().find(|it| it.name == self.name)
     }
 
     /// The in-tree plugin whose volumes this driver serves.
-    pub(crate) fn in_tree(&self) -> Option<InTreePlugin> {
-        InTreePlugin::of_driver(&self.name)
+    pub(crate) fn in_tree_plugin(&self) -> Option<InTreePlugin> {
+        InTreePlugin::from_driver_name(&self.name)
     }
 
     /// The same, if it has this name.
-    pub(crate) fn replaces(&self, plugin: &str) -> Option<InTreePlugin> {
-        self.in_tree().filter(|it| it.plugin() == plugin)
+    pub(crate) fn in_tree_plugin_named(&self, plugin: &str) -> Option<InTreePlugin> {
+        self.in_tree_plugin().filter(|it| it.plugin_name() == plugin)
     }
 
     fn is_migration_target(&self, object: &impl ResourceExt) -> bool {
@@ -119,18 +127,18 @@ impl DriverInfo {
     }
 
     fn owner(&self, is_this_driver: bool, node: Option<&String>) -> ObjectOwner {
-        match (self.node(), node) {
+        match (self.local_node(), node) {
             _ if !is_this_driver => ObjectOwner::OtherDriver,
-            (None, _) => ObjectOwner::Us,
-            (Some(_), None) => ObjectOwner::SomeNode,
-            (Some(own), Some(node)) if own.name == *node => ObjectOwner::Us,
+            (None, _) => ObjectOwner::ThisProcess,
+            (Some(_), None) => ObjectOwner::UnspecifiedNode,
+            (Some(own), Some(node)) if own.name == *node => ObjectOwner::ThisProcess,
             (Some(_), Some(_)) => ObjectOwner::OtherNode,
         }
     }
 }
 
 /// Whether a volume with a node affinity can be used in a topology segment.
-pub(crate) fn selects(nodes: &NodeSelector, segment: &Topology) -> bool {
+pub(crate) fn affinity_matches(nodes: &NodeSelector, segment: &Topology) -> bool {
     let is_met = |NodeSelectorRequirement { key, operator, values }: &NodeSelectorRequirement| {
         // Volumes have no other operators. What is not understood is not ours.
         operator == "In" && values.iter().flatten().any(|it| segment.segments.get(key) == Some(it))
@@ -155,15 +163,15 @@ mod tests {
     const OURS: &str = "loop.csi.internal";
 
     fn owner(driver: &DriverInfo, object: Value) -> ObjectOwner {
-        let of = |is_ours| if is_ours { Us } else { OtherDriver };
+        let of = |is_ours| if is_ours { ThisProcess } else { OtherDriver };
         match object["kind"].as_str().unwrap() {
-            "PersistentVolume" => driver.owner_of_volume(&from_value(object).unwrap()),
-            "PersistentVolumeClaim" => driver.owner_of_claim(&from_value(object).unwrap()).unwrap(),
-            "StorageClass" => of(driver.owns_class(&from_value(object).unwrap())),
+            "PersistentVolume" => driver.owner_of_pv(&from_value(object).unwrap()),
+            "PersistentVolumeClaim" => driver.owner_of_pvc(&from_value(object).unwrap()).unwrap(),
+            "StorageClass" => of(driver.owns_storage_class(&from_value(object).unwrap())),
             "VolumeAttachment" => of(driver.owns_attachment(&from_value(object).unwrap())),
             _ => {
                 let content: kube::api::DynamicObject = from_value(object).unwrap();
-                driver.owner_of_content(content.data["driver"].as_str().unwrap(), &content)
+                driver.owner_of_snapshot_content(content.data["driver"].as_str().unwrap(), &content)
             }
         }
     }
@@ -190,7 +198,7 @@ mod tests {
         ] {
             let volume = json!({"metadata": {"annotations": annotations}, "spec": {source: {}}});
             assert_eq!(
-                driver.may_delete(&from_value(volume.clone()).unwrap()),
+                driver.may_delete_pv(&from_value(volume.clone()).unwrap()),
                 expected,
                 "{volume}"
             );
@@ -211,39 +219,39 @@ mod tests {
         let content =
             |it, labels| json!({"kind": "", "driver": it, "metadata": {"labels": labels}});
         for (object, expected) in [
-            (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), Us),
-            (claim(json!({old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), Us),
+            (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
+            (claim(json!({old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
             (
                 claim(json!({key: "other", old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})),
                 OtherDriver,
             ),
             (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-2"})), OtherNode),
-            (claim(json!({key: OURS})), SomeNode),
-            (on(json!([{"matchExpressions": [here]}])), Us),
-            (on(json!([{"matchExpressions": [there]}, {"matchExpressions": [here]}])), Us),
+            (claim(json!({key: OURS})), UnspecifiedNode),
+            (on(json!([{"matchExpressions": [here]}])), ThisProcess),
+            (on(json!([{"matchExpressions": [there]}, {"matchExpressions": [here]}])), ThisProcess),
             (on(json!([])), OtherNode),
             (on(json!([{}])), OtherNode),
             (on(json!([{"matchExpressions": [there]}])), OtherNode),
             (on(json!([{"matchExpressions": [here, is("rack", "r1")]}])), OtherNode),
             (on(json!([{"matchExpressions": [{"key": "node", "operator": "Exists"}]}])), OtherNode),
             (on(json!([{"matchExpressions": [here], "matchFields": [there]}])), OtherNode),
-            (volume(json!({"csi": {"driver": OURS}})), SomeNode),
+            (volume(json!({"csi": {"driver": OURS}})), UnspecifiedNode),
             (volume(json!({"csi": {"driver": "other"}})), OtherDriver),
             (volume(json!({"hostPath": {"path": "/data"}})), OtherDriver),
             (volume(json!({"awsElasticBlockStore": {"volumeID": "vol-1"}})), OtherDriver),
-            (content(OURS, json!({MANAGED_BY_LABEL: "node-1"})), Us),
+            (content(OURS, json!({MANAGED_BY_LABEL: "node-1"})), ThisProcess),
             (content(OURS, json!({MANAGED_BY_LABEL: "node-2"})), OtherNode),
-            (content(OURS, json!({})), SomeNode),
+            (content(OURS, json!({})), UnspecifiedNode),
             (content("other", json!({MANAGED_BY_LABEL: "node-1"})), OtherDriver),
-            (json!({"kind": "StorageClass", "provisioner": OURS}), Us),
+            (json!({"kind": "StorageClass", "provisioner": OURS}), ThisProcess),
             (json!({"kind": "StorageClass", "provisioner": "other"}), OtherDriver),
-            (json!({"kind": "VolumeAttachment", "spec": {"attacher": OURS}}), Us),
+            (json!({"kind": "VolumeAttachment", "spec": {"attacher": OURS}}), ThisProcess),
             (json!({"kind": "VolumeAttachment", "spec": {"attacher": "other"}}), OtherDriver),
         ] {
             assert_eq!(owner(&DriverInfo::example(), object.clone()), expected, "{object}");
             let scope = ManagedScope::Cluster { has_topology: true };
             let central = DriverInfo { scope, ..DriverInfo::example() };
-            let expected = if expected == OtherDriver { OtherDriver } else { Us };
+            let expected = if expected == OtherDriver { OtherDriver } else { ThisProcess };
             assert_eq!(owner(&central, object.clone()), expected, "{object}");
         }
     }

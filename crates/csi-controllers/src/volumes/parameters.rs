@@ -6,14 +6,14 @@ use crate::api::object_id::ObjectKey;
 use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
 
 /// Names of the claim and volume, passed as parameters with `--extra-create-metadata`.
-pub(crate) fn names_for_driver(claim: &ObjectKey, volume: &str) -> [(String, String); 3] {
+pub(crate) fn extra_metadata_parameters(claim: &ObjectKey, volume: &str) -> [(String, String); 3] {
     let names =
         [("pvc/name", &*claim.name), ("pvc/namespace", &claim.namespace), ("pv/name", volume)];
     names.map(|(key, name)| (format!("{RESERVED_PARAMETER_PREFIX}{key}"), name.to_owned()))
 }
 
 /// The parameters of a class without those that are for Kubernetes.
-pub(crate) fn for_driver<'a>(
+pub(crate) fn parameters_for_driver<'a>(
     parameters: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> HashMap<String, String> {
     let own = parameters.into_iter().filter(|(key, _)| !key.starts_with(RESERVED_PARAMETER_PREFIX));
@@ -22,7 +22,7 @@ pub(crate) fn for_driver<'a>(
 
 /// Finds a parameter for Kubernetes that neither is a `plain` one, nor names one of some `secrets`.
 /// With a typing error there, a volume would lack its secret.
-pub(crate) fn find_unknown<'a>(
+pub(crate) fn find_unknown_parameter<'a>(
     parameters: &'a BTreeMap<String, String>,
     plain: &[&str],
     secrets: &[&str],

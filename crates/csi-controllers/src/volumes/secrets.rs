@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
-use crate::volumes::parameters::find_unknown;
+use crate::volumes::parameters::find_unknown_parameter;
 
 const MAX_NAMESPACE: usize = 63;
 const MAX_NAME: usize = 253;
@@ -30,15 +30,15 @@ pub(crate) struct VolumeSecretRefs {
 /// What placeholders stand for. People who write claims choose their names and annotations, but not
 /// their namespace.
 pub(crate) struct PlaceholderValues<'a> {
-    pub(crate) volume: &'a str,
-    pub(crate) namespace: &'a str,
-    pub(crate) claim: &'a str,
-    pub(crate) annotations: &'a BTreeMap<String, String>,
+    pub(crate) pv_name: &'a str,
+    pub(crate) pvc_namespace: &'a str,
+    pub(crate) pvc_name: &'a str,
+    pub(crate) pvc_annotations: &'a BTreeMap<String, String>,
 }
 
 impl VolumeSecretRefs {
     /// Reads the parameters of a StorageClass.
-    pub(crate) fn of(
+    pub(crate) fn from_parameters(
         parameters: &BTreeMap<String, String>,
         values: &PlaceholderValues<'_>,
     ) -> Result<Self, String> {
@@ -52,7 +52,7 @@ impl VolumeSecretRefs {
             "node-expand",
         ];
         let plain = ["fstype", "secret-name", "secret-namespace"];
-        if let Some(key) = find_unknown(parameters, &plain, &purposes) {
+        if let Some(key) = find_unknown_parameter(parameters, &plain, &purposes) {
             return Err(format!("the StorageClass has an unknown parameter {key}"));
         }
         // Most classes name no secret, and each lookup builds several keys.
@@ -61,7 +61,7 @@ impl VolumeSecretRefs {
         }
         let find = |purpose, old_name| reference(parameters, purpose, old_name, values);
         Ok(Self {
-            provisioner: for_provisioner(parameters, values)?,
+            provisioner: provisioner_secret_ref(parameters, values)?,
             controller_publish: find("controller-publish", Some("csiControllerPublishSecret"))?,
             controller_expand: find("controller-expand", None)?,
             controller_modify: find("controller-modify", None)?,
@@ -73,7 +73,7 @@ impl VolumeSecretRefs {
 }
 
 /// The secret with which a volume is created and deleted, from the parameters of its class.
-pub(crate) fn for_provisioner(
+pub(crate) fn provisioner_secret_ref(
     parameters: &BTreeMap<String, String>,
     values: &PlaceholderValues<'_>,
 ) -> Result<Option<SecretReference>, String> {
@@ -81,14 +81,17 @@ pub(crate) fn for_provisioner(
 }
 
 /// The secret that two annotations name.
-pub(crate) fn annotated(object: &impl ResourceExt, keys: [&str; 2]) -> Option<SecretReference> {
+pub(crate) fn secret_ref_from_annotations(
+    object: &impl ResourceExt,
+    keys: [&str; 2],
+) -> Option<SecretReference> {
     let value = |key| object.annotations().get(key).filter(|value| !value.is_empty()).cloned();
     let [name, namespace] = keys.map(value);
     Some(SecretReference { name: Some(name?), namespace: Some(namespace?) })
 }
 
 /// Reads a secret. They are never kept.
-pub(crate) async fn read(
+pub(crate) async fn read_secret(
     client: &Client,
     reference: Option<&SecretReference>,
 ) -> Result<HashMap<String, String>, ReconcileError> {
@@ -136,22 +139,22 @@ fn reference(
     let Some((name, namespace)) = found else { return Ok(None) };
 
     let for_namespace = |key: &str| match key {
-        "pv.name" => Some(values.volume),
-        "pvc.namespace" => Some(values.namespace),
+        "pv.name" => Some(values.pv_name),
+        "pvc.namespace" => Some(values.pvc_namespace),
         _ => None,
     };
     let for_name = |key: &str| match key {
-        "pvc.name" => Some(values.claim),
+        "pvc.name" => Some(values.pvc_name),
         key => for_namespace(key).or_else(|| {
             let key = key.strip_prefix("pvc.annotations['")?.strip_suffix("']")?;
-            values.annotations.get(key).map(String::as_str)
+            values.pvc_annotations.get(key).map(String::as_str)
         }),
     };
     resolve(expand(name, for_name)?, expand(namespace, for_namespace)?).map(Some)
 }
 
 /// The secret with which a driver looks for a snapshot or a group, from the parameters of its class.
-pub(crate) fn for_lookup(
+pub(crate) fn snapshot_lookup_secret_ref(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
     (placeholder, content): (&str, &str),
@@ -224,12 +227,12 @@ mod tests {
     fn provisioner(parameters: Value) -> Result<String, String> {
         let annotations = [("acme.io/secret".to_owned(), "gold".to_owned())].into();
         let values = PlaceholderValues {
-            volume: "pvc-f0e1",
-            namespace: "shop",
-            claim: "data",
-            annotations: &annotations,
+            pv_name: "pvc-f0e1",
+            pvc_namespace: "shop",
+            pvc_name: "data",
+            pvc_annotations: &annotations,
         };
-        let secrets = VolumeSecretRefs::of(&from_value(parameters).unwrap(), &values)?;
+        let secrets = VolumeSecretRefs::from_parameters(&from_value(parameters).unwrap(), &values)?;
         let secret = secrets.provisioner.unwrap_or_default();
         Ok(format!("{}/{}", secret.namespace.unwrap_or_default(), secret.name.unwrap_or_default()))
     }

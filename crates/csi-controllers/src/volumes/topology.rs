@@ -67,14 +67,14 @@ const IF_NEVER: &str = "if it never reports one, set --feature-gates=Topology=fa
 /// What a volume is for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TopologyRequest<'a> {
-    pub(crate) claim: &'a str,
+    pub(crate) pvc_name: &'a str,
     /// The node that the scheduler has chosen.
-    pub(crate) node: Option<&'a str>,
-    pub(crate) allowed: &'a [TopologySelectorTerm],
+    pub(crate) selected_node: Option<&'a str>,
+    pub(crate) allowed_topologies: &'a [TopologySelectorTerm],
     /// Only where the node is.
     pub(crate) is_strict: bool,
     /// For claims without a node, send the topology of the whole cluster.
-    pub(crate) is_immediate: bool,
+    pub(crate) uses_immediate_topology: bool,
 }
 
 impl TopologyRequest<'_> {
@@ -83,7 +83,7 @@ impl TopologyRequest<'_> {
         self,
         locations: &[NodeLocation],
     ) -> Result<Option<AccessibilityRequirements>, String> {
-        let node = match self.node {
+        let node = match self.selected_node {
             None => None,
             Some(name) => {
                 let location = locations.iter().find(|it| it.node == name && !it.keys.is_empty());
@@ -99,17 +99,19 @@ impl TopologyRequest<'_> {
         let places = |keys: &BTreeSet<String>| -> Vec<_> {
             locations.iter().filter_map(|it| it.segments(keys)).collect()
         };
-        let allowed: BTreeSet<_> = self.allowed.iter().flat_map(combinations).collect();
+        let allowed: BTreeSet<_> = self.allowed_topologies.iter().flat_map(combinations).collect();
         let allowed: BTreeSet<_> = match &node {
             Some((_, node)) if self.is_strict => {
-                if !self.allowed.is_empty() && !allowed.iter().any(|place| is_part(place, node)) {
+                if !self.allowed_topologies.is_empty()
+                    && !allowed.iter().any(|place| is_part(place, node))
+                {
                     return Err("the StorageClass does not allow volumes on this node".to_owned());
                 }
                 [node.clone()].into()
             }
-            _ if !self.allowed.is_empty() => allowed,
+            _ if !self.allowed_topologies.is_empty() => allowed,
             Some((keys, _)) => places(keys).into_iter().collect(),
-            None if !self.is_immediate => return Ok(None),
+            None if !self.uses_immediate_topology => return Ok(None),
             None => {
                 // Nodes may say more or less exactly where they are.
                 let keys: BTreeSet<_> = locations.iter().map(|location| &location.keys).collect();
@@ -136,7 +138,7 @@ impl TopologyRequest<'_> {
                 .iter()
                 .position(|place| is_part(place, node))
                 .ok_or("the StorageClass does not allow volumes on this node")?,
-            None => spread(self.claim) as usize % preferred.len(),
+            None => spread(self.pvc_name) as usize % preferred.len(),
         };
         preferred.rotate_left(first);
         Ok(Some(AccessibilityRequirements { allowed, preferred }))
@@ -144,7 +146,10 @@ impl TopologyRequest<'_> {
 }
 
 /// Fails unless a class allows volumes on the node with this topology.
-pub(crate) fn allows(class: &StorageClass, node: &Topology) -> Result<(), String> {
+pub(crate) fn check_allowed_topologies(
+    class: &StorageClass,
+    node: &Topology,
+) -> Result<(), String> {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     if terms.is_empty()
         || terms.iter().flat_map(combinations).any(|it| is_part(&it, &node.segments))
@@ -202,12 +207,12 @@ pub(crate) struct NodeLocationCache {
 
 impl NodeLocationCache {
     /// Asks the API server again the next time.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate(&self) {
         self.are_old.store(true, Ordering::Relaxed);
     }
 
     /// Each place where the driver runs, once.
-    pub(crate) async fn places(
+    pub(crate) async fn all_topologies(
         &self,
         client: &Client,
         driver: &DriverInfo,
@@ -219,27 +224,27 @@ impl NodeLocationCache {
     }
 
     /// Whether a CSINode says nothing new.
-    pub(crate) fn is_current(&self, node: &CSINode, driver: &DriverInfo) -> bool {
+    pub(crate) fn is_csi_node_unchanged(&self, node: &CSINode, driver: &DriverInfo) -> bool {
         let (new, known) = (location(None, node, driver), self.known.try_lock());
         let mut all = known.iter().flat_map(|it| it.iter()).flat_map(|(_, all)| all.iter());
         all.any(|it| Some(&it.node) == node.metadata.name.as_ref() && it.keys == new.keys)
     }
 
     /// Chooses the places of a volume. None if they do not matter.
-    pub(crate) async fn choose(
+    pub(crate) async fn choose_requirements(
         &self,
         client: &Client,
         driver: &DriverInfo,
         request: TopologyRequest<'_>,
     ) -> Result<Option<AccessibilityRequirements>, ReconcileError> {
-        if (request.node.is_none() || !request.is_strict)
+        if (request.selected_node.is_none() || !request.is_strict)
             && let places = request.choose(&self.all(client, driver).await?)
-            && (places.is_ok() || request.node.is_none())
+            && (places.is_ok() || request.selected_node.is_none())
         {
             return Ok(places?);
         }
         // The node alone is enough, or has joined since the last look at all.
-        let name = request.node.unwrap_or_default();
+        let name = request.selected_node.unwrap_or_default();
         let node = Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(name).await?;
         let drivers = Api::<CSINode>::all(client.clone()).get_opt(name).await?;
         let own = node
@@ -249,7 +254,7 @@ impl NodeLocationCache {
         if request.is_strict {
             return Ok(places);
         }
-        self.forget();
+        self.invalidate();
         Ok(request.choose(&self.all(client, driver).await?)?)
     }
 
@@ -270,11 +275,11 @@ impl NodeLocationCache {
         }
         *known = None;
         let (mut labels, mut locations) = (BTreeMap::new(), Vec::new());
-        pagination::for_each(&nodes, ListParams::default(), |node| {
+        pagination::for_each_object(&nodes, ListParams::default(), |node| {
             labels.insert(node.name_any(), node.metadata.labels);
         })
         .await?;
-        pagination::for_each(&drivers, ListParams::default(), |drivers| {
+        pagination::for_each_object(&drivers, ListParams::default(), |drivers| {
             let node = labels.remove(&drivers.name_any());
             locations.extend(node.map(|node| location(node, &drivers, driver)));
         })
@@ -290,7 +295,7 @@ fn location(
     drivers: &CSINode,
     driver: &DriverInfo,
 ) -> NodeLocation {
-    let registered = driver.entry_in(drivers);
+    let registered = driver.csi_node_entry(drivers);
     let keys: BTreeSet<_> = registered
         .and_then(|it| it.topology_keys.clone())
         .unwrap_or_default()
@@ -335,11 +340,11 @@ mod tests {
     ) -> Result<String, String> {
         let allowed: Vec<_> = from_value(allowed).unwrap();
         let wanted = TopologyRequest {
-            claim: "data-web-1",
-            node,
-            allowed: &allowed,
+            pvc_name: "data-web-1",
+            selected_node: node,
+            allowed_topologies: &allowed,
             is_strict,
-            is_immediate: true,
+            uses_immediate_topology: true,
         };
         let places = wanted.choose(&locations(nodes))?.unwrap_or_default();
         Ok(format!("{}, first {}", text(&places.allowed), text(&places.preferred[..1])))

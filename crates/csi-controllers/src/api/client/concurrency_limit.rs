@@ -47,7 +47,7 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::api::client::mark_retry;
+    use crate::api::client::with_retry_flag;
 
     #[tokio::test(start_paused = true)]
     async fn a_request_keeps_its_slot_until_it_ends_or_is_slow() {
@@ -67,7 +67,10 @@ mod tests {
             ConcurrencyLimiter::new(16, RateLimiter::new(Some(10.0), 1.try_into().unwrap()));
         let start = Instant::now();
         let requests = (0..=100).map(|number| {
-            mark_retry(number < 100, slots.run(Box::pin(async { start.elapsed().as_millis() })))
+            with_retry_flag(
+                number < 100,
+                slots.run(Box::pin(async { start.elapsed().as_millis() })),
+            )
         });
         let mut times = join_all(requests).await;
         assert!(times[100] <= 300, "{times:?}");

@@ -7,7 +7,7 @@ use std::iter::successors;
 use hyper_util::client::legacy;
 use rustls::{AlertDescription, CertificateError};
 
-use crate::api::error::with_causes;
+use crate::api::error::format_with_causes;
 
 /// Error returned when the API server cannot be found or reached, or a login fails.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ impl ConnectError {
         }
         // Its own text is "client error (Connect)".
         let cause = error.source().filter(|_| error.is::<legacy::Error>());
-        Self(with_causes(cause.unwrap_or(error)))
+        Self(format_with_causes(cause.unwrap_or(error)))
     }
 }
 

@@ -10,15 +10,15 @@ use hyper::body::{Body, Bytes, Frame, Incoming};
 use tokio::time::{Sleep, sleep};
 
 use super::error::ConnectError;
-use crate::api::error::with_causes;
+use crate::api::error::format_with_causes;
 
 /// The limit of a response, and of one event of a watch.
 const MAX_BYTES: usize = 64 << 20;
 const TOO_LARGE: &str = "the response is larger than 64 MiB";
 
 /// Whether a request has failed because of the size of its response.
-pub(crate) fn is_too_large(error: &kube::Error) -> bool {
-    with_causes(error).ends_with(TOO_LARGE)
+pub(crate) fn is_response_too_large(error: &kube::Error) -> bool {
+    format_with_causes(error).ends_with(TOO_LARGE)
 }
 
 /// How long a body may be silent, and what a longer silence means.

@@ -18,7 +18,10 @@ tokio::task_local! {
 }
 
 /// Runs `work`, and tells the rate limit whether its requests belong to a retry.
-pub(crate) fn mark_retry<F: Future>(is_retry: bool, work: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_retry_flag<F: Future>(
+    is_retry: bool,
+    work: F,
+) -> impl Future<Output = F::Output> {
     IS_RETRY.scope(is_retry, work)
 }
 

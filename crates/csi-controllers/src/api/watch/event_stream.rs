@@ -39,7 +39,7 @@ impl<K: ApiObject> WatchEventStream<K> {
     }
 
     /// None at the end of the response. It is safe to cancel.
-    pub(crate) async fn next(&mut self) -> kube::Result<Option<ParsedWatchEvent<K>>> {
+    pub(crate) async fn next_event(&mut self) -> kube::Result<Option<ParsedWatchEvent<K>>> {
         loop {
             if let Some(length) = self.buffer[self.searched..].iter().position(|it| *it == b'\n') {
                 let line = &self.buffer[self.start..self.searched + length];
@@ -56,7 +56,7 @@ impl<K: ApiObject> WatchEventStream<K> {
             match self.body.next().await {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes?),
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(parse::foreign()),
+                None => return Err(parse::unexpected_response_error()),
             }
         }
     }
@@ -64,37 +64,38 @@ impl<K: ApiObject> WatchEventStream<K> {
 
 impl<K: ApiObject> ParsedWatchEvent<K> {
     fn parse(line: &[u8]) -> kube::Result<Self> {
-        let line = str::from_utf8(line).map_err(|_| parse::foreign())?;
+        let line = str::from_utf8(line).map_err(|_| parse::unexpected_response_error())?;
         // Most lines need only this one pass.
         if let Ok(WatchLine { change, object: WithoutManagedFields(object) }) =
-            parse::line::<WithoutManagedFields<K>>(line)
+            parse::parse_watch_line::<WithoutManagedFields<K>>(line)
             && matches!(&*change, "ADDED" | "MODIFIED" | "DELETED")
         {
             let version = object.resource_version();
             let event = if change == "DELETED" { Event::Delete } else { Event::Apply };
             return Ok(Self { event: Some(Box::new(event(object))), version, is_bookmark: false });
         }
-        let line = parse::line::<&RawValue>(line)?;
+        let line = parse::parse_watch_line::<&RawValue>(line)?;
         let text = line.object.get();
         let is_deletion = match &*line.change {
             "ADDED" | "MODIFIED" => false,
             "DELETED" => true,
             "BOOKMARK" => {
-                let version = parse::names(text).resource_version;
+                let version = parse::parse_minimal_metadata(text).resource_version;
                 return Ok(Self { event: None, version, is_bookmark: true });
             }
             "ERROR" => {
-                let status = serde_json::from_str(text).map_err(|_| parse::foreign())?;
+                let status =
+                    serde_json::from_str(text).map_err(|_| parse::unexpected_response_error())?;
                 return Err(kube::Error::Api(status));
             }
-            _ => return Err(parse::foreign()),
+            _ => return Err(parse::unexpected_response_error()),
         };
-        let (version, object) = match parse::item::<K>(text) {
+        let (version, object) = match parse::parse_item::<K>(text) {
             Ok(object) => (object.resource_version(), Some(object)),
             Err(unreadable) => {
                 tracing::warn!("skipping a change: {unreadable}");
-                let stub = unreadable.stub().filter(|_| is_deletion);
-                (unreadable.names.resource_version, stub)
+                let stub = unreadable.to_stub_object().filter(|_| is_deletion);
+                (unreadable.metadata.resource_version, stub)
             }
         };
         let event = object.map(if is_deletion { Event::Delete } else { Event::Apply });
@@ -125,12 +126,12 @@ mod tests {
         let mut changes =
             WatchEventStream::<Pvc>::new(Response::new(text.concat().into_bytes().into()));
         let mut next = async || {
-            let change = changes.next().await.ok()??;
+            let change = changes.next_event().await.ok()??;
             Some((change.version?, change.event.map(|it| matches!(*it, Event::Delete(_)))))
         };
         assert_eq!(next().await, Some(("1".to_owned(), None)));
         assert_eq!(next().await, Some(("2".to_owned(), Some(true))));
         assert_eq!(next().await, Some(("3".to_owned(), Some(false))));
-        assert!(changes.next().await.is_err());
+        assert!(changes.next_event().await.is_err());
     }
 }

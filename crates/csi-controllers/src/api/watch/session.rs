@@ -72,7 +72,7 @@ struct SessionState {
 /// The state of one watch, or of the connection. The session knows it until it is dropped.
 pub(crate) struct WatchHealth {
     /// The name of the resource.
-    pub(crate) subject: String,
+    pub(crate) resource: String,
     /// Whether the controller cannot work without it.
     is_essential: bool,
     state: Mutex<WatchHealthState>,
@@ -93,7 +93,7 @@ struct WatchHealthState {
 #[derive(Clone, Debug)]
 pub(crate) struct WatchFailure {
     pub(crate) since: Instant,
-    pub(crate) text: String,
+    pub(crate) message: String,
     /// Whether the controller cannot work because of it.
     pub(crate) is_blocking: bool,
 }
@@ -105,7 +105,7 @@ impl WatchSession {
         resync_period: Duration,
     ) -> Self {
         Self(Arc::new(SessionState {
-            connection: watch::Sender::new(server.client_for_watches()),
+            connection: watch::Sender::new(server.new_watch_client()),
             server,
             pace,
             resync_period,
@@ -116,51 +116,51 @@ impl WatchSession {
         }))
     }
 
-    pub(crate) fn register(&self, subject: &str, is_essential: bool) -> Arc<WatchHealth> {
+    pub(crate) fn register_watch(&self, subject: &str, is_essential: bool) -> Arc<WatchHealth> {
         let state = Mutex::default();
-        let vitals = Arc::new(WatchHealth { subject: subject.to_owned(), is_essential, state });
+        let vitals = Arc::new(WatchHealth { resource: subject.to_owned(), is_essential, state });
         self.0.vitals.lock().push(Arc::downgrade(&vitals));
         vitals
     }
 
-    pub(crate) fn vitals(&self) -> Vec<Arc<WatchHealth>> {
+    pub(crate) fn health_of_watches(&self) -> Vec<Arc<WatchHealth>> {
         self.0.vitals.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Sets the shortest time between two resyncs, whatever their period is.
-    pub(crate) fn delay_resyncs(&self, time: Duration) {
+    pub(crate) fn set_min_resync_interval(&self, time: Duration) {
         *self.0.shortest_resync.lock() = time;
     }
 
     /// Checks the connection again and again, with each resource in turn.
     ///
     /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
-    pub(crate) async fn keep_checking(&self) -> Infallible {
-        let own = self.register("connection", true);
+    pub(crate) async fn keep_checking_connection(&self) -> Infallible {
+        let own = self.register_watch("connection", true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.pace;
         let mut turn = 0;
         loop {
             // All nodes lose their connections at the same time.
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
-            if own.problem().is_none() {
+            if own.failure().is_none() {
                 let rest = check_interval.saturating_sub(recheck_interval);
                 _ = timeout(rest, self.0.wants_check.notified()).await;
             }
             turn += 1;
             let Some((path, version)) = self.next_check(turn) else {
-                own.succeed();
+                own.record_success();
                 continue;
             };
             let (start, client) = (Instant::now(), self.0.connection.borrow().clone());
             match self.check(&client, &path, version).await {
-                Err(error @ ReconcileError::Unreachable(_)) => {
-                    if own.fail(start, &error) {
+                Err(error @ ReconcileError::ApiServerUnavailable(_)) => {
+                    if own.record_failure(start, &error) {
                         tracing::warn!("the watches may be stale, reconnecting: {error}");
                     }
                     self.reconnect();
                 }
                 // A refusal says nothing about the connection, and the watch reports it.
-                _ => own.succeed(),
+                _ => own.record_success(),
             }
         }
     }
@@ -205,13 +205,13 @@ impl WatchSession {
         let late = format!("API server: no response to a read within {CHECK_LIMIT:?}");
         let text = match timeout(CHECK_LIMIT, read)
             .await
-            .map_err(|_| ReconcileError::Unreachable(late))?
+            .map_err(|_| ReconcileError::ApiServerUnavailable(late))?
         {
             // New connections would only add to the server's load.
             Err(kube::Error::Api(status)) if status.code == 429 => return Ok(()),
             text => text?,
         };
-        let current = parse::page::<IgnoredAny>(&text)?.metadata.resource_version;
+        let current = parse::parse_list_page::<IgnoredAny>(&text)?.metadata.resource_version;
         let current = current.and_then(|version| version.parse::<u64>().ok());
         if let Some((seen, current)) = seen.zip(current).filter(|(seen, current)| current < seen) {
             tracing::warn!(seen, current, "etcd has gone back in time, reading all objects again");
@@ -223,7 +223,7 @@ impl WatchSession {
     /// None if no check is needed.
     fn next_check(&self, turn: usize) -> Option<(String, Option<u64>)> {
         let (mut working, mut failing) = (Vec::new(), Vec::new());
-        for vitals in self.vitals().iter().filter(|vitals| vitals.is_essential) {
+        for vitals in self.health_of_watches().iter().filter(|vitals| vitals.is_essential) {
             let state = vitals.state.lock();
             let check = state.path.clone().map(|path| (path, state.version));
             match &state.problem {
@@ -238,21 +238,21 @@ impl WatchSession {
 
     fn reconnect(&self) {
         self.0.server.reconnect();
-        self.0.connection.send_replace(self.0.server.client_for_watches());
+        self.0.connection.send_replace(self.0.server.new_watch_client());
     }
 }
 
 impl WatchHealth {
-    pub(crate) fn problem(&self) -> Option<WatchFailure> {
+    pub(crate) fn failure(&self) -> Option<WatchFailure> {
         self.state.lock().problem.clone()
     }
 
-    pub(crate) fn succeed(&self) {
+    pub(crate) fn record_success(&self) {
         self.state.lock().problem = None;
     }
 
     /// Records an attempt that has not shown anything since `start`. Returns whether the error is new.
-    pub(crate) fn fail(&self, start: Instant, error: &ReconcileError) -> bool {
+    pub(crate) fn record_failure(&self, start: Instant, error: &ReconcileError) -> bool {
         // Without its API, there are no objects to work on.
         self.record(
             start,
@@ -261,17 +261,17 @@ impl WatchHealth {
         )
     }
 
-    /// Like `fail`, if the controller can work anyway.
+    /// Like `record_failure`, if the controller can work anyway.
     pub(super) fn degrade(&self, start: Instant, error: &ReconcileError) -> bool {
         self.record(start, error, false)
     }
 
     fn record(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
-        let (mut state, text) = (self.state.lock(), error.to_string());
+        let (mut state, message) = (self.state.lock(), error.to_string());
         let old = state.problem.take();
-        let is_new = old.as_ref().is_none_or(|old| old.text != text);
+        let is_new = old.as_ref().is_none_or(|old| old.message != message);
         let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
-        state.problem = Some(WatchFailure { since, text, is_blocking });
+        state.problem = Some(WatchFailure { since, message, is_blocking });
         is_new
     }
 

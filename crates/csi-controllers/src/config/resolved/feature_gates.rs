@@ -1,6 +1,6 @@
 //! The feature gates of the sidecars.
 
-use crate::api::well_known_names::parse_bool;
+use crate::api::well_known_names::parse_go_bool;
 
 /// All are on by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,12 +9,12 @@ pub(crate) struct FeatureGates {
     pub(crate) attributes_classes: bool,
     pub(crate) group_snapshots: bool,
     /// Whether a PersistentVolume gets a finalizer until its volume is deleted.
-    pub(crate) volume_finalizer: bool,
+    pub(crate) pv_finalizer: bool,
     /// Whether a PersistentVolume has its old size in an annotation until the kubelet expands it.
     pub(crate) annotate_resize: bool,
     /// Whether errors on a VolumeAttachment have their gRPC code.
-    pub(crate) error_codes: bool,
-    pub(crate) release_on_exit: bool,
+    pub(crate) attachment_error_codes: bool,
+    pub(crate) release_lease_on_exit: bool,
 }
 
 impl FeatureGates {
@@ -24,10 +24,10 @@ impl FeatureGates {
             topology: true,
             attributes_classes: true,
             group_snapshots: true,
-            volume_finalizer: true,
+            pv_finalizer: true,
             annotate_resize: true,
-            error_codes: true,
-            release_on_exit: true,
+            attachment_error_codes: true,
+            release_lease_on_exit: true,
         };
         let warnings = gates.iter().filter(|gate| !gate.trim().is_empty()).filter_map(|gate| {
             let problem = features.set(gate).err()?;
@@ -39,15 +39,15 @@ impl FeatureGates {
 
     fn set(&mut self, gate: &str) -> Result<(), &'static str> {
         let (name, value) = gate.split_once('=').unwrap_or_default();
-        let is_on = parse_bool(value.trim()).ok_or("expected NAME=true or NAME=false")?;
+        let is_on = parse_go_bool(value.trim()).ok_or("expected NAME=true or NAME=false")?;
         match (name.trim(), is_on) {
             ("Topology", _) => self.topology = is_on,
             ("VolumeAttributesClass", _) => self.attributes_classes = is_on,
             ("CSIVolumeGroupSnapshot", _) => self.group_snapshots = is_on,
-            ("HonorPVReclaimPolicy", _) => self.volume_finalizer = is_on,
+            ("HonorPVReclaimPolicy", _) => self.pv_finalizer = is_on,
             ("AnnotateFsResize", _) => self.annotate_resize = is_on,
-            ("MutableCSINodeAllocatableCount", _) => self.error_codes = is_on,
-            ("ReleaseLeaderElectionOnExit", _) => self.release_on_exit = is_on,
+            ("MutableCSINodeAllocatableCount", _) => self.attachment_error_codes = is_on,
+            ("ReleaseLeaderElectionOnExit", _) => self.release_lease_on_exit = is_on,
             ("CrossNamespaceVolumeDataSource" | "AllAlpha", false)
             | ("RecoverVolumeExpansionFailure" | "AllBeta", true) => {}
             ("CrossNamespaceVolumeDataSource", true) => {

@@ -9,7 +9,7 @@ pub(super) fn about(
     options: &Options,
     settings: &Settings,
 ) -> Vec<String> {
-    let (is_node, cluster) = (deployment == DeploymentMode::Node, options.cluster.as_ref());
+    let (is_node, cluster) = (deployment == DeploymentMode::PerNode, options.cluster.as_ref());
     let runs = |controller| options.controllers.contains(&controller);
     let needs_probes = settings.gate_on_readiness || !settings.identity.is_idle();
     let mut warnings = Vec::new();
@@ -24,7 +24,9 @@ pub(super) fn about(
             (_, Election | Attacher) if settings.is_mode_fixed && is_node => "on local volumes",
             (_, Placement) if settings.is_mode_fixed && !is_node => "on shared volumes",
             _ if options.controllers.is_empty() => "without --controllers",
-            (_, Election) if deployment != DeploymentMode::Replicas => "without --leader-election",
+            (_, Election) if deployment != DeploymentMode::LeaderElected => {
+                "without --leader-election"
+            }
             _ if missing.is_some() => without_controller.as_deref().unwrap_or_default(),
             (_, Capacity) if cluster.is_some_and(|it| !it.enable_capacity) => {
                 "without --enable-capacity"
@@ -49,7 +51,7 @@ pub(super) fn about(
     if is_node && cluster.is_some_and(|it| it.leader_election) {
         warnings.push("--leader-election has no effect with --node-deployment".to_owned());
     }
-    if deployment == DeploymentMode::Single && !options.controllers.is_empty() {
+    if deployment == DeploymentMode::SingleReplica && !options.controllers.is_empty() {
         let risk = "a second replica, also during a rolling update, would repeat each call";
         warnings.push(format!("managing all volumes without --leader-election: {risk}"));
     }

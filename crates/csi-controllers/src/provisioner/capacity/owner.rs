@@ -20,7 +20,7 @@ pub(super) async fn find(
     namespace: &str,
     config: &ResolvedConfig,
 ) -> Option<OwnerReference> {
-    let (pod, levels) = (pod(config), config.capacity_owner);
+    let (pod, levels) = (pod(config), config.capacity_owner_level);
     let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
     let Some(pod) = pod else {
         tracing::warn!("the CSIStorageCapacity objects get no owner: $POD_NAME is not set");
@@ -29,7 +29,7 @@ pub(super) async fn find(
     loop {
         match climb(client, namespace, pod.clone(), levels).await.map_err(ReconcileError::from) {
             Ok(owner) => return owner,
-            Err(ReconcileError::Unreachable(_)) => sleep(RETRY_INTERVAL).await,
+            Err(ReconcileError::ApiServerUnavailable(_)) => sleep(RETRY_INTERVAL).await,
             Err(error) => {
                 tracing::warn!("cannot find the owner for the CSIStorageCapacity objects: {error}");
                 return None;

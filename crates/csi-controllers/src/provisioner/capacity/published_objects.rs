@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, ListParams};
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
-use crate::api::quantity::{from_bytes, to_bytes};
+use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::api::watch_index::WatchIndex;
 use crate::volumes::driver_info::DriverInfo;
 
@@ -43,10 +43,14 @@ impl<'a> PublishedCapacities<'a> {
         owner: Option<&'a OwnerReference>,
     ) -> Result<Self, ReconcileError> {
         let mut objects = Self { api, driver, owner, known: BTreeMap::new(), stale: Vec::new() };
-        pagination::for_each(api, ListParams::default().labels(&driver.selector()), |object| {
-            let twin = objects.remember(object);
-            objects.stale.extend(twin.map(|it| it.name));
-        })
+        pagination::for_each_object(
+            api,
+            ListParams::default().labels(&driver.ownership_selector()),
+            |object| {
+                let twin = objects.remember(object);
+                objects.stale.extend(twin.map(|it| it.name));
+            },
+        )
         .await?;
         Ok(objects)
     }
@@ -90,7 +94,7 @@ impl<'a> PublishedCapacities<'a> {
             }
             None => self.new_object(subject.clone()),
         };
-        [object.capacity, object.maximum_volume_size] = bytes.map(|it| it.map(from_bytes));
+        [object.capacity, object.maximum_volume_size] = bytes.map(|it| it.map(bytes_to_quantity));
         if let Some(owner) = self.owner {
             object.metadata.owner_references = Some(vec![owner.clone()]);
         }
@@ -107,7 +111,7 @@ impl<'a> PublishedCapacities<'a> {
         CSIStorageCapacity {
             metadata: ObjectMeta {
                 generate_name: Some("csisc-".to_owned()),
-                labels: Some(self.driver.labels()),
+                labels: Some(self.driver.ownership_labels()),
                 ..ObjectMeta::default()
             },
             storage_class_name,
@@ -121,7 +125,8 @@ impl<'a> PublishedCapacities<'a> {
         let known = PublishedCapacity {
             name: object.name_any(),
             version: object.resource_version(),
-            bytes: [&object.capacity, &object.maximum_volume_size].map(|it| to_bytes(it.as_ref()?)),
+            bytes: [&object.capacity, &object.maximum_volume_size]
+                .map(|it| quantity_to_bytes(it.as_ref()?)),
             has_owner: self.owner.is_none_or(|owner| object.owner_references() == [owner.clone()]),
         };
         let labels = object.node_topology.and_then(|it| it.match_labels).into_iter().flatten();

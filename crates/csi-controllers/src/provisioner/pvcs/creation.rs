@@ -29,22 +29,23 @@ impl PvcReconciler {
         &self,
         request: &Arc<ProvisioningRequest>,
     ) -> Result<bool, ReconcileError> {
-        let ControllerContext { client, plugin, driver, config, events, presence, .. } =
-            &self.context;
-        presence.check_ready()?;
+        let ControllerContext {
+            client, driver_client, driver, config, events, driver_watch, ..
+        } = &self.context;
+        driver_watch.check_ready()?;
         let mut call = request.to_csi(driver, config)?;
-        let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await;
+        let secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref()).await;
         call.secrets = secrets
-            .inspect_err(|error| call_tracking::fail_without_secret("CreateVolume", error))?;
+            .inspect_err(|error| call_tracking::record_secret_failure("CreateVolume", error))?;
         let id = request.id();
         let is_retry = self.unfinished.has(&id);
         self.bypass_cache(&id);
         self.protection.begin(request).await?;
-        let place = driver.node().map(|node| format!(" on node {}", node.name));
+        let place = driver.local_node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
-        events.normal(request.claim.clone(), "Provisioning", &note);
-        call_tracking::set_copy(request.source.is_some());
-        match plugin.call(plugin.controller().create_volume(call)).await {
+        events.emit_normal(request.claim.clone(), "Provisioning", &note);
+        call_tracking::set_call_copies_data(request.source.is_some());
+        match driver_client.call(driver_client.controller().create_volume(call)).await {
             Ok(response) => Box::pin(self.save(request, response.volume.unwrap_or_default())).await,
             Err(error) => Box::pin(self.recover(request, error, is_retry)).await.map(|()| false),
         }
@@ -58,9 +59,11 @@ impl PvcReconciler {
         error: ReconcileError,
         is_retry: bool,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, config, events, space, .. } = &self.context;
+        let ControllerContext { client, driver, config, events, capacity_changes, .. } =
+            &self.context;
         let (id, node) = (request.id(), request.node.as_deref().filter(|_| driver.has_topology()));
-        let outcome = CreateErrorOutcome::of(error.code().unwrap_or(Code::Unknown), node.is_some());
+        let outcome =
+            CreateErrorOutcome::of(error.grpc_code().unwrap_or(Code::Unknown), node.is_some());
         if outcome == CreateErrorOutcome::Uncertain {
             return Err(format!("{error} (retrying)").into());
         }
@@ -73,11 +76,12 @@ impl PvcReconciler {
         }
         self.protection.abandon(request).await?;
         if outcome == CreateErrorOutcome::NoSpace {
-            space.add(CapacityChange::Class(request.class.name_any()));
+            capacity_changes.add(CapacityChange::StorageClass(request.class.name_any()));
         }
         // The driver was asked first, because some can copy from other nodes.
-        let is_elsewhere =
-            error.code().is_some_and(|it| may_mean_elsewhere(it, driver.node().is_some()));
+        let is_elsewhere = error
+            .grpc_code()
+            .is_some_and(|it| may_mean_elsewhere(it, driver.local_node().is_some()));
         let source_node =
             match request.source.as_ref().filter(|_| is_elsewhere && driver.has_topology()) {
                 Some(source) => {
@@ -102,7 +106,7 @@ impl PvcReconciler {
                 let note = format!(
                     "The source is on node {source_node}, so the volume and its pods have to be there"
                 );
-                events.normal(request.claim.clone(), "SourceNodeSelected", &note);
+                events.emit_normal(request.claim.clone(), "SourceNodeSelected", &note);
                 return Ok(());
             }
             Err(why @ ReconcileError::Forbidden(_)) => {
@@ -123,7 +127,7 @@ impl PvcReconciler {
         request: &Arc<ProvisioningRequest>,
         created: Volume,
     ) -> Result<bool, ReconcileError> {
-        let ControllerContext { client, driver, events, space, .. } = &self.context;
+        let ControllerContext { client, driver, events, capacity_changes, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
         let claim = request.id();
@@ -133,7 +137,7 @@ impl PvcReconciler {
         }
         // The new PV would delete the volume. A node never knows whether its watch has shown all PVs.
         if state == PvcState::Deleted
-            && driver.node().is_some()
+            && driver.local_node().is_some()
             && let Some(other) = pv_references::find(&self.context, &id).await?.first()
         {
             let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
@@ -151,7 +155,7 @@ impl PvcReconciler {
                 return Err(reason.into());
             }
         };
-        space.add(CapacityChange::of(&volume));
+        capacity_changes.add(CapacityChange::from_pv(&volume));
         let created = Some(Arc::new(created));
         let may_have_pv = Arc::new(ProvisioningRequest {
             never_had_pv: false,
@@ -159,7 +163,7 @@ impl PvcReconciler {
             ..ProvisioningRequest::clone(request)
         });
         self.unfinished.add(may_have_pv).await?;
-        match Api::<PersistentVolume>::all(client.clone()).add(volume).await {
+        match Api::<PersistentVolume>::all(client.clone()).create_without_parsing(volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 // This attempt has written no PV after all.
@@ -167,9 +171,11 @@ impl PvcReconciler {
                 return self.settle(request, id).await.map(|()| false);
             }
             Err(error) => {
-                return Err(match ReconcileError::of_change(error) {
-                    ReconcileError::Unreachable(error) => {
-                        ReconcileError::Unreachable(format!("cannot create the PV: {error}"))
+                return Err(match ReconcileError::from_write_error(error) {
+                    ReconcileError::ApiServerUnavailable(error) => {
+                        ReconcileError::ApiServerUnavailable(format!(
+                            "cannot create the PV: {error}"
+                        ))
                     }
                     error => format!("cannot create the PV: {error}").into(),
                 });
@@ -178,7 +184,7 @@ impl PvcReconciler {
         self.protection.finish(request).await?;
         tracing::info!(volume = name, claim = %claim.key, "volume created");
         let note = format!("Successfully provisioned volume {name}");
-        events.normal(request.claim.clone(), "ProvisioningSucceeded", &note);
+        events.emit_normal(request.claim.clone(), "ProvisioningSucceeded", &note);
         Ok(true)
     }
 
@@ -191,10 +197,10 @@ impl PvcReconciler {
         let ControllerContext { driver, config, .. } = &self.context;
         check(request, &created)?;
         let mut volume = request.volume(driver, config, created);
-        if let Some(kind) = driver.replaces(&request.class.provisioner) {
-            volume = kind.volume_from_csi(volume)?;
+        if let Some(kind) = driver.in_tree_plugin_named(&request.class.provisioner) {
+            volume = kind.pv_from_csi(volume)?;
         }
-        volume.metadata.finalizers.take_if(|_| !config.features.volume_finalizer);
+        volume.metadata.finalizers.take_if(|_| !config.features.pv_finalizer);
         Ok(Box::new(volume))
     }
 
@@ -210,7 +216,7 @@ impl PvcReconciler {
             }
             return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
         };
-        if self.context.driver.owner_of_volume(&saved) != ObjectOwner::OtherNode {
+        if self.context.driver.owner_of_pv(&saved) != ObjectOwner::OtherNode {
             if !pv_references::refers_to(&self.context.driver, &saved, &id) {
                 return self
                     .report_leak(request, Some(&id), "its PV refers to another volume")
@@ -237,13 +243,14 @@ impl PvcReconciler {
     ) -> Result<(), ReconcileError> {
         let ControllerContext { driver, events, .. } = &self.context;
         let id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
-        let node = driver.node().map(|node| format!(" on node {}", node.name)).unwrap_or_default();
+        let node =
+            driver.local_node().map(|node| format!(" on node {}", node.name)).unwrap_or_default();
         let text = format!(
             "volume {}{id} may exist{node}, but {reason}; if no PV refers to the volume and nobody \
              needs its data, delete it in the storage system",
             request.name
         );
-        events.leak(request.claim.clone(), &text);
+        events.report_leak(request.claim.clone(), &text);
         self.protection.finish(request).await
     }
 
@@ -254,15 +261,19 @@ impl PvcReconciler {
         request: &ProvisioningRequest,
         volume_id: String,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, plugin, .. } = &self.context;
+        let ControllerContext { client, driver_client, .. } = &self.context;
         if !request.never_had_pv
             || !pv_references::find(&self.context, &volume_id).await?.is_empty()
         {
             return self.report_leak(request, Some(&volume_id), "its PVC cannot use it").await;
         }
-        let secrets = secrets::read(client, request.secrets.provisioner.as_ref()).await?;
-        plugin
-            .call(plugin.controller().delete_volume(DeleteVolumeRequest { volume_id, secrets }))
+        let secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref()).await?;
+        driver_client
+            .call(
+                driver_client
+                    .controller()
+                    .delete_volume(DeleteVolumeRequest { volume_id, secrets }),
+            )
             .await?;
         tracing::info!(volume = request.name, "unused volume deleted");
         self.protection.abandon(request).await

@@ -39,7 +39,7 @@ impl PvcReconciler {
         let class = self.classes.get(&request.class.name_any()).await.ok();
         let claim = self.read_claim(&request).await?.filter(|claim| needs_volume(claim, driver));
         if claim.is_none() || class.is_none() {
-            call_tracking::ignore();
+            call_tracking::ignore_call_failures();
         }
         let state = self.unfinished.state(&request.id());
         let node = claim
@@ -48,8 +48,9 @@ impl PvcReconciler {
         let node = node.or_else(|| request.node.clone());
         // A new step does not wait for the backoff of the last step.
         let step = if state == PvcState::Bound { "finish" } else { "create" };
-        attempts.begin(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
-        let owner = self.saved(&request.name).await?.map(|volume| driver.owner_of_volume(&volume));
+        attempts
+            .begin_step(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
+        let owner = self.saved(&request.name).await?.map(|volume| driver.owner_of_pv(&volume));
         match decide(state, owner, !request.never_had_pv) {
             RetryDecision::Retry => {}
             RetryDecision::Finish => return self.protection.finish(&request).await.map(|()| false),
@@ -66,9 +67,9 @@ impl PvcReconciler {
         // A namespace that is being deleted has lost PVC and secret, and waits for the source.
         if request.source.as_ref().is_some_and(|it| it.is_here)
             && let Err(error @ ReconcileError::Failed(_)) =
-                secrets::read(client, request.secrets.provisioner.as_ref()).await
-            && let Err(ReconcileError::Gone) =
-                request.id().read::<PersistentVolumeClaim>(client).await
+                secrets::read_secret(client, request.secrets.provisioner.as_ref()).await
+            && let Err(ReconcileError::ObjectDeleted) =
+                request.id().read_object::<PersistentVolumeClaim>(client).await
         {
             return self.protection.unprotect(request).await.and(Err(error));
         }
@@ -115,15 +116,16 @@ impl PvcReconciler {
         request: &ProvisioningRequest,
     ) -> Result<Option<PersistentVolumeClaim>, ReconcileError> {
         let id = &request.id();
-        let (read, state) = (id.read(&self.context.client).await, self.unfinished.state(id));
+        let (read, state) = (id.read_object(&self.context.client).await, self.unfinished.state(id));
         match read {
             Ok(claim) => {
                 self.unfinished.observe(id, PvcState::of(&claim, false));
                 Ok(Some(claim))
             }
-            Err(ReconcileError::Gone) => {
+            Err(ReconcileError::ObjectDeleted) => {
                 // Only this node writes the PV of a local volume.
-                let never_had_pv = self.context.driver.node().is_some() && request.never_had_pv;
+                let never_had_pv =
+                    self.context.driver.local_node().is_some() && request.never_had_pv;
                 if state == PvcState::Pending || never_had_pv {
                     self.unfinished.observe(id, PvcState::Deleted);
                 }

@@ -21,7 +21,7 @@ use crate::provisioner::data_source::{ResolvedSource, SourceKind, content_of, vo
 use crate::provisioner::selected_node;
 use crate::runtime::context::ControllerContext;
 use crate::volumes::csi_conversion::csi_source;
-use crate::volumes::topology::allows;
+use crate::volumes::topology::check_allowed_topologies;
 
 /// None if the source is not on one node. Fails if that node cannot make a copy now, or if a PVC of
 /// this class must not move there from the `selected` one.
@@ -31,7 +31,7 @@ pub(super) async fn find(
     class: &StorageClass,
     selected: Option<&str>,
 ) -> Result<Option<String>, ReconcileError> {
-    if let Some(node) = context.driver.node().filter(|_| source.is_here) {
+    if let Some(node) = context.driver.local_node().filter(|_| source.is_here) {
         return Ok(Some(node.name.clone()));
     }
     let Some(node) = node_of_source(context, source).await? else { return Ok(None) };
@@ -42,7 +42,7 @@ pub(super) async fn find(
         let found = Api::<Node>::all(context.client.clone()).get_opt(&node).await?;
         let found = found.ok_or_else(|| format!("node {node} does not exist"))?;
         let labels = Topology { segments: found.labels().clone().into_iter().collect() };
-        allows(class, &labels)
+        check_allowed_topologies(class, &labels)
             .map_err(|_| format!("the StorageClass does not allow node {node}"))?;
         if found.spec.is_some_and(|spec| spec.unschedulable == Some(true)) {
             return Err(format!("node {node} is cordoned").into());
@@ -61,9 +61,9 @@ async fn node_of_source(
 ) -> Result<Option<String>, ReconcileError> {
     let client = &context.client;
     let (claim, handle) = match source.kind {
-        SourceKind::Claim => (Some(source.key.name.clone()), None),
+        SourceKind::Pvc => (Some(source.key.name.clone()), None),
         SourceKind::Snapshot => {
-            let snapshot = source.id().read::<VolumeSnapshot>(client).await?;
+            let snapshot = source.id().read_object::<VolumeSnapshot>(client).await?;
             let content = content_of(client, &snapshot).await?;
             if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY_LABEL)) {
                 return Ok(Some(node.clone()));
@@ -88,7 +88,7 @@ async fn node_of_source(
     let selector = selector.join(",");
     let query = ListParams::default().labels(&selector).limit(2);
     let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone()).list(&query).await?;
-    let is_local = context.driver.node().is_some();
+    let is_local = context.driver.local_node().is_some();
     match &*nodes.items {
         [] if is_local => Err(format!("no node has the labels {selector}").into()),
         // A zone can have only one node too. Local drivers have the name of the node in a label.

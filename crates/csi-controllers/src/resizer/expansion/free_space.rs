@@ -13,7 +13,7 @@ use super::pvc_status::{OLD_SIZE, actual, capacity, has_expanded};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::quantity::{from_bytes, to_bytes};
+use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::runtime::context::ControllerContext;
 
 /// Why a volume cannot get a size.
@@ -23,14 +23,16 @@ pub(super) async fn find_obstacle(
     volume: &PersistentVolume,
     size: &Quantity,
 ) -> Result<Option<String>, ReconcileError> {
-    let ControllerContext { client, driver, plugin, .. } = context;
+    let ControllerContext { client, driver, driver_client, .. } = context;
     let request = NodeGetCapabilitiesRequest {};
-    let answer = plugin.call(plugin.node().node_get_capabilities(request)).await?;
+    let answer = driver_client.call(driver_client.node().node_get_capabilities(request)).await?;
     let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
     if !all.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume) {
         return Ok(Some("the driver cannot expand volumes".to_owned()));
     }
-    let Some(node) = driver.node().filter(|_| driver.can(ControllerCapability::GetCapacity)) else {
+    let Some(node) =
+        driver.local_node().filter(|_| driver.has_capability(ControllerCapability::GetCapacity))
+    else {
         return Ok(None);
     };
     let class = match volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref()) {
@@ -39,35 +41,40 @@ pub(super) async fn find_obstacle(
         }
         _ => None,
     };
-    let labels = ListParams::default().labels(&driver.selector());
+    let labels = ListParams::default().labels(&driver.ownership_selector());
     let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?.items;
-    let answer = plugin.capacity(&class.unwrap_or_default(), driver.topology()).await?;
+    let answer = driver_client
+        .get_class_capacity(&class.unwrap_or_default(), driver.local_topology())
+        .await?;
     // The volume may be elsewhere than new ones of its class, as in a renamed pool. The kubelet finds out.
-    if answer.refusal.is_some() {
+    if answer.no_capacity_reason.is_some() {
         return Ok(None);
     }
-    let mut free = answer.largest_volume();
+    let mut free = answer.max_volume_size();
     for other in volumes.iter().filter(|it| it.metadata.uid != volume.metadata.uid) {
         free -= promised_bytes(client, other).await?;
     }
-    let actual = actual(claim).and_then(to_bytes).unwrap_or_default();
-    let needed = to_bytes(size).unwrap_or(i64::MAX) - actual;
+    let actual = actual(claim).and_then(quantity_to_bytes).unwrap_or_default();
+    let needed = quantity_to_bytes(size).unwrap_or(i64::MAX) - actual;
     if needed <= free {
         return Ok(None);
     }
-    let [needed, free] = [needed, free.max(0) >> 20 << 20].map(|bytes| from_bytes(bytes).0);
+    let [needed, free] = [needed, free.max(0) >> 20 << 20].map(|bytes| bytes_to_quantity(bytes).0);
     Ok(Some(format!("{needed} more needed, but only {free} free on {}", node.name)))
 }
 
 /// What a volume may still grow, because the kubelet has not expanded it yet.
 async fn promised_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, ReconcileError> {
-    let old = volume.annotations().get(OLD_SIZE).and_then(|size| to_bytes(&Quantity(size.clone())));
-    let new = capacity(volume).and_then(to_bytes);
+    let old = volume
+        .annotations()
+        .get(OLD_SIZE)
+        .and_then(|size| quantity_to_bytes(&Quantity(size.clone())));
+    let new = capacity(volume).and_then(quantity_to_bytes);
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let (Some(old), Some(new), Some(claim)) = (old, new, claim) else { return Ok(0) };
-    match ObjectId::from(claim).read(client).await {
+    match ObjectId::from(claim).read_object(client).await {
         Ok(claim) if !has_expanded(&claim, volume) => Ok((new - old).max(0)),
-        Ok(_) | Err(ReconcileError::Gone) => Ok(0),
+        Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(0),
         Err(error) => Err(error),
     }
 }

@@ -7,7 +7,7 @@ use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use crate::api::pvc_conditions::{self, PvcCondition};
-use crate::api::quantity::to_bytes;
+use crate::api::quantity::quantity_to_bytes;
 
 /// On a PersistentVolume that is larger than its volume: the old size.
 pub(super) const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
@@ -53,8 +53,8 @@ fn allocated(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
 
 /// Whether a claim has no volume yet, or has never asked for more than it has.
 pub(super) fn is_finished(claim: &PersistentVolumeClaim) -> bool {
-    let Some(actual) = actual(claim).and_then(to_bytes) else { return true };
-    asked(claim).and_then(to_bytes) <= Some(actual) && allocated(claim).is_none()
+    let Some(actual) = actual(claim).and_then(quantity_to_bytes) else { return true };
+    asked(claim).and_then(quantity_to_bytes) <= Some(actual) && allocated(claim).is_none()
 }
 
 /// The size that a PersistentVolume says it has.
@@ -64,7 +64,7 @@ pub(super) fn capacity(volume: &PersistentVolume) -> Option<&Quantity> {
 
 /// Whether the kubelet has done its part.
 pub(super) fn has_expanded(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
-    actual(claim).and_then(to_bytes) >= capacity(volume).and_then(to_bytes)
+    actual(claim).and_then(quantity_to_bytes) >= capacity(volume).and_then(quantity_to_bytes)
 }
 
 fn state(claim: &PersistentVolumeClaim) -> Option<&str> {
@@ -72,7 +72,7 @@ fn state(claim: &PersistentVolumeClaim) -> Option<&str> {
 }
 
 fn is_allocated(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
-    allocated(claim).and_then(to_bytes) == to_bytes(size)
+    allocated(claim).and_then(quantity_to_bytes) == quantity_to_bytes(size)
 }
 
 pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
@@ -105,16 +105,19 @@ pub(super) fn next_size<'a>(
 ) -> Option<&'a Quantity> {
     let status = claim.status.as_ref()?;
     let asked = asked(claim)?;
-    if status.phase.as_deref() != Some("Bound") || to_bytes(asked)? <= to_bytes(actual(claim)?)? {
+    if status.phase.as_deref() != Some("Bound")
+        || quantity_to_bytes(asked)? <= quantity_to_bytes(actual(claim)?)?
+    {
         return None;
     }
-    let promised = to_bytes(capacity(volume)?)?;
-    let is_promised = promised >= to_bytes(asked)?;
+    let promised = quantity_to_bytes(capacity(volume)?)?;
+    let is_promised = promised >= quantity_to_bytes(asked)?;
     let begun = allocated(claim).unwrap_or(asked);
-    let has = |condition| pvc_conditions::find(claim, condition).is_some();
+    let has = |condition| pvc_conditions::find_true_condition(claim, condition).is_some();
     let size = match state(claim) {
         Some("NodeResizePending" | "NodeResizeInProgress") => {
-            return Some(begun).filter(|size| !is_promised && to_bytes(size) > Some(promised));
+            return Some(begun)
+                .filter(|size| !is_promised && quantity_to_bytes(size) > Some(promised));
         }
         // API servers before 1.32 do not store the state.
         None if is_promised && has(FILE_SYSTEM_PENDING) => return None,
@@ -162,7 +165,7 @@ pub(super) fn patch(
     // The kubelet's error holds as long as the size is the same.
     let replaced =
         if is_allocated(claim, requested) && !is_finished { &CONDITIONS[..3] } else { &CONDITIONS };
-    let conditions = pvc_conditions::replace(claim, replaced, new);
+    let conditions = pvc_conditions::replace_conditions(claim, replaced, new);
     let mut patch = json!({
         "metadata": {
             "resourceVersion": claim.metadata.resource_version,

@@ -44,7 +44,8 @@ pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
         return if is_new { ModificationStep::Change(wanted) } else { ModificationStep::Nothing };
     };
     // Until the driver has surely failed, the volume may be half way.
-    let error = pvc_conditions::find(claim, MODIFY_ERROR).and_then(|it| it.reason.as_deref());
+    let error = pvc_conditions::find_true_condition(claim, MODIFY_ERROR)
+        .and_then(|it| it.reason.as_deref());
     let has_failed =
         error.is_some_and(|reason| UNKNOWN_OUTCOME_CODES.iter().all(|it| name(*it) != reason));
     let target = change.target_volume_attributes_class_name.as_deref().unwrap_or_default();
@@ -52,7 +53,7 @@ pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
         ModificationStep::Change(target)
     } else if !wanted.is_empty() {
         ModificationStep::Change(wanted)
-    } else if pvc_conditions::find(claim, MODIFYING).is_some() {
+    } else if pvc_conditions::find_true_condition(claim, MODIFYING).is_some() {
         ModificationStep::Cancel
     } else {
         ModificationStep::Nothing
@@ -74,7 +75,7 @@ pub(super) fn patch(
             message: Some(status.message()),
         });
         let new = [modifying].into_iter().chain(error);
-        let mut all = pvc_conditions::replace(claim, &[MODIFYING, MODIFY_ERROR], new);
+        let mut all = pvc_conditions::replace_conditions(claim, &[MODIFYING, MODIFY_ERROR], new);
         for condition in all.iter_mut().filter(|it| [MODIFYING, MODIFY_ERROR].contains(&&*it.type_))
         {
             condition.last_probe_time = condition.last_transition_time.clone();
@@ -102,12 +103,12 @@ pub(super) fn patch(
             })
         }
         ModificationProgress::Cancelled => {
-            json!({"conditions": pvc_conditions::replace(claim, &[MODIFYING], [])})
+            json!({"conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING], [])})
         }
         ModificationProgress::Finished => json!({
             "currentVolumeAttributesClassName": class,
             "modifyVolumeStatus": null,
-            "conditions": pvc_conditions::replace(claim, &[MODIFYING, MODIFY_ERROR], []),
+            "conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING, MODIFY_ERROR], []),
         }),
     };
     json!({"metadata": {"resourceVersion": claim.metadata.resource_version}, "status": status})

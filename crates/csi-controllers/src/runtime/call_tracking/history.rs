@@ -22,7 +22,7 @@ const LONGEST_CALL: SignedDuration = SignedDuration::from_secs(120);
 pub(crate) struct CallHistory {
     /// When each method that was called has last succeeded.
     pub(crate) last_success: BTreeMap<&'static str, Option<Timestamp>>,
-    /// The objects whose latest call runs or has failed, by the number of their `Subject`.
+    /// The objects whose latest call runs or has failed, by the number of their `TrackedObject`.
     objects: BTreeMap<u64, ObjectCalls>,
 }
 
@@ -101,7 +101,7 @@ impl CallHistory {
     ) -> Option<String> {
         let object = self.objects.get_mut(&number)?;
         object.running_since = None;
-        let kind = match error.code() {
+        let kind = match error.grpc_code() {
             Some(Code::Aborted) => CallErrorKind::Busy,
             Some(Code::DeadlineExceeded) if has_response => CallErrorKind::Timeout,
             Some(Code::DeadlineExceeded) => CallErrorKind::NoResponse,
@@ -111,7 +111,8 @@ impl CallHistory {
             object.failure = None;
             return None;
         }
-        let may_blame_node = matches!(error.code(), Some(Code::NotFound | Code::ResourceExhausted));
+        let may_blame_node =
+            matches!(error.grpc_code(), Some(Code::NotFound | Code::ResourceExhausted));
         let new = CallFailure { may_blame_node, ..CallFailure::new(kind, error.to_string(), now) };
         let failure = object.failure.get_or_insert(new.clone());
         if kind >= failure.kind {

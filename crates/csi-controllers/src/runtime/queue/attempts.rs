@@ -65,7 +65,7 @@ impl Default for RetryState {
 
 impl RetryState {
     /// Fails during the backoff after the same step with the same input. Another may begin at once.
-    pub(crate) fn begin(
+    pub(crate) fn begin_step(
         &mut self,
         step: &'static str,
         input: &impl Hash,
@@ -75,14 +75,14 @@ impl RetryState {
             *self = Self { step, input, ..Self::default() };
         }
         if Instant::now() < self.paused_until {
-            return Err(ReconcileError::Paused);
+            return Err(ReconcileError::NotDue);
         }
         self.reported = None;
         Ok(())
     }
 
     /// Whether an earlier attempt for this object has begun a step.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun_step(&self) -> bool {
         !self.step.is_empty()
     }
 
@@ -93,34 +93,38 @@ impl RetryState {
     }
 
     /// The time since this step was first begun.
-    pub(crate) fn age(&self) -> Duration {
+    pub(crate) fn step_age(&self) -> Duration {
         self.since.elapsed()
     }
 
     /// Fails until this step has a certain age.
-    pub(crate) fn delay(&mut self, age: Duration) -> Result<(), ReconcileError> {
-        if self.age() < age { Err(self.wait(age.saturating_sub(self.age()))) } else { Ok(()) }
+    pub(crate) fn require_step_age(&mut self, age: Duration) -> Result<(), ReconcileError> {
+        if self.step_age() < age {
+            Err(self.requeue_after(age.saturating_sub(self.step_age())))
+        } else {
+            Ok(())
+        }
     }
 
     /// The error with which work ends that has to wait, although nothing is wrong.
-    pub(crate) fn wait(&mut self, time: Duration) -> ReconcileError {
+    pub(crate) fn requeue_after(&mut self, time: Duration) -> ReconcileError {
         self.report_at = None;
-        self.pause_for(time);
-        ReconcileError::Paused
+        self.delay_next_attempt(time);
+        ReconcileError::NotDue
     }
 
     /// Keeps the same step from beginning for at least this time.
-    pub(crate) fn pause_for(&mut self, pause: Duration) {
+    pub(crate) fn delay_next_attempt(&mut self, pause: Duration) {
         self.paused_until = self.paused_until.max(Instant::now() + pause);
     }
 
     /// Stops retrying this step, until somebody edits the object or the driver has restarted.
     pub(crate) fn give_up(&mut self) {
-        self.pause_for(YEAR);
+        self.delay_next_attempt(YEAR);
     }
 
     /// Limits the backoff of this step.
-    pub(crate) fn retry_within(&mut self, limit: Duration) {
+    pub(crate) fn limit_backoff(&mut self, limit: Duration) {
         self.limit = limit;
     }
 
@@ -158,9 +162,9 @@ impl RetryState {
         backoff: BackoffRange,
     ) -> bool {
         match error {
-            ReconcileError::Gone | ReconcileError::Paused => false,
+            ReconcileError::ObjectDeleted | ReconcileError::NotDue => false,
             ReconcileError::Conflict => self.fail_transiently(began, RETRY_AFTER_CONFLICT),
-            ReconcileError::Unreachable(_) => {
+            ReconcileError::ApiServerUnavailable(_) => {
                 self.fail_transiently(began, RETRY_WITHOUT_API_SERVER)
             }
             ReconcileError::Pending(_)
@@ -170,7 +174,7 @@ impl RetryState {
             | ReconcileError::Driver(..)
             | ReconcileError::Failed(_) => {
                 self.report_at = None;
-                if let Some(code) = error.code() {
+                if let Some(code) = error.grpc_code() {
                     self.driver_error = Some((code, Instant::now()));
                 }
                 // A report can change the object, which causes another look at it.
@@ -181,7 +185,7 @@ impl RetryState {
                 let pause = backoff.first.saturating_mul(2_u32.saturating_pow(self.failures));
                 // Objects that have failed together should not all come again together.
                 let pause = pause.saturating_add(pause.mul_f64(fastrand::f64() / 10.0));
-                self.pause_for(pause.min(backoff.longest).min(self.limit));
+                self.delay_next_attempt(pause.min(backoff.longest).min(self.limit));
                 self.failures += 1;
                 !matches!(error, ReconcileError::Pending(_))
             }
@@ -189,7 +193,7 @@ impl RetryState {
     }
 
     fn fail_transiently(&mut self, began: Instant, pause: Duration) -> bool {
-        self.pause_for(pause);
+        self.delay_next_attempt(pause);
         let now = Instant::now();
         let is_due = now >= *self.report_at.get_or_insert(began + TRANSIENT_FOR);
         if is_due {
@@ -218,7 +222,7 @@ mod tests {
     async fn fail_often(error: ReconcileError) -> (Vec<u64>, usize) {
         let (mut attempts, mut pauses, mut reports) = (RetryState::default(), Vec::new(), 0);
         for _ in 0..50 {
-            attempts.begin("expand", &()).unwrap();
+            attempts.begin_step("expand", &()).unwrap();
             reports += usize::from(attempts.fail(&error, Instant::now(), BACKOFF));
             pauses.push((attempts.paused_until - Instant::now()).as_secs());
             sleep_until(attempts.paused_until).await;
@@ -234,19 +238,24 @@ mod tests {
             fail_often(ReconcileError::Pending("not ready yet")).await,
             (vec![1, 2, 4, 6], 0)
         );
-        assert_eq!(fail_often(ReconcileError::Unreachable("refused".into())).await, (vec![2], 1));
+        assert_eq!(
+            fail_often(ReconcileError::ApiServerUnavailable("refused".into())).await,
+            (vec![2], 1)
+        );
         assert_eq!(fail_often(ReconcileError::Conflict).await, (vec![0], 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_transient_error_is_reported_within_a_minute_however_long_each_attempt_takes() {
-        for error in [ReconcileError::Unreachable("timed out".into()), ReconcileError::Conflict] {
+        for error in
+            [ReconcileError::ApiServerUnavailable("timed out".into()), ReconcileError::Conflict]
+        {
             for seconds in [0, 10, 17, 50] {
                 let mut attempts = RetryState::default();
                 loop {
                     let began = attempts.paused_until;
                     sleep_until(began + Duration::from_secs(seconds)).await;
-                    assert!(attempts.age().as_secs() < 60, "{error}, {seconds} s");
+                    assert!(attempts.step_age().as_secs() < 60, "{error}, {seconds} s");
                     if attempts.fail(&error, began, BACKOFF) {
                         break;
                     }
@@ -258,13 +267,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_other_input_or_a_recovery_ends_the_backoff() {
         let (mut attempts, error) = (RetryState::default(), "disk is full".into());
-        attempts.begin("expand", &"10 GiB").unwrap();
+        attempts.begin_step("expand", &"10 GiB").unwrap();
         assert!(attempts.fail(&error, Instant::now(), BACKOFF));
         assert!(!attempts.fail(&error, Instant::now(), BACKOFF));
-        assert!(matches!(attempts.begin("expand", &"10 GiB"), Err(ReconcileError::Paused)));
-        attempts.begin("expand", &"5 GiB").unwrap();
+        assert!(matches!(attempts.begin_step("expand", &"10 GiB"), Err(ReconcileError::NotDue)));
+        attempts.begin_step("expand", &"5 GiB").unwrap();
         assert!(attempts.fail(&error, Instant::now(), BACKOFF));
         attempts.end_backoff();
-        attempts.begin("expand", &"5 GiB").unwrap();
+        attempts.begin_step("expand", &"5 GiB").unwrap();
     }
 }

@@ -198,7 +198,7 @@ mod tests {
     use crate::runtime::queue::attempts::BackoffRange;
 
     fn id(name: &str, uid: &str) -> ObjectId {
-        ObjectId { uid: Some(uid.to_owned()), ..ObjectId::named(name) }
+        ObjectId { uid: Some(uid.to_owned()), ..ObjectId::from_name(name) }
     }
 
     fn begin_all(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
@@ -253,10 +253,10 @@ mod tests {
         assert_eq!(begin_all(&mut schedule, at(3)), ["c", "b", "a"].map(|it| id(it, "")));
         for name in ["a", "b"] {
             let mut attempts = RetryState::default();
-            attempts.pause_for(Duration::from_secs(60));
+            attempts.delay_next_attempt(Duration::from_secs(60));
             schedule.end(&id(name, ""), Some(attempts), at(3));
         }
-        schedule.wake(&ObjectId::named("b"), at(4));
+        schedule.wake(&ObjectId::from_name("b"), at(4));
         assert_eq!(begin_all(&mut schedule, at(59)), [id("b", "")]);
         assert_eq!(begin_all(&mut schedule, at(120)), [id("a", "")]);
     }
