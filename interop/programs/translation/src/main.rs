@@ -7,26 +7,26 @@ mod volumes {
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, from_value, json};
-use volumes::migration::InTree;
+use volumes::migration::InTreePlugin;
 
 fn main() -> Result<()> {
     for line in std::io::stdin().lines() {
         let (call, driver, input): (String, String, Value) = serde_json::from_str(&line?)?;
-        println!("{}", answer(&call, InTree::of_driver(&driver), input)?);
+        println!("{}", answer(&call, InTreePlugin::from_driver_name(&driver), input)?);
     }
     Ok(())
 }
 
-fn answer(call: &str, kind: Option<InTree>, input: Value) -> Result<Value> {
+fn answer(call: &str, kind: Option<InTreePlugin>, input: Value) -> Result<Value> {
     let known = || kind.context("unknown driver");
     Ok(match call {
         "plugin" => {
-            let kinds = [kind, InTree::of_volume(&from_value(input)?)];
-            json!({"Ok": kinds.map(|kind| kind.map_or("", InTree::plugin))})
+            let kinds = [kind, InTreePlugin::from_pv_spec(&from_value(input)?)];
+            json!({"Ok": kinds.map(|kind| kind.map_or("", InTreePlugin::plugin_name))})
         }
-        "class_to_csi" => json!(known()?.class_to_csi(from_value(input)?)),
-        "volume_to_csi" => json!(known()?.volume_to_csi(from_value(input)?)),
-        "volume_from_csi" => json!(known()?.volume_from_csi(from_value(input)?)),
+        "class_to_csi" => json!(known()?.storage_class_to_csi(from_value(input)?)),
+        "volume_to_csi" => json!(known()?.pv_to_csi(from_value(input)?)),
+        "volume_from_csi" => json!(known()?.pv_from_csi(from_value(input)?)),
         "repair_handle" => {
             let [handle, node_id]: [String; 2] = from_value(input)?;
             json!(known()?.repair_handle(&handle, &node_id))
