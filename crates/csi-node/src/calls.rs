@@ -3,7 +3,7 @@
 pub(crate) mod expand;
 pub(crate) mod publish;
 pub(crate) mod stage;
-pub(crate) mod staged;
+pub(crate) mod staging_state;
 pub(crate) mod stats;
 pub(crate) mod unstage;
 pub(crate) mod volume_health;

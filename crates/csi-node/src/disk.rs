@@ -7,5 +7,5 @@ pub(crate) mod journal;
 pub(crate) mod lost_disk;
 pub(crate) mod mounting;
 pub(crate) mod offline_resize;
+pub(crate) mod option_checks;
 pub(crate) mod superblock;
-pub(crate) mod wrong_options;

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::calls::publish::unpublish;
 use crate::calls::stats::usage_at;
-use crate::disk::wrong_options;
+use crate::disk::option_checks;
 use crate::error::{At, undone, unfinished};
 use crate::kernel::inspect;
 use crate::kernel::mount_point::{PLACE, Point, mounts};
@@ -284,7 +284,7 @@ fn flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
         return Err(Status::invalid_argument("raw block volumes are not supported"));
     };
     let mut options = Options::parse(&wanted.mount_flags)?;
-    wrong_options::check_bind(&options)?;
+    option_checks::check_bind(&options)?;
     if request.readonly || is_reader_only(capability.access_mode.unwrap_or_default().mode()) {
         options = options.with("ro");
     }

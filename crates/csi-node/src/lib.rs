@@ -48,8 +48,8 @@ mod storage;
 mod tool;
 mod volume;
 
+pub use disk::option_checks::{check_mount_options, try_mount_options};
 pub use disk::superblock::sector_size;
-pub use disk::wrong_options::{check_mount_options, try_mount_options};
 pub use error::At;
 pub use inline::{Inline, InlineService, InlineVolume};
 pub use service::NodeService;

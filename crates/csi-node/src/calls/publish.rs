@@ -8,7 +8,7 @@ use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::{Code, Status};
 
 use super::stage::{Ready, all_options, stage_again};
-use super::staged::Staged;
+use super::staging_state::Staged;
 use crate::error::{At, undone, unfinished};
 use crate::kernel::mount_point::{Point, View, mounts};
 use crate::kernel::{inspect, mount_flags};

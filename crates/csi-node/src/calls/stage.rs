@@ -8,10 +8,10 @@ use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::Status;
 
 use super::expand::grow;
-use super::staged::Staged;
+use super::staging_state::Staged;
 use super::unstage::{take_down, unstage};
 use crate::disk::mounting::mount_disk;
-use crate::disk::{format, lost_disk, offline_resize, wrong_options};
+use crate::disk::{format, lost_disk, offline_resize, option_checks};
 use crate::error::{At, undone, unfinished};
 use crate::kernel::device::Device;
 use crate::kernel::holders::wait_until_free;
@@ -74,7 +74,7 @@ pub(crate) fn all_options(volume: &NodeVolume, source: &Source) -> Result<Option
     }
     let options = Options::parse(&source.options)?.followed_by(&volume.options);
     if let Kind::Directory(_) = source.kind {
-        wrong_options::check_bind(&options)?;
+        option_checks::check_bind(&options)?;
     }
     Ok(options)
 }
@@ -229,7 +229,7 @@ fn check_mount(
     }
 
     let mount = Point::at(path)?.ok_or_else(nothing)?.describe()?;
-    if let Some(option) = wrong_options::ignored_context(&mount, options)? {
+    if let Some(option) = option_checks::ignored_context(&mount, options)? {
         tracing::warn!(volume = id, option, "mount option has no effect without SELinux");
     }
     // Not an error: a backup tool may have filled a disk block by block, and provisioners give their

@@ -11,7 +11,7 @@ use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthError
 use rustix::fs::statvfs;
 use tonic::{Code, Status};
 
-use super::staged::Staged;
+use super::staging_state::Staged;
 use crate::disk::superblock::Superblock;
 use crate::error::At;
 use crate::kernel::device::{BLOCK, Device};

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use super::file_system::{FileSystem, has_clean_log};
 use super::superblock::Superblock;
-use super::{journal, offline_resize, wrong_options};
+use super::{journal, offline_resize, option_checks};
 use crate::kernel::device::Device;
 use crate::mount::options::Options;
 use crate::volume::NodeVolume;
@@ -50,7 +50,7 @@ pub(crate) fn mount_disk(
         };
     if let Err(error) = fs.mount(device.path()?, path, options, limit) {
         if error.code() == Code::Internal {
-            wrong_options::try_on(fs, device.path()?, path, options, limit)?;
+            option_checks::try_on(fs, device.path()?, path, options, limit)?;
         }
         return Err(error);
     }
