@@ -40,7 +40,7 @@ impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
 
 /// The error of a call that leaves something mounted or attached. After most codes the kubelet
 /// believes that nothing is, and never cleans up.
-pub(crate) fn unfinished(error: Status) -> Status {
+pub(crate) fn with_cleanup_code(error: Status) -> Status {
     match error.code() {
         Code::AlreadyExists | Code::DeadlineExceeded => error,
         _ => Status::unavailable(error.message()),
@@ -48,10 +48,10 @@ pub(crate) fn unfinished(error: Status) -> Status {
 }
 
 /// The error of a call that has tried to undo its work.
-pub(crate) fn undone(error: Status, undo: Result<(), Status>) -> Status {
+pub(crate) fn error_after_undo(error: Status, undo: Result<(), Status>) -> Status {
     match undo {
         Ok(()) => error,
-        Err(left) if left.message() == error.message() => unfinished(error),
+        Err(left) if left.message() == error.message() => with_cleanup_code(error),
         Err(left) => Status::unavailable(format!("{}; {}", error.message(), left.message())),
     }
 }

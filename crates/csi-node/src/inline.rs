@@ -18,22 +18,22 @@ use tonic::{Request, Response, Status};
 use crate::calls::publish::unpublish;
 use crate::calls::stats::usage_at;
 use crate::disk::option_checks;
-use crate::error::{At, undone, unfinished};
+use crate::error::{At, error_after_undo, with_cleanup_code};
 use crate::kernel::inspect;
-use crate::kernel::mount_point::{PLACE, Point, mounts};
-use crate::mount::bind::{remove_link, remove_spare, spare};
-use crate::mount::caller::Caller;
-use crate::mount::options::Options;
-use crate::tool::TIME_LIMIT;
+use crate::kernel::mount_point::{MountPoint, PATH_ONLY, read_mount_table};
+use crate::mount::bind::{remove_symlink, remove_temporary_mount, temporary_path};
+use crate::mount::caller::RpcCaller;
+use crate::mount::options::MountOptions;
+use crate::tool::DEFAULT_TIMEOUT;
 use crate::volume::is_reader_only;
 
 /// The kubelet puts this before what it says about the pod.
-const RESERVED: &str = "csi.storage.k8s.io/";
+const POD_INFO_PREFIX: &str = "csi.storage.k8s.io/";
 
 const TMPFS_MAGIC: u32 = 0x0102_1994;
 
 /// How many full volumes fit into the default limit of a node.
-const FULL_VOLUMES: u64 = 64;
+const FULL_VOLUMES_PER_NODE: u64 = 64;
 
 /// The memory that the kernel reckons for an empty file in a tmpfs.
 const INODE_SIZE: u64 = 1024;
@@ -100,19 +100,19 @@ pub struct InlineService {
     size_limit: u64,
     node_limit: Option<u64>,
     /// The source of each tmpfs, by which the driver finds its volumes in the mount table.
-    label: OsString,
+    mount_source: OsString,
     /// Held while a volume is counted and moves to its target.
-    counting: Mutex<()>,
+    node_limit_lock: Mutex<()>,
 }
 
 impl InlineService {
     /// Creates the service for the volumes of `driver`.
     pub fn new(driver: impl Inline) -> Self {
         let binary = PathBuf::from(env::args_os().next().unwrap_or_default());
-        let mut label = OsString::from("csi-node:");
-        label.push(binary.file_name().unwrap_or_default());
-        let (driver, counting) = (Box::new(driver), Mutex::default());
-        Self { driver, size_limit: 16 << 20, node_limit: None, label, counting }
+        let mut mount_source = OsString::from("csi-node:");
+        mount_source.push(binary.file_name().unwrap_or_default());
+        let (driver, node_limit_lock) = (Box::new(driver), Mutex::default());
+        Self { driver, size_limit: 16 << 20, node_limit: None, mount_source, node_limit_lock }
     }
 
     /// Sets how many bytes the driver and the pod can write to one volume. The default is 16 MiB.
@@ -145,20 +145,20 @@ impl InlineService {
 
     async fn publish(
         &self,
-        caller: Caller,
+        caller: RpcCaller,
         request: NodePublishVolumeRequest,
     ) -> Result<(), Status> {
-        let flags = flags(&request)?;
-        let (volume, target) = (parse(&request), Path::new(&request.target_path));
-        remove_spare(target, TIME_LIMIT).map_err(unfinished)?;
-        if Point::at(target)?.is_some() {
+        let flags = requested_mount_flags(&request)?;
+        let (volume, target) = (parse_volume(&request), Path::new(&request.target_path));
+        remove_temporary_mount(target, DEFAULT_TIMEOUT).map_err(with_cleanup_code)?;
+        if MountPoint::at(target)?.is_some() {
             // A pod may be using it.
-            return check(&volume.id, target, flags, caller).map_err(unfinished);
+            return verify_target(&volume.id, target, flags, caller).map_err(with_cleanup_code);
         }
         let published = self.fill_and_mount(&volume, target, flags).await;
         published
-            .and_then(|()| check(&volume.id, target, flags, caller))
-            .map_err(|error| undone(error, unpublish(target, TIME_LIMIT)))
+            .and_then(|()| verify_target(&volume.id, target, flags, caller))
+            .map_err(|error| error_after_undo(error, unpublish(target, DEFAULT_TIMEOUT)))
     }
 
     /// The volume is filled next to the target, so that a mount at the target is always complete.
@@ -168,34 +168,36 @@ impl InlineService {
         target: &Path,
         flags: MountFlags,
     ) -> Result<(), Status> {
-        let spare = spare(target);
+        let spare = temporary_path(target);
         fs::create_dir_all(&spare).at(&spare)?;
         self.mount_tmpfs(&spare)?;
         let mounted = self.driver.fill(volume, &spare).await.and_then(|()| {
-            let _counting = self.counting.lock();
+            let _counting = self.node_limit_lock.lock();
             self.check_node_limit(&volume.id)?;
             // Other mount namespaces get the flags with the copy, but no later change.
             mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare)?;
-            remove_link(target)?;
+            remove_symlink(target)?;
             fs::create_dir_all(target).at(target)?;
             mount_bind(&spare, target).at(target)
         });
         // The driver may still have a file open there.
         let detached = unmount(&spare, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).at(&spare);
-        mounted.and(detached).and_then(|()| remove_spare(target, TIME_LIMIT))
+        mounted.and(detached).and_then(|()| remove_temporary_mount(target, DEFAULT_TIMEOUT))
     }
 
     /// The new volume is mounted and filled, so it counts too.
     fn check_node_limit(&self, id: &str) -> Result<(), Status> {
-        let limit = self.node_limit.unwrap_or(self.size_limit.saturating_mul(FULL_VOLUMES));
+        let limit =
+            self.node_limit.unwrap_or(self.size_limit.saturating_mul(FULL_VOLUMES_PER_NODE));
         if limit == u64::MAX {
             return Ok(());
         }
-        let mounts = mounts()?;
-        let own = mounts.iter().filter(|it| it.fs_type == "tmpfs" && it.source == self.label);
+        let mounts = read_mount_table()?;
+        let own =
+            mounts.iter().filter(|it| it.fs_type == "tmpfs" && it.source == self.mount_source);
         // A volume can have several mounts.
         let volumes: HashMap<_, _> =
-            own.filter_map(|it| Some((it.device, memory_of(it)?))).collect();
+            own.filter_map(|it| Some((it.device, tmpfs_used_bytes(it)?))).collect();
         let (count, used) = (volumes.len(), volumes.values().sum::<u64>());
         if used <= limit {
             return Ok(());
@@ -213,7 +215,7 @@ impl InlineService {
         let mount_with = |more: &str| {
             let options = format!("size={size},nr_inodes={files},mode=0755{more}");
             let options = CString::new(options).map_err(|_| Errno::INVAL)?;
-            mount(&*self.label, path, "tmpfs", MountFlags::empty(), &*options)
+            mount(&*self.mount_source, path, "tmpfs", MountFlags::empty(), &*options)
         };
         // Keys should reach no disk. Linux has this option from 6.4 on.
         mount_with(",noswap").or_else(|_| mount_with("")).at(path)
@@ -233,7 +235,7 @@ impl Node for InlineService {
         &self,
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
-        self.publish(Caller::of(&request), request.into_inner()).await?;
+        self.publish(RpcCaller::from_request(&request), request.into_inner()).await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
 
@@ -242,7 +244,7 @@ impl Node for InlineService {
         request: Request<NodeGetVolumeStatsRequest>,
     ) -> Result<Response<NodeGetVolumeStatsResponse>, Status> {
         let request = request.into_inner();
-        let usage = usage_at(&request.volume_id, request.volume_path.as_ref(), TIME_LIMIT)?;
+        let usage = usage_at(&request.volume_id, request.volume_path.as_ref(), DEFAULT_TIMEOUT)?;
         Ok(Response::new(NodeGetVolumeStatsResponse { usage }))
     }
 
@@ -250,24 +252,24 @@ impl Node for InlineService {
         &self,
         request: Request<NodeUnpublishVolumeRequest>,
     ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
-        unpublish(request.get_ref().target_path.as_ref(), TIME_LIMIT)?;
+        unpublish(request.get_ref().target_path.as_ref(), DEFAULT_TIMEOUT)?;
         Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
 }
 
 /// The bytes that a tmpfs holds. None if it is hidden or was just unmounted.
-fn memory_of(mount: &Mount) -> Option<u64> {
-    let root = open(&mount.point, PLACE | OFlags::NOFOLLOW, Mode::empty()).ok()?;
+fn tmpfs_used_bytes(mount: &Mount) -> Option<u64> {
+    let root = open(&mount.point, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty()).ok()?;
     let usage = (fstat(&root).ok()?.st_dev == mount.device).then(|| fstatvfs(&root).ok())??;
     let (blocks, files) = (usage.f_blocks - usage.f_bfree, usage.f_files - usage.f_ffree);
     Some(blocks * usage.f_frsize + files * INODE_SIZE)
 }
 
-fn parse(request: &NodePublishVolumeRequest) -> InlineVolume {
+fn parse_volume(request: &NodePublishVolumeRequest) -> InlineVolume {
     let (id, secrets) = (request.volume_id.clone(), request.secrets.clone());
     let mut volume = InlineVolume { id, secrets, ..InlineVolume::default() };
     for (key, value) in &request.volume_context {
-        match key.strip_prefix(RESERVED) {
+        match key.strip_prefix(POD_INFO_PREFIX) {
             Some(key) => volume.pod.insert(key.to_owned(), value.clone()),
             // The provisioner's mark on each PersistentVolume
             None if key == "storage.kubernetes.io/csiProvisionerIdentity" => None,
@@ -278,13 +280,13 @@ fn parse(request: &NodePublishVolumeRequest) -> InlineVolume {
 }
 
 /// The flags of the pod's mount. Refuses what a tmpfs cannot be.
-fn flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
+fn requested_mount_flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
     let capability = request.volume_capability.clone().unwrap_or_default();
     let Some(AccessType::Mount(wanted)) = capability.access_type else {
         return Err(Status::invalid_argument("raw block volumes are not supported"));
     };
-    let mut options = Options::parse(&wanted.mount_flags)?;
-    option_checks::check_bind(&options)?;
+    let mut options = MountOptions::parse(&wanted.mount_flags)?;
+    option_checks::check_bind_options(&options)?;
     if request.readonly || is_reader_only(capability.access_mode.unwrap_or_default().mode()) {
         options = options.with("ro");
     }
@@ -296,12 +298,17 @@ fn flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
 }
 
 /// Fails unless the target has a volume as the pod wants it, also for the kubelet.
-fn check(id: &str, target: &Path, flags: MountFlags, caller: Caller) -> Result<(), Status> {
+fn verify_target(
+    id: &str,
+    target: &Path,
+    flags: MountFlags,
+    caller: RpcCaller,
+) -> Result<(), Status> {
     let wrong = |what: &str| format!("cannot publish {id} at {}: {what}", target.display());
-    let point = Point::at(target)?;
+    let point = MountPoint::at(target)?;
     let point = point.ok_or_else(|| Status::unavailable(wrong("nothing is mounted there")))?;
-    let view =
-        inspect::look(&point, TIME_LIMIT)?.map_err(|reason| Status::unavailable(wrong(&reason)))?;
+    let view = inspect::stat_mount(&point, DEFAULT_TIMEOUT)?
+        .map_err(|reason| Status::unavailable(wrong(&reason)))?;
     if view.magic != TMPFS_MAGIC {
         return Err(Status::already_exists(wrong("something else is mounted there")));
     }
@@ -309,5 +316,5 @@ fn check(id: &str, target: &Path, flags: MountFlags, caller: Caller) -> Result<(
         let how = if view.is_read_only() { "read-only" } else { "for writing" };
         return Err(Status::already_exists(format!("{id} is published {how}")));
     }
-    caller.check(&point, view, TIME_LIMIT)
+    caller.check_sees_mount(&point, view, DEFAULT_TIMEOUT)
 }

@@ -8,14 +8,14 @@ use csi_identity::{Declared, NodeCapability, Plugin, StorageService};
 use tonic::{Request, Response, Status};
 
 use crate::calls::expand::expand;
-use crate::calls::publish::{Target, publish, unpublish};
+use crate::calls::publish::{PublishTarget, publish, unpublish};
 use crate::calls::stage::stage;
 use crate::calls::stats::stats;
 use crate::calls::unstage::unstage;
 use crate::calls::volume_health::volume_health;
-use crate::mount::caller::Caller;
+use crate::mount::caller::RpcCaller;
 use crate::storage::Storage;
-use crate::tool::TIME_LIMIT;
+use crate::tool::DEFAULT_TIMEOUT;
 use crate::volume::NodeVolume;
 
 /// Serves the Node service for a [`Storage`].
@@ -129,20 +129,24 @@ use crate::volume::NodeVolume;
 ///   `attach` needs a secret, set both the stage secret and the publish secret in the StorageClass.
 pub struct NodeService {
     storage: Box<dyn Storage>,
-    limit: Duration,
+    timeout: Duration,
     default_fs_type: String,
 }
 
 impl NodeService {
     /// Creates the service for the volumes of `storage`.
     pub fn new(storage: impl Storage) -> Self {
-        Self { storage: Box::new(storage), limit: TIME_LIMIT, default_fs_type: String::new() }
+        Self {
+            storage: Box::new(storage),
+            timeout: DEFAULT_TIMEOUT,
+            default_fs_type: String::new(),
+        }
     }
 
     /// Sets how long a mount or tool may hang before its call fails. The default is one minute.
     #[must_use]
-    pub fn time_limit(mut self, limit: Duration) -> Self {
-        self.limit = limit;
+    pub fn time_limit(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -163,7 +167,7 @@ impl NodeService {
         stage(
             &*self.storage,
             &NodeVolume { default_fs_type, ..NodeVolume::parse(request)? },
-            self.limit,
+            self.timeout,
         )
         .await
     }
@@ -181,12 +185,12 @@ impl NodeService {
     ///   clean up.
     /// - INVALID_ARGUMENT for a wrong mount option, and the error of [`Storage::find`].
     pub async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
-        self.publish_for(Caller::Unknown, request).await
+        self.publish_for(RpcCaller::Unknown, request).await
     }
 
     async fn publish_for(
         &self,
-        caller: Caller,
+        caller: RpcCaller,
         request: NodePublishVolumeRequest,
     ) -> Result<(), Status> {
         let volume = NodeVolume::parse(NodeStageVolumeRequest {
@@ -199,8 +203,8 @@ impl NodeService {
         })?;
         let volume = NodeVolume { default_fs_type: self.default_fs_type.clone(), ..volume };
         let path = request.target_path.as_ref();
-        let target = Target { path, is_read_only: request.readonly, caller };
-        publish(&*self.storage, &volume, &target, self.limit).await
+        let target = PublishTarget { path, is_read_only: request.readonly, caller };
+        publish(&*self.storage, &volume, &target, self.timeout).await
     }
 
     /// Grows a volume and its filesystem, and returns the new size in bytes.
@@ -212,7 +216,7 @@ impl NodeService {
     /// - FAILED_PRECONDITION if the filesystem or partition cannot grow.
     /// - The error of [`Storage::expand`].
     pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<u64, Status> {
-        expand(&*self.storage, request, self.limit).await
+        expand(&*self.storage, request, self.timeout).await
     }
 
     /// Returns the total, used and available bytes and inodes of a mounted volume.
@@ -225,12 +229,12 @@ impl NodeService {
         &self,
         request: NodeGetVolumeStatsRequest,
     ) -> Result<Vec<VolumeUsage>, Status> {
-        stats(&*self.storage, &request.volume_id, request.volume_path.as_ref(), self.limit).await
+        stats(&*self.storage, &request.volume_id, request.volume_path.as_ref(), self.timeout).await
     }
 
     /// Reports the problems of a volume, its mounts and its disk. Changes nothing.
     pub async fn health(&self, request: NodeGetVolumeHealthRequest) -> VolumeHealth {
-        let health_statuses = volume_health(&*self.storage, &request, self.limit).await;
+        let health_statuses = volume_health(&*self.storage, &request, self.timeout).await;
         VolumeHealth { volume_id: request.volume_id, health_statuses }
     }
 
@@ -241,7 +245,7 @@ impl NodeService {
     /// UNAVAILABLE if the mount is in use, DEADLINE_EXCEEDED if the unmount hangs, and INTERNAL if
     /// files exist under the mount point.
     pub async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {
-        unpublish(request.target_path.as_ref(), self.limit)
+        unpublish(request.target_path.as_ref(), self.timeout)
     }
 
     /// Unmounts and releases a volume.
@@ -253,7 +257,7 @@ impl NodeService {
     /// [`Storage::release`].
     pub async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), Status> {
         let path = request.staging_target_path.as_ref();
-        unstage(&*self.storage, &request.volume_id, path, self.limit).await
+        unstage(&*self.storage, &request.volume_id, path, self.timeout).await
     }
 }
 
@@ -282,7 +286,7 @@ impl Node for NodeService {
         &self,
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
-        self.publish_for(Caller::of(&request), request.into_inner()).await?;
+        self.publish_for(RpcCaller::from_request(&request), request.into_inner()).await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
 

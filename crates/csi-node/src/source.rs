@@ -8,12 +8,12 @@ use std::time::Duration;
 use tonic::Status;
 
 use crate::error::At;
-use crate::kernel::device::{Device, wait_until};
+use crate::kernel::device::{BlockDevice, wait_until};
 use crate::kernel::serial;
 
 /// Where a volume is on this node. Convert a [`Disk`] to a `Source` with `into()`.
 pub struct Source {
-    pub(crate) kind: Kind<Disk>,
+    pub(crate) kind: SourceKind<Disk>,
     pub(crate) options: Vec<String>,
     pub(crate) advice: Option<String>,
 }
@@ -27,7 +27,7 @@ impl Source {
     /// The allowed mount options are `ro`, `nodev`, `noexec`, `nosuid`, `nosymfollow`, the options
     /// for access times, and their opposites. The service refuses other options.
     pub fn directory(path: impl Into<PathBuf>) -> Self {
-        Self::new(Kind::Directory(path.into()))
+        Self::new(SourceKind::Directory(path.into()))
     }
 
     /// A filesystem that `mount -t FS_TYPE FROM` mounts, such as `nfs` and `server:/export`.
@@ -39,7 +39,7 @@ impl Source {
     /// [`Storage::find`](crate::Storage::find) may leave `from` empty if only
     /// [`Storage::attach`](crate::Storage::attach) knows the address.
     pub fn mount(fs_type: impl Into<String>, from: impl Into<String>) -> Self {
-        Self::new(Kind::Share { fs_type: fs_type.into(), from: from.into() })
+        Self::new(SourceKind::Share { fs_type: fs_type.into(), from: from.into() })
     }
 
     /// Adds mount options. The options of the volume come after them, and so take precedence.
@@ -58,17 +58,21 @@ impl Source {
 
     /// Returns the disk, if the source is a disk.
     pub fn as_disk(&self) -> Option<&Disk> {
-        if let Kind::Disk(disk) = &self.kind { Some(disk) } else { None }
+        if let SourceKind::Disk(disk) = &self.kind { Some(disk) } else { None }
     }
 
     /// Returns the path, if the source is a [directory](Self::directory).
     pub fn as_directory(&self) -> Option<&Path> {
-        if let Kind::Directory(path) = &self.kind { Some(path) } else { None }
+        if let SourceKind::Directory(path) = &self.kind { Some(path) } else { None }
     }
 
     /// Returns the filesystem type and the address, if the source is a [mount](Self::mount).
     pub fn as_mount(&self) -> Option<(&str, &str)> {
-        if let Kind::Share { fs_type, from } = &self.kind { Some((fs_type, from)) } else { None }
+        if let SourceKind::Share { fs_type, from } = &self.kind {
+            Some((fs_type, from))
+        } else {
+            None
+        }
     }
 
     /// Returns the mount options that [`options`](Self::options) has added.
@@ -76,14 +80,14 @@ impl Source {
         &self.options
     }
 
-    fn new(kind: Kind<Disk>) -> Self {
+    fn new(kind: SourceKind<Disk>) -> Self {
         Self { kind, options: Vec::new(), advice: None }
     }
 }
 
 impl From<Disk> for Source {
     fn from(disk: Disk) -> Self {
-        Self::new(Kind::Disk(disk))
+        Self::new(SourceKind::Disk(disk))
     }
 }
 
@@ -91,9 +95,9 @@ impl From<Disk> for Source {
 impl fmt::Debug for Source {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
-            Kind::Disk(disk) => formatter.debug_tuple("Disk").field(disk).finish(),
-            Kind::Directory(path) => formatter.debug_tuple("Directory").field(path).finish(),
-            Kind::Share { fs_type, .. } => {
+            SourceKind::Disk(disk) => formatter.debug_tuple("Disk").field(disk).finish(),
+            SourceKind::Directory(path) => formatter.debug_tuple("Directory").field(path).finish(),
+            SourceKind::Share { fs_type, .. } => {
                 formatter.debug_struct("Share").field("fs_type", fs_type).finish_non_exhaustive()
             }
         }
@@ -103,13 +107,13 @@ impl fmt::Debug for Source {
 /// A block device with ext4 or XFS, or for a raw block volume.
 #[derive(Debug)]
 pub struct Disk {
-    address: Address,
+    address: DeviceAddress,
     pub(crate) serial: Option<String>,
     pub(crate) is_local: bool,
 }
 
 #[derive(Debug)]
-enum Address {
+enum DeviceAddress {
     Path(PathBuf),
     Open(File),
 }
@@ -118,7 +122,7 @@ impl Disk {
     /// The device at `path`, which may be a symbolic link. Staging waits a few seconds for the
     /// device to appear.
     pub fn at(path: impl Into<PathBuf>) -> Self {
-        Self { address: Address::Path(path.into()), serial: None, is_local: false }
+        Self { address: DeviceAddress::Path(path.into()), serial: None, is_local: false }
     }
 
     /// Makes the service refuse a device that does not have this serial number or WWID. Links in
@@ -144,7 +148,7 @@ impl Disk {
     /// Returns the argument of [`at`](Self::at), or `None` for a disk that was created from an open
     /// file.
     pub fn path(&self) -> Option<&Path> {
-        if let Address::Path(path) = &self.address { Some(path) } else { None }
+        if let DeviceAddress::Path(path) = &self.address { Some(path) } else { None }
     }
 
     /// Returns the argument of [`serial`](Self::serial).
@@ -153,13 +157,13 @@ impl Disk {
     }
 
     /// Waits for the disk, and fails if it is another one.
-    pub(crate) fn open(self, limit: Duration) -> Result<Device, Status> {
+    pub(crate) fn open(self, timeout: Duration) -> Result<BlockDevice, Status> {
         let device = match self.address {
-            Address::Open(file) => Device::new(file)?,
-            Address::Path(path) => {
+            DeviceAddress::Open(file) => BlockDevice::new(file)?,
+            DeviceAddress::Path(path) => {
                 let mut device = None;
-                wait_until(limit, || {
-                    device = Device::open(&path)?;
+                wait_until(timeout, || {
+                    device = BlockDevice::open(&path)?;
                     Ok(device.is_some())
                 })?;
                 let missing = || Status::unavailable(format!("no disk at {}", path.display()));
@@ -167,19 +171,21 @@ impl Disk {
             }
         };
         if let Some(serial) = &self.serial {
-            serial::check(&device, serial)?;
+            serial::check_serial_number(&device, serial)?;
         }
         Ok(device)
     }
 
     /// None if the disk is gone, or its path leads to something else.
-    pub(crate) fn open_if_there(self) -> Result<Option<Device>, Status> {
+    pub(crate) fn open_if_present(self) -> Result<Option<BlockDevice>, Status> {
         let device = match self.address {
-            Address::Open(file) => Some(Device::new(file)?),
-            Address::Path(path) if path.is_file() => None,
-            Address::Path(path) => Device::open(&path)?,
+            DeviceAddress::Open(file) => Some(BlockDevice::new(file)?),
+            DeviceAddress::Path(path) if path.is_file() => None,
+            DeviceAddress::Path(path) => BlockDevice::open(&path)?,
         };
-        Ok(device.filter(|device| self.serial.is_none_or(|it| serial::check(device, &it).is_ok())))
+        Ok(device.filter(|device| {
+            self.serial.is_none_or(|it| serial::check_serial_number(device, &it).is_ok())
+        }))
     }
 }
 
@@ -187,24 +193,24 @@ impl Disk {
 /// This preserves a device that the kernel removes after its last use.
 impl From<File> for Disk {
     fn from(file: File) -> Self {
-        Self { address: Address::Open(file), serial: None, is_local: false }
+        Self { address: DeviceAddress::Open(file), serial: None, is_local: false }
     }
 }
 
 /// The kinds of sources, with a disk as the driver names it or after it was opened.
-pub(crate) enum Kind<D = Device> {
+pub(crate) enum SourceKind<D = BlockDevice> {
     Disk(D),
     Directory(PathBuf),
     Share { fs_type: String, from: String },
 }
 
-impl Kind<Disk> {
+impl SourceKind<Disk> {
     /// Follows links once, so that all that comes later is about the same disk or directory.
-    pub(crate) fn open(self, limit: Duration) -> Result<Kind, Status> {
+    pub(crate) fn open(self, timeout: Duration) -> Result<SourceKind, Status> {
         Ok(match self {
-            Self::Disk(disk) => Kind::Disk(disk.open(limit)?),
-            Self::Directory(path) => Kind::Directory(path.canonicalize().at(&path)?),
-            Self::Share { fs_type, from } => Kind::Share { fs_type, from },
+            Self::Disk(disk) => SourceKind::Disk(disk.open(timeout)?),
+            Self::Directory(path) => SourceKind::Directory(path.canonicalize().at(&path)?),
+            Self::Share { fs_type, from } => SourceKind::Share { fs_type, from },
         })
     }
 }

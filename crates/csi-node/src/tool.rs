@@ -21,15 +21,15 @@ use rustix::process::{
 };
 use tonic::{Code, Status};
 
-use self::daemons::Capture;
+use self::daemons::OutputFile;
 use crate::error::At;
 use crate::kernel::namespace;
 
 /// Half of what the kubelet waits for a call.
-pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a running tool is looked at.
-const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// Runs a command without input, and returns its trimmed standard output.
 ///
@@ -65,13 +65,13 @@ pub fn run(command: &mut Command) -> Result<String, Status> {
 pub struct Tool<'a> {
     command: &'a mut Command,
     input: Option<&'a [u8]>,
-    limit: Limit,
+    timeout: ToolTimeout,
 }
 
 impl<'a> Tool<'a> {
     /// Prepares a command without input, which is killed after a minute without activity.
     pub fn new(command: &'a mut Command) -> Self {
-        Self { command, input: None, limit: Limit::Idle(TIME_LIMIT) }
+        Self { command, input: None, timeout: ToolTimeout::Idle(DEFAULT_TIMEOUT) }
     }
 
     /// Passes these bytes, such as a key, as standard input. They are not written to any disk.
@@ -80,8 +80,8 @@ impl<'a> Tool<'a> {
     }
 
     /// Kills the command after this time, even if the command is active.
-    pub fn time_limit(self, limit: Duration) -> Self {
-        Self { limit: Limit::Total(limit), ..self }
+    pub fn time_limit(self, timeout: Duration) -> Self {
+        Self { timeout: ToolTimeout::Total(timeout), ..self }
     }
 
     /// Runs the command, and returns its trimmed standard output.
@@ -90,8 +90,8 @@ impl<'a> Tool<'a> {
     ///
     /// Fails like [`run`] unless the exit code is 0.
     pub fn run(self) -> Result<String, Status> {
-        let output = output_with(self.command, self.input, self.limit, None)?;
-        printed(self.command, &output)
+        let output = spawn_and_capture(self.command, self.input, self.timeout, None)?;
+        stdout_or_error(self.command, &output)
     }
 
     /// Runs the command, and returns its exit code and all its output.
@@ -101,13 +101,13 @@ impl<'a> Tool<'a> {
     /// DEADLINE_EXCEEDED if the command was killed after its time limit. If the command cannot
     /// start, the code comes from [`At`]. An exit code other than 0 is not an error.
     pub fn output(self) -> Result<Output, Status> {
-        output_with(self.command, self.input, self.limit, None)
+        spawn_and_capture(self.command, self.input, self.timeout, None)
     }
 }
 
 /// When a tool is killed.
 #[derive(Clone, Copy)]
-pub(crate) enum Limit {
+pub(crate) enum ToolTimeout {
     /// After it has done nothing for so long. The check of a large disk can take hours, and would
     /// never end if it had to start again.
     Idle(Duration),
@@ -115,38 +115,38 @@ pub(crate) enum Limit {
     Total(Duration),
 }
 
-pub(crate) fn run_with(command: &mut Command, limit: Limit) -> Result<String, Status> {
-    let output = output(command, limit)?;
-    printed(command, &output)
+pub(crate) fn run_tool(command: &mut Command, timeout: ToolTimeout) -> Result<String, Status> {
+    let output = output(command, timeout)?;
+    stdout_or_error(command, &output)
 }
 
 /// Runs a tool, and shows it only these lines of the mount table. Those of xfsprogs and resize2fs look
 /// at each mount that they find, and would hang with any of them.
-pub(crate) fn run_with_table(
+pub(crate) fn run_with_own_mount_table(
     command: &mut Command,
     table: &str,
-    limit: Limit,
+    timeout: ToolTimeout,
 ) -> Result<String, Status> {
-    let output = output_with(command, None, limit, Some(table))?;
-    printed(command, &output)
+    let output = spawn_and_capture(command, None, timeout, Some(table))?;
+    stdout_or_error(command, &output)
 }
 
 /// Runs a command whose exit code has a meaning.
-pub(crate) fn output(command: &mut Command, limit: Limit) -> Result<Output, Status> {
-    output_with(command, None, limit, None)
+pub(crate) fn output(command: &mut Command, timeout: ToolTimeout) -> Result<Output, Status> {
+    spawn_and_capture(command, None, timeout, None)
 }
 
 /// Runs a command like [`output`], and passes `input` as its standard input.
 pub(crate) fn output_with_input(
     command: &mut Command,
     input: &[u8],
-    limit: Limit,
+    timeout: ToolTimeout,
 ) -> Result<Output, Status> {
-    output_with(command, Some(input), limit, None)
+    spawn_and_capture(command, Some(input), timeout, None)
 }
 
 /// What a command says about its failure.
-pub(crate) fn failure(command: &Command, output: &Output) -> Status {
+pub(crate) fn tool_error(command: &Command, output: &Output) -> Status {
     let message = String::from_utf8_lossy(&output.stderr);
     let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
     let code = if message.contains("No space left on device") {
@@ -158,39 +158,39 @@ pub(crate) fn failure(command: &Command, output: &Output) -> Status {
     Status::new(code, format!("{program}: {}: {message}", output.status))
 }
 
-fn printed(command: &Command, output: &Output) -> Result<String, Status> {
+fn stdout_or_error(command: &Command, output: &Output) -> Result<String, Status> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
-    Err(failure(command, output))
+    Err(tool_error(command, output))
 }
 
-fn output_with(
+fn spawn_and_capture(
     command: &mut Command,
     input: Option<&[u8]>,
-    limit: Limit,
+    timeout: ToolTimeout,
     table: Option<&str>,
 ) -> Result<Output, Status> {
     let mut capture = || {
-        let (stdout, stderr) = (Capture::new()?, Capture::new()?);
-        command.stdin(input.map_or(Ok(Stdio::null()), in_memory)?);
+        let (stdout, stderr) = (OutputFile::new()?, OutputFile::new()?);
+        command.stdin(input.map_or(Ok(Stdio::null()), stdin_from_memory)?);
         command.stdout(stdout.writer()?).stderr(stderr.writer()?);
-        daemons::prepare(command);
-        end_with_driver(command);
+        daemons::set_process_group(command);
+        kill_when_driver_exits(command);
         let status = match table {
-            Some(table) => wait_with_table(command, table, limit),
-            None => command.spawn().and_then(|child| wait(child, limit)),
+            Some(table) => spawn_with_own_mount_table(command, table, timeout),
+            None => command.spawn().and_then(|child| wait_or_kill(child, timeout)),
         };
         // The command would keep its files open.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let status = status?;
         let printed = (stdout.read(), stderr.read());
-        daemons::look_after([stdout, stderr]);
+        daemons::watch_leftovers([stdout, stderr]);
         let (stdout, stderr) = (printed.0?, printed.1?);
         io::Result::Ok(status.map(|status| Output { status, stdout, stderr }))
     };
     capture().at(command.get_program())?.ok_or_else(|| {
-        let (Limit::Idle(time) | Limit::Total(time)) = limit;
+        let (ToolTimeout::Idle(time) | ToolTimeout::Total(time)) = timeout;
         let program = command.get_program().display();
         Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
     })
@@ -199,7 +199,7 @@ fn output_with(
 /// Keeps a tool from working on a volume at the same time as the next driver. The kernel kills the tool
 /// when the *thread* that started it ends, and does not pass this setting on to the tool's children.
 #[expect(unsafe_code, reason = "std has no stable, safe way to set the parent-death signal")]
-fn end_with_driver(command: &mut Command) {
+fn kill_when_driver_exits(command: &mut Command) {
     let driver = getpid();
     let in_child = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -215,10 +215,10 @@ fn end_with_driver(command: &mut Command) {
 
 /// One thread starts the tool and has to outlive it. That thread has no real `/proc`, so it cannot be
 /// the thread that watches the tool.
-fn wait_with_table(
+fn spawn_with_own_mount_table(
     command: &mut Command,
     table: &str,
-    limit: Limit,
+    timeout: ToolTimeout,
 ) -> io::Result<Option<ExitStatus>> {
     let (sender, spawned) = mpsc::channel();
     let watching = &Mutex::new(());
@@ -228,56 +228,56 @@ fn wait_with_table(
             drop(watching.lock());
         };
         // In a chroot, the mounts cannot be made private.
-        if namespace::with_table(table, &mut start).is_err() {
+        if namespace::run_with_mount_table(table, &mut start).is_err() {
             start();
         }
     };
     thread::scope(|scope| {
         let _watching = watching.lock();
         thread::Builder::new().name("tool-parent".into()).spawn_scoped(scope, parent)?;
-        wait(spawned.recv().map_err(io::Error::other)??, limit)
+        wait_or_kill(spawned.recv().map_err(io::Error::other)??, timeout)
     })
 }
 
 /// Unlike a pipe, it takes any amount before the tool reads.
-fn in_memory(bytes: &[u8]) -> io::Result<Stdio> {
+fn stdin_from_memory(bytes: &[u8]) -> io::Result<Stdio> {
     let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes).and_then(|()| file.rewind()).map(|()| file.into())
 }
 
 /// None if it had to be killed.
-fn wait(mut child: Child, limit: Limit) -> io::Result<Option<ExitStatus>> {
+fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<ExitStatus>> {
     let pid = Pid::from_child(&child);
     let end = pidfd_open(pid, PidfdFlags::empty());
     let (mut since, mut seen) = (Instant::now(), 0);
     loop {
         match &end {
-            Ok(end) => _ = poll(&mut [PollFd::new(end, PollFlags::IN)], Some(&INTERVAL)),
+            Ok(end) => _ = poll(&mut [PollFd::new(end, PollFlags::IN)], Some(&POLL_INTERVAL)),
             // Before Linux 5.3
             Err(_) => thread::sleep(Duration::from_millis(10)),
         }
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        let family = family(pid);
-        let activity = family.iter().copied().map(context_switches).sum();
-        match limit {
-            Limit::Idle(_) if activity != seen => (since, seen) = (Instant::now(), activity),
-            Limit::Idle(time) | Limit::Total(time) if since.elapsed() < time => {}
-            _ => return kill(child, &family).map(|()| None),
+        let process_tree = process_tree(pid);
+        let activity = process_tree.iter().copied().map(context_switches).sum();
+        match timeout {
+            ToolTimeout::Idle(_) if activity != seen => (since, seen) = (Instant::now(), activity),
+            ToolTimeout::Idle(time) | ToolTimeout::Total(time) if since.elapsed() < time => {}
+            _ => return kill_process_tree(child, &process_tree).map(|()| None),
         }
     }
 }
 
 /// Waits also for a tool that is stuck in the kernel. Its volume stays locked meanwhile, so that
 /// tools do not pile up, and no mount appears after an unstage.
-fn kill(mut child: Child, family: &[Pid]) -> io::Result<()> {
-    for &pid in family {
+fn kill_process_tree(mut child: Child, process_tree: &[Pid]) -> io::Result<()> {
+    for &pid in process_tree {
         let _ = kill_process(pid, Signal::KILL);
     }
     child.wait()?;
     // As process 1 of a container, we inherit the others.
-    for &pid in &family[1..] {
+    for &pid in &process_tree[1..] {
         let _ = waitpid(Some(pid), WaitOptions::empty());
     }
     Ok(())
@@ -285,11 +285,11 @@ fn kill(mut child: Child, family: &[Pid]) -> io::Result<()> {
 
 /// A process and its descendants. In a process group of their own, they would outlive a driver whose
 /// group is killed.
-fn family(pid: Pid) -> Vec<Pid> {
+fn process_tree(pid: Pid) -> Vec<Pid> {
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
     let children = children.unwrap_or_default();
     let children = children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?));
-    [pid].into_iter().chain(children.flat_map(family)).collect()
+    [pid].into_iter().chain(children.flat_map(process_tree)).collect()
 }
 
 /// Rises whenever a process computes, or its I/O completes.
@@ -308,15 +308,15 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn sh(script: &str, limit: Limit) -> Result<String, Status> {
-        run_with(Command::new("sh").args(["-c", script]), limit)
+    fn sh(script: &str, timeout: ToolTimeout) -> Result<String, Status> {
+        run_tool(Command::new("sh").args(["-c", script]), timeout)
     }
 
     #[test]
     fn a_tool_that_hangs_is_killed_with_its_children() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let script = format!("sleep 60 & echo $! >{}; wait", file.path().display());
-        let error = sh(&script, Limit::Idle(SECOND)).unwrap_err();
+        let error = sh(&script, ToolTimeout::Idle(SECOND)).unwrap_err();
         assert_eq!(error.message(), "sh hung for 1s and was killed");
         let child = format!("/proc/{}/exe", fs::read_to_string(file).unwrap().trim());
         let start = Instant::now();
@@ -327,21 +327,27 @@ mod tests {
     }
 
     #[test]
-    fn a_tool_that_works_may_take_longer() {
+    fn an_active_tool_outlasts_the_idle_timeout_but_not_the_total_timeout() {
         let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
-        assert_eq!(sh(script, Limit::Idle(SECOND)).unwrap(), "done");
-        assert_eq!(sh(script, Limit::Total(SECOND)).unwrap_err().code(), Code::DeadlineExceeded);
+        assert_eq!(sh(script, ToolTimeout::Idle(SECOND)).unwrap(), "done");
+        assert_eq!(
+            sh(script, ToolTimeout::Total(SECOND)).unwrap_err().code(),
+            Code::DeadlineExceeded
+        );
     }
 
     #[test]
-    fn a_tool_with_its_own_mount_table_runs_to_its_end() {
+    fn a_tool_with_its_own_mount_table_is_not_killed_while_it_is_active() {
         let mut command = Command::new("sh");
         command.args(["-c", "for n in $(seq 15); do sleep 0.1; done; echo done"]);
-        assert_eq!(run_with_table(&mut command, "", Limit::Idle(SECOND)).unwrap(), "done");
+        assert_eq!(
+            run_with_own_mount_table(&mut command, "", ToolTimeout::Idle(SECOND)).unwrap(),
+            "done"
+        );
     }
 
     #[test]
-    fn a_tool_gets_input_and_shows_its_exit_code() {
+    fn tool_output_passes_stdin_returns_the_exit_code_and_applies_the_time_limit() {
         let (input, mut command) = (vec![b'k'; 1 << 20], Command::new("sh"));
         let output =
             Tool::new(command.args(["-c", "cat; exit 15"])).input(&input).output().unwrap();
@@ -351,8 +357,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_has_the_message_but_no_arguments() {
-        let error = sh("seq 100000; echo no >&2; exit 3", Limit::Idle(TIME_LIMIT)).unwrap_err();
+    fn error_of_a_failed_tool_has_its_stderr_but_not_its_arguments() {
+        let error =
+            sh("seq 100000; echo no >&2; exit 3", ToolTimeout::Idle(DEFAULT_TIMEOUT)).unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Internal, "sh: exit status: 3: no"));
     }
 }

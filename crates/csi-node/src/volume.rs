@@ -9,10 +9,10 @@ use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_identity::proto::csi::v1::volume_capability::{AccessType, MountVolume};
 use tonic::Status;
 
-use crate::mount::options::Options;
+use crate::mount::options::MountOptions;
 
 /// The kubelet adds this to the context of a volume that is written in the pod. It stages none of them.
-const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
+const EPHEMERAL_KEY: &str = "csi.storage.k8s.io/ephemeral";
 
 /// A volume that the kubelet wants to stage.
 ///
@@ -39,7 +39,7 @@ pub struct NodeVolume {
     pub(crate) fs_type: String,
     /// What it is formatted with if it names no type. Empty for ext4.
     pub(crate) default_fs_type: String,
-    pub(crate) options: Options,
+    pub(crate) options: MountOptions,
 }
 
 impl NodeVolume {
@@ -56,7 +56,7 @@ impl NodeVolume {
             mode: Mode::SingleNodeWriter,
             fs_type: String::new(),
             default_fs_type: String::new(),
-            options: Options::default(),
+            options: MountOptions::default(),
         }
     }
 
@@ -89,7 +89,7 @@ impl NodeVolume {
         };
         if request.staging_target_path.is_empty() {
             // The kubelet marks an inline volume only for drivers with `podInfoOnMount`.
-            let reason = match request.volume_context.get(EPHEMERAL).map(String::as_str) {
+            let reason = match request.volume_context.get(EPHEMERAL_KEY).map(String::as_str) {
                 Some("true") => "inline volumes are not supported; use a PVC",
                 _ => {
                     "staging_target_path is missing; the driver needs STAGE_UNSTAGE_VOLUME, and \
@@ -103,7 +103,7 @@ impl NodeVolume {
             return Err(Status::invalid_argument(reason));
         }
         let mode = capability.access_mode.unwrap_or_default().mode();
-        let mut options = Options::parse(&mount.mount_flags)?;
+        let mut options = MountOptions::parse(&mount.mount_flags)?;
         if is_reader_only(mode) {
             options = options.with("ro");
         }

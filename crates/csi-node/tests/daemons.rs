@@ -6,7 +6,7 @@ use std::process::Stdio;
 use super::*;
 
 #[test]
-fn the_output_of_a_daemon_does_not_pile_up() {
+fn output_of_a_daemon_is_discarded_after_its_tool_has_exited() {
     let node = Node::new(|_| Source::directory("/"));
     let daemon =
         "until test -e go; do sleep 0.01; done; head -c 9M /dev/zero; touch done; exec sleep 60";
@@ -19,7 +19,7 @@ fn the_output_of_a_daemon_does_not_pile_up() {
 
 #[test]
 #[ignore = "needs root"]
-fn process_1_reaps_daemons_but_not_its_own_children() {
+fn a_driver_with_pid_1_reaps_orphaned_daemons_but_not_its_own_children() {
     if std::process::id() != 1 {
         let name = thread::current().name().unwrap().to_owned();
         let mut unshare = Command::new("unshare");
@@ -36,7 +36,7 @@ fn process_1_reaps_daemons_but_not_its_own_children() {
 }
 
 #[test]
-fn a_tool_ends_with_its_driver_but_its_daemon_does_not() {
+fn killing_the_driver_kills_its_tool_but_not_the_daemon_of_the_tool() {
     const DIR: &str = "CSI_NODE_TEST_DRIVER_DIR";
     if let Some(dir) = env::var_os(DIR) {
         let script = "sleep 60 & echo $$ $! >new; mv new pids; exec sleep 60";

@@ -6,28 +6,28 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn each_step_can_be_repeated() {
-    let mut node = Node::filled("ext4").await;
+async fn stage_publish_unpublish_and_unstage_are_idempotent() {
+    let mut node = Node::with_filled_disk("ext4").await;
     for (mount, mounts) in [(None, 1), (node.mount.clone(), 2)] {
         node.mount = mount;
         node.start_pod("pod").await;
         node.start_pod("pod").await;
         assert_eq!(node.mounts().len(), mounts);
-        assert!(node.size("pod").await.unwrap() > 250 << 20);
-        assert_fails(node.unstage().await, Code::FailedPrecondition, &node.text("pod"));
+        assert!(node.total_bytes("pod").await.unwrap() > 250 << 20);
+        assert_fails(node.unstage().await, Code::FailedPrecondition, &node.path_string("pod"));
         for _ in 0..2 {
-            node.end_pod("pod").await;
+            node.stop_pod("pod").await;
             assert!(node.mounts().is_empty() && !node.path("pod").exists());
         }
-        assert_fails(node.size("pod").await, Code::NotFound, "is not mounted");
+        assert_fails(node.total_bytes("pod").await, Code::NotFound, "is not mounted");
     }
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_pod_gets_its_volume_whatever_is_on_the_staging_path() {
-    let node = Node::filled("ext4").await;
+async fn publishing_stages_again_if_the_staged_mount_is_missing_or_replaced() {
+    let node = Node::with_filled_disk("ext4").await;
     let other = "mount -t tmpfs tmpfs staging";
     for fault in ["umount staging", other, &format!("umount staging; {other}")] {
         node.stage().await.unwrap();
@@ -35,63 +35,63 @@ async fn a_pod_gets_its_volume_whatever_is_on_the_staging_path() {
         node.publish("pod", false).await.unwrap();
         node.assert_data("pod");
         assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_failed_file_system_is_mounted_again_when_its_pods_are_gone() {
-    for (fs_type, options, fault) in FAILURES {
-        let mut node = Node::filled(fs_type).await;
+async fn a_failed_filesystem_is_mounted_again_after_its_old_pods_are_unpublished() {
+    for (fs_type, options, fault) in FILESYSTEM_FAILURES {
+        let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
         node.start_pod("old").await;
         node.sh(fault);
-        assert_fails(node.publish("new", false).await, Code::Unavailable, &node.text("old"));
+        assert_fails(node.publish("new", false).await, Code::Unavailable, &node.path_string("old"));
         assert_fails(node.stage().await, Code::Unavailable, "the filesystem has");
         assert_eq!(node.mounts(), ["staging", "old"].map(Path::new));
         node.unpublish("old").await.unwrap();
         node.publish("new", false).await.unwrap();
         fs::write(node.path("new/more"), "text").unwrap();
-        node.end_pod("new").await;
+        node.stop_pod("new").await;
         node.assert_intact().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_file_cannot_change_the_type_of_its_volume() {
-    let node = Node::filled("xfs").await;
+async fn a_file_with_a_luks_signature_does_not_stop_its_volume_from_mounting() {
+    let node = Node::with_filled_disk("xfs").await;
     // The second header of LUKS. Each block names 4 MiB as its place, and one of them gets there.
     let mut block = [0; 4096];
     block[..8].copy_from_slice(b"SKUL\xba\xbe\0\x02");
     block[256..264].copy_from_slice(&(4u64 << 20).to_be_bytes());
     node.start_pod("pod").await;
     fs::write(node.path("pod/disk-image"), block.repeat(2048)).unwrap();
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     assert!(node.sh("wipefs --no-act image").contains("crypto_LUKS"));
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_copy_of_a_mounted_disk_mounts_next_to_it() {
-    for fs_type in FILE_SYSTEMS {
-        let original = Node::filled(fs_type).await;
+async fn a_clone_of_a_mounted_disk_mounts_on_the_same_node_and_warns_of_a_skipped_journal() {
+    for fs_type in FS_TYPES {
+        let original = Node::with_filled_disk(fs_type).await;
         original.start_pod("pod").await;
         original.sh("echo text >pod/in-the-journal; sync pod/in-the-journal");
         // The class of the copy may name another type.
-        let mut copy = Node::blank("ext4");
+        let mut copy = Node::with_blank_disk("ext4");
         copy.storage.records.lock().push(Record::Used);
-        copy.sh(&format!("cp {} image", original.text("image")));
-        copy.plug("--read-only image");
+        copy.sh(&format!("cp {} image", original.path_string("image")));
+        copy.attach_loop_device("--read-only image");
         assert_fails(copy.stage().await, Code::FailedPrecondition, "add ro to its mountOptions");
         take_log();
         let has_warned = || take_log().contains("the last changes may be missing");
         copy.mode = Mode::SingleNodeReaderOnly;
         copy.assert_intact().await;
         assert!(has_warned());
-        copy.plug("image");
+        copy.attach_loop_device("image");
         let before = copy.sh("cksum image");
         copy.mode = Mode::MultiNodeReaderOnly;
         copy.assert_intact().await;
@@ -108,8 +108,8 @@ async fn the_copy_of_a_mounted_disk_mounts_next_to_it() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_is_obeyed() {
-    let mut node = Node::filled("ext4").await;
+async fn read_only_flags_access_modes_and_disks_prevent_writes() {
+    let mut node = Node::with_filled_disk("ext4").await;
     let write =
         |node: &Node, pod| fs::write(node.path(pod).join("new"), "").map_err(|it| it.kind());
     node.set_options("nosuid");
@@ -120,7 +120,7 @@ async fn read_only_is_obeyed() {
     assert!(Mounts::read().unwrap().at(&node.path("reader")).unwrap().has_option("nosuid"));
     assert_fails(node.publish("reader", false).await, Code::AlreadyExists, "read-only");
     node.unpublish("reader").await.unwrap();
-    node.end_pod("writer").await;
+    node.stop_pod("writer").await;
     for (mode, options) in [(Mode::MultiNodeReaderOnly, "rw"), (Mode::SingleNodeWriter, "nodev,ro")]
     {
         node.mode = mode;
@@ -132,12 +132,12 @@ async fn read_only_is_obeyed() {
         assert_fails(node.publish("writer", false).await, Code::FailedPrecondition, "read-only");
         node.publish("second", true).await.unwrap();
         node.unpublish("second").await.unwrap();
-        node.end_pod("reader").await;
+        node.stop_pod("reader").await;
     }
     node.assert_intact().await;
 
     node.mount = None;
-    node.plug("--read-only image");
+    node.attach_loop_device("--read-only image");
     node.stage().await.unwrap();
     assert_fails(node.publish("writer", false).await, Code::FailedPrecondition, "set readOnly");
     node.publish("reader", true).await.unwrap();
@@ -145,23 +145,23 @@ async fn read_only_is_obeyed() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_kill_while_flags_are_set_leaves_nothing() {
-    let node = Node::filled("ext4").await;
+async fn publish_and_unpublish_remove_the_temporary_mount_of_a_killed_driver() {
+    let node = Node::with_filled_disk("ext4").await;
     let kill = "mkdir pod.csi-node; mount --bind staging pod.csi-node";
     node.stage().await.unwrap();
     node.sh(kill);
     node.publish("pod", true).await.unwrap();
     assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
     node.sh(kill);
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     assert!(node.mounts().is_empty() && !node.path("pod.csi-node").exists());
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_pod_can_start_while_its_volume_is_frozen() {
-    for fs_type in FILE_SYSTEMS {
-        let node = Node::filled(fs_type).await;
+async fn publishing_succeeds_while_the_filesystem_is_frozen() {
+    for fs_type in FS_TYPES {
+        let node = Node::with_filled_disk(fs_type).await;
         node.start_pod("old").await;
         node.sh("fsfreeze --freeze old");
         let started = node.stage().await.and(node.publish("new", false).await);
@@ -172,25 +172,25 @@ async fn a_pod_can_start_while_its_volume_is_frozen() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_file_system_on_a_raw_volume_belongs_to_its_user() {
-    let mut node = Node::filled("xfs").await;
+async fn a_filesystem_that_a_user_mounted_from_a_raw_volume_is_not_grown_or_unmounted() {
+    let mut node = Node::with_filled_disk("xfs").await;
     node.mount = None;
     node.start_pod("pod").await;
     node.sh("mkdir own; mount $(readlink disk) own");
-    let before = node.size("own").await.unwrap();
+    let before = node.total_bytes("own").await.unwrap();
     node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
     assert_eq!(node.expand("pod", 500 << 20).await.unwrap(), 500 << 20);
-    assert_eq!(node.size("own").await.unwrap(), before);
+    assert_eq!(node.total_bytes("own").await.unwrap(), before);
     node.unpublish("pod").await.unwrap();
-    assert_fails(node.unstage().await, Code::FailedPrecondition, &node.text("own"));
+    assert_fails(node.unstage().await, Code::FailedPrecondition, &node.path_string("own"));
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_partition_that_cannot_grow_does_not_keep_pods_from_starting() {
-    let mut node = Node::blank("ext4");
-    node.limit = Duration::from_secs(3);
-    node.plug("--partscan image");
+async fn expanding_a_partition_that_cannot_grow_returns_failed_precondition() {
+    let mut node = Node::with_blank_disk("ext4");
+    node.timeout = Duration::from_secs(3);
+    node.attach_loop_device("--partscan image");
     node.sh("addpart $(readlink disk) 1 2048 65536; ln -sf $(readlink disk)p1 disk");
     node.start_pod("pod").await;
     // The kubelet mounts on after this code alone.
@@ -199,8 +199,8 @@ async fn a_partition_that_cannot_grow_does_not_keep_pods_from_starting() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn files_under_a_mount_point_are_kept() {
-    let mut node = Node::filled("ext4").await;
+async fn unpublishing_fails_and_keeps_files_that_were_hidden_under_the_mount() {
+    let mut node = Node::with_filled_disk("ext4").await;
     for (mount, pod, file) in [(None, "device", "device"), (node.mount.clone(), "pod", "pod/lost")]
     {
         node.mount = mount;
@@ -216,25 +216,25 @@ async fn files_under_a_mount_point_are_kept() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
-    let node = Node::filled("xfs").await;
+    let node = Node::with_filled_disk("xfs").await;
     node.stage().await.unwrap();
     node.publish("reader", true).await.unwrap();
     assert_fails(node.expand("missing", 500 << 20).await, Code::NotFound, "missing");
     assert_fails(node.expand("reader", 500 << 20).await, Code::Unavailable, "has not grown");
     node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
     assert_eq!(node.expand("reader", 500 << 20).await.unwrap(), 500 << 20);
-    assert!(node.size("reader").await.unwrap() > 400 << 20);
-    node.end_pod("reader").await;
+    assert!(node.total_bytes("reader").await.unwrap() > 400 << 20);
+    node.stop_pod("reader").await;
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_whose_link_is_gone_is_unstaged() {
-    let node = Node::filled("ext4").await;
+async fn unstaging_succeeds_after_the_device_symlink_was_removed() {
+    let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     node.sh("mv disk gone");
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     assert!(node.mounts().is_empty());
     node.sh("mv gone disk");
     node.assert_intact().await;
@@ -242,18 +242,18 @@ async fn a_disk_whose_link_is_gone_is_unstaged() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_that_cannot_be_found_is_unmounted_but_not_released() {
-    let node = Node::filled("ext4").await;
+async fn unstaging_unmounts_but_does_not_release_a_disk_that_cannot_be_opened() {
+    let node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();
     node.sh("mv disk gone; ln -s disk disk");
     assert_fails(node.unstage().await, Code::Internal, "symbolic links");
-    assert!(node.mounts().is_empty() && *node.storage.releases.lock() == 1);
+    assert!(node.mounts().is_empty() && *node.storage.release_count.lock() == 1);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_local_disk_may_have_any_access_mode() {
-    let mut node = Node::filled("ext4").await;
+async fn a_local_disk_can_be_mounted_as_read_write_many() {
+    let mut node = Node::with_filled_disk("ext4").await;
     node.storage.source = |dir| Disk::at(dir.join("disk")).local().into();
     node.mode = Mode::MultiNodeMultiWriter;
     node.assert_intact().await;
@@ -261,8 +261,8 @@ async fn a_local_disk_may_have_any_access_mode() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_target_of_an_earlier_version_is_published_again() {
-    let mut node = Node::filled("ext4").await;
+async fn publishing_read_only_succeeds_on_a_target_that_an_older_version_left_writable() {
+    let mut node = Node::with_filled_disk("ext4").await;
     node.mode = Mode::SingleNodeSingleWriter;
     for (mount, make) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
         node.mount = mount;
@@ -272,14 +272,14 @@ async fn the_target_of_an_earlier_version_is_published_again() {
         node.publish("pod", true).await.unwrap();
         assert!(node.mounts().contains(&"pod".into()));
         node.sh("umount kubelet; rm -d kubelet");
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_raw_volume_that_another_driver_has_published_as_a_link_is_taken_over() {
-    let mut node = Node::blank("ext4");
+async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driver() {
+    let mut node = Node::with_blank_disk("ext4");
     (node.mount, node.mode) = (None, Mode::SingleNodeSingleWriter);
     node.stage().await.unwrap();
     node.sh("ln -s disk old; ln -s disk running; touch kubelet; mount --bind disk kubelet");
@@ -287,17 +287,17 @@ async fn a_raw_volume_that_another_driver_has_published_as_a_link_is_taken_over(
     node.publish("running", false).await.unwrap();
     node.sh("umount kubelet; rm kubelet");
     assert_eq!(node.mounts(), [Path::new("running")]);
-    node.end_pod("running").await;
+    node.stop_pod("running").await;
     assert_eq!(node.sh("test -b disk; ls").replace("staging", "").trim(), "disk\nimage");
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_driver_that_cannot_find_its_disk_gets_it_for_the_release() {
+async fn release_device_gets_the_staged_disk_even_if_find_returns_none() {
     /// The first release fails.
-    struct Forgetful(PathBuf, Arc<Mutex<Vec<Option<PathBuf>>>>);
+    struct StorageThatFindsNothing(PathBuf, Arc<Mutex<Vec<Option<PathBuf>>>>);
     #[tonic::async_trait]
-    impl Storage for Forgetful {
+    impl Storage for StorageThatFindsNothing {
         async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
             Ok(None)
         }
@@ -308,11 +308,12 @@ async fn a_driver_that_cannot_find_its_disk_gets_it_for_the_release() {
         }
     }
 
-    let (node, released) = (Node::filled("ext4").await, Arc::default());
+    let (node, released) = (Node::with_filled_disk("ext4").await, Arc::default());
     node.stage().await.unwrap();
     node.sh("touch fails");
-    let service = NodeService::new(Forgetful(node.path("fails"), Arc::clone(&released)));
-    let (volume_id, staging_target_path) = ("volume".into(), node.text("staging"));
+    let service =
+        NodeService::new(StorageThatFindsNothing(node.path("fails"), Arc::clone(&released)));
+    let (volume_id, staging_target_path) = ("volume".into(), node.path_string("staging"));
     let request = NodeUnstageVolumeRequest { volume_id, staging_target_path };
     assert_fails(service.unstage(request.clone()).await, Code::Internal, "logout fails");
     for _ in 0..2 {

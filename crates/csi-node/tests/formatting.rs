@@ -5,8 +5,8 @@ use super::*;
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_blank_disk_is_formatted_once() {
-    for fs_type in FILE_SYSTEMS {
-        let node = Node::filled(fs_type).await;
+    for fs_type in FS_TYPES {
+        let node = Node::with_filled_disk(fs_type).await;
         node.assert_intact().await;
         assert_eq!(node.sh("blkid -p -o value -s TYPE disk"), fs_type);
         assert_eq!(*node.storage.records.lock(), [Record::Blank, Record::Formatting, Record::Used]);
@@ -15,22 +15,22 @@ async fn a_blank_disk_is_formatted_once() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn without_a_record_nothing_is_formatted() {
-    struct Plain(PathBuf);
+async fn a_disk_is_not_formatted_if_its_format_record_is_missing_or_unreadable() {
+    struct StorageWithoutRecords(PathBuf);
     #[tonic::async_trait]
-    impl Storage for Plain {
+    impl Storage for StorageWithoutRecords {
         async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
             Ok(Some(Disk::at(&self.0).into()))
         }
     }
 
-    let node = Node::blank("ext4");
+    let node = Node::with_blank_disk("ext4");
     let request = NodeStageVolumeRequest {
-        staging_target_path: node.text("staging"),
+        staging_target_path: node.path_string("staging"),
         volume_capability: node.capability(),
         ..Default::default()
     };
-    let staged = NodeService::new(Plain(node.path("disk"))).stage(request).await;
+    let staged = NodeService::new(StorageWithoutRecords(node.path("disk"))).stage(request).await;
     assert_fails(staged, Code::FailedPrecondition, "got zeros; not formatting");
     node.storage.records.lock().clear();
     assert_fails(node.stage().await, Code::Unavailable, "cannot read whether volume ever had data");
@@ -39,16 +39,16 @@ async fn without_a_record_nothing_is_formatted() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn nothing_is_mounted_before_the_record_is_stored() {
-    for fs_type in FILE_SYSTEMS {
-        let mut node = Node::blank(fs_type);
-        for (refused, is_untouched) in [(Record::Formatting, true), (Record::Used, false)] {
-            node.storage.refused = Some(refused);
+async fn staging_mounts_nothing_if_the_format_record_cannot_be_stored() {
+    for fs_type in FS_TYPES {
+        let mut node = Node::with_blank_disk(fs_type);
+        for (refused_record, is_untouched) in [(Record::Formatting, true), (Record::Used, false)] {
+            node.storage.refused_record = Some(refused_record);
             assert_fails(node.stage().await, Code::Unavailable, "the cloud is down");
             assert!(node.mounts().is_empty());
             assert_eq!(node.sh("stat --format=%b image") == "0", is_untouched);
         }
-        node.storage.refused = None;
+        node.storage.refused_record = None;
         node.fill().await;
         node.assert_intact().await;
     }
@@ -56,9 +56,9 @@ async fn nothing_is_mounted_before_the_record_is_stored() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_stale_record_does_not_cost_the_data() {
-    for fs_type in FILE_SYSTEMS {
-        let node = Node::filled(fs_type).await;
+async fn a_used_filesystem_is_not_formatted_even_if_its_record_says_blank() {
+    for fs_type in FS_TYPES {
+        let node = Node::with_filled_disk(fs_type).await;
         for stale in [Record::Blank, Record::Formatting] {
             node.storage.records.lock().push(stale);
             assert_fails(
@@ -74,7 +74,7 @@ async fn a_stale_record_does_not_cost_the_data() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn what_a_pod_wrote_to_a_raw_disk_is_kept() {
+async fn a_raw_disk_with_data_is_not_formatted_when_staged_as_a_filesystem() {
     let table =
         [&[0, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8][..], &[0; 50], b"\x55\xaa"].concat();
     for (offset, bytes, found, signature) in [
@@ -83,12 +83,12 @@ async fn what_a_pod_wrote_to_a_raw_disk_is_kept() {
         (500_000, b"x", "got zeros", None),
         ((300 << 20) - 1, b"x", "got zeros", None),
     ] {
-        let mut node = Node::blank("ext4");
+        let mut node = Node::with_blank_disk("ext4");
         let mount = node.mount.take();
         node.start_pod("pod").await;
         let disk = File::options().write(true).open(node.path("disk")).unwrap();
         disk.write_all_at(bytes, offset).and_then(|()| disk.sync_all()).unwrap();
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
         let before = node.sh("cksum image");
 
         node.mount = mount;
@@ -105,26 +105,26 @@ async fn what_a_pod_wrote_to_a_raw_disk_is_kept() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_use_that_cannot_work_leaves_the_disk_blank() {
+async fn an_unsupported_fs_type_or_access_mode_fails_and_leaves_the_disk_blank() {
     for (fs_type, mode, code, text) in [
         ("btrfs", Mode::SingleNodeWriter, Code::InvalidArgument, "expected ext4 or xfs"),
         ("ext4", Mode::MultiNodeReaderOnly, Code::FailedPrecondition, "blank and read-only"),
         ("ext4", Mode::MultiNodeMultiWriter, Code::FailedPrecondition, "several nodes"),
     ] {
-        let mut node = Node::blank(fs_type);
+        let mut node = Node::with_blank_disk(fs_type);
         node.mode = mode;
         assert_fails(node.stage().await, code, text);
         assert_eq!(*node.storage.records.lock(), [Record::Blank]);
-        assert_eq!(*node.storage.releases.lock(), 1);
+        assert_eq!(*node.storage.release_count.lock(), 1);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn another_disk_is_not_formatted() {
-    let mut node = Node::blank("ext4");
+async fn a_disk_without_the_expected_serial_number_is_not_formatted() {
+    let mut node = Node::with_blank_disk("ext4");
     node.sh("truncate --size=300M other");
-    node.plug("other");
+    node.attach_loop_device("other");
     assert_fails(node.stage().await, Code::FailedPrecondition, r#""image", got ["other"]"#);
     node.storage.source = |dir| Disk::at(dir.join("disk")).into();
     assert_fails(node.stage().await, Code::FailedPrecondition, "provides no serial number");
@@ -133,17 +133,17 @@ async fn another_disk_is_not_formatted() {
     assert_eq!(node.sh("stat --format=%b image other"), "0\n0");
 }
 
-fn without_record(fs_type: &str) -> Node {
-    let node = Node::blank(fs_type);
+fn node_with_unknown_record(fs_type: &str) -> Node {
+    let node = Node::with_blank_disk(fs_type);
     *node.storage.records.lock() = vec![Record::Unknown];
     node
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_with_an_unknown_past_is_formatted_once_with_the_options_of_the_driver() {
-    for fs_type in FILE_SYSTEMS {
-        let mut node = without_record(fs_type);
+async fn a_blank_disk_with_an_unknown_record_is_formatted_once_with_the_mkfs_options() {
+    for fs_type in FS_TYPES {
+        let mut node = node_with_unknown_record(fs_type);
         node.storage.mkfs_options = "--wrong";
         assert_fails(node.stage().await, Code::Internal, "mkfs");
         node.storage.mkfs_options = "-L mine";
@@ -156,9 +156,9 @@ async fn a_disk_with_an_unknown_past_is_formatted_once_with_the_options_of_the_d
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_with_an_unknown_past_is_not_formatted_after_it_has_lost_both_ends() {
-    for fs_type in FILE_SYSTEMS {
-        let node = without_record(fs_type);
+async fn a_disk_with_an_unknown_record_is_not_formatted_if_only_its_ends_are_zeroed() {
+    for fs_type in FS_TYPES {
+        let node = node_with_unknown_record(fs_type);
         node.fill().await;
         node.sh(
             "for at in 0 298; do dd if=/dev/zero of=disk bs=1M seek=$at count=2 conv=fsync; done",
@@ -171,8 +171,8 @@ async fn a_disk_with_an_unknown_past_is_not_formatted_after_it_has_lost_both_end
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_with_an_unknown_past_needs_its_serial_number() {
-    let mut node = without_record("ext4");
+async fn a_disk_with_an_unknown_record_is_not_formatted_without_a_matching_serial_number() {
+    let mut node = node_with_unknown_record("ext4");
     node.storage.source = |dir| Disk::at(dir.join("disk")).into();
     assert_fails(node.stage().await, Code::FailedPrecondition, "no serial number");
     node.storage.source = |dir| Disk::at(dir.join("disk")).serial("other").into();
@@ -182,13 +182,13 @@ async fn a_disk_with_an_unknown_past_needs_its_serial_number() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_that_was_staged_is_not_formatted_for_the_next_pod() {
-    let mut node = without_record("ext4");
+async fn publishing_does_not_format_a_previously_staged_disk_that_reads_as_zeros() {
+    let mut node = node_with_unknown_record("ext4");
     node.stage().await.unwrap();
     // A reboot, after which the backend is half up. The zeros are on another device, because the
     // container of another test may keep the file system, which then writes its superblock later.
     node.sh("umount staging; mkdir zeros; truncate --size=300M zeros/image");
-    node.plug("zeros/image");
+    node.attach_loop_device("zeros/image");
     for _ in 0..2 {
         assert_fails(node.publish("pod", false).await, Code::Unavailable, "not formatting");
     }
@@ -197,11 +197,11 @@ async fn a_disk_that_was_staged_is_not_formatted_for_the_next_pod() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_without_a_type_gets_the_one_that_the_controller_has_promised() {
+async fn a_volume_without_fs_type_is_formatted_with_the_default_of_the_controller() {
     use csi_identity::{Declared, Endpoint, Listener, Plugin, StorageService};
 
-    struct Xfs;
-    impl StorageService for Xfs {
+    struct XfsController;
+    impl StorageService for XfsController {
         fn default_fs_type(&self) -> Option<&str> {
             Some("xfs")
         }
@@ -211,14 +211,14 @@ async fn a_volume_without_a_type_gets_the_one_that_the_controller_has_promised()
         }
     }
 
-    let node = Node::blank("");
+    let node = Node::with_blank_disk("");
     let endpoint = Endpoint::from_path(node.path("csi.sock")).unwrap();
     let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
-    let plugin = Plugin::new("disk.acme.io", "1").unwrap().with(node.service()).with(Xfs);
+    let plugin = Plugin::new("disk.acme.io", "1").unwrap().with(node.service()).with(XfsController);
     tokio::spawn(plugin.serve(listener, std::future::pending()));
     let request = NodeStageVolumeRequest {
         volume_id: "volume".into(),
-        staging_target_path: node.text("staging"),
+        staging_target_path: node.path_string("staging"),
         volume_capability: node.capability(),
         ..Default::default()
     };

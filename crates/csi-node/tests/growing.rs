@@ -7,7 +7,7 @@ use super::*;
 /// An ext4 of 32 MiB with data, on a larger disk. The tools of this thread cannot grow it while mounted.
 async fn small_ext4(disk_size: &str) -> Node {
     remove_capability_from_bounding_set(CapabilitySet::SYS_RESOURCE).unwrap();
-    let mut node = Node::blank("ext4");
+    let mut node = Node::with_blank_disk("ext4");
     node.storage.mkfs_options = "-b4096";
     resize_disk(&node, "32M");
     node.fill().await;
@@ -24,7 +24,7 @@ fn resize_disk(node: &Node, size: &str) {
 async fn assert_stays_small(node: &Node, reason: &str) {
     node.start_pod("pod").await;
     node.assert_data("pod");
-    assert!(node.size("pod").await.unwrap() < 32 << 20);
+    assert!(node.total_bytes("pod").await.unwrap() < 32 << 20);
     let (entries, log) = (node.health("pod").await, take_log());
     assert!(entries.len() == 1 && entries[0].starts_with("FileSystemTooSmall: "), "{entries:?}");
     assert!(log.contains(reason), "{log}");
@@ -32,46 +32,46 @@ async fn assert_stays_small(node: &Node, reason: &str) {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_ext4_grows_without_a_capability_and_only_once() {
+async fn staging_without_cap_sys_resource_grows_ext4_offline_and_only_once() {
     // The last MiB is too small for a group of blocks.
     let node = small_ext4("257M").await;
     for is_first in [true, false] {
         node.start_pod("pod").await;
         node.assert_data("pod");
-        assert!(node.size("pod").await.unwrap() > 220 << 20);
+        assert!(node.total_bytes("pod").await.unwrap() > 220 << 20);
         assert_eq!(node.health("pod").await, [""; 0]);
         let log = take_log();
         assert_eq!(log.contains("grow"), is_first, "{log}");
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
     }
     node.sh("e2fsck -f -n image; cmp --bytes=1024 image /dev/zero");
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_ext4_in_use_is_not_unmounted_to_grow() {
+async fn ext4_is_not_resized_offline_while_it_is_mounted_elsewhere() {
     let mut node = small_ext4("32M").await;
-    node.limit = Duration::from_secs(3);
+    node.timeout = Duration::from_secs(3);
     node.start_pod("pod").await;
     resize_disk(&node, "256M");
     assert_stays_small(&node, "the volume is in use at").await;
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
 
     let script = "mkdir own; mount disk own; touch mounted; exec sleep 60";
     let mut other = Command::new("unshare");
     let mut other =
-        other.args(["--mount", "sh", "-ec", script]).current_dir(&node.folder).spawn().unwrap();
+        other.args(["--mount", "sh", "-ec", script]).current_dir(&node.dir).spawn().unwrap();
     wait_for("another container has it", || node.path("mounted").exists());
     assert_stays_small(&node, "is still in use by").await;
     other.kill().and_then(|()| other.wait()).unwrap();
     node.unpublish("pod").await.unwrap();
     node.start_pod("pod").await;
-    assert!(node.size("pod").await.unwrap() > 220 << 20);
+    assert!(node.total_bytes("pod").await.unwrap() > 220 << 20);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_ext4_does_not_grow_if_an_interruption_could_lose_data() {
+async fn ext4_is_not_resized_offline_if_an_interruption_could_lose_data() {
     for (size, change, reason) in [
         ("100G", "true", "resize2fs would have to move data"),
         ("256M", "debugfs -w -R 'set_inode_field file links_count 2' disk", "fails its check"),
@@ -81,27 +81,27 @@ async fn an_ext4_does_not_grow_if_an_interruption_could_lose_data() {
         node.sh(change);
         for _ in 0..2 {
             assert_stays_small(&node, reason).await;
-            node.end_pod("pod").await;
+            node.stop_pod("pod").await;
         }
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_read_only_ext4_is_left_as_it_is() {
+async fn staging_read_only_does_not_grow_or_change_a_small_ext4() {
     let mut node = small_ext4("256M").await;
     let before = node.sh("cksum image");
     node.set_options("ro");
     node.start_pod("pod").await;
     assert_eq!(node.health("pod").await, [""; 0]);
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     assert_eq!(node.sh("cksum image"), before);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_xfs_is_healthy_as_soon_as_it_has_grown() {
-    let node = Node::filled("xfs").await;
+async fn health_reports_xfs_as_too_small_until_it_is_expanded() {
+    let node = Node::with_filled_disk("xfs").await;
     node.start_pod("pod").await;
     resize_disk(&node, "500M");
     let entries = node.health("pod").await.concat();

@@ -4,9 +4,9 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_file_system_that_has_failed_is_an_entry() {
-    for (fs_type, options, fault) in FAILURES {
-        let mut node = Node::filled(fs_type).await;
+async fn health_reports_a_failed_filesystem_and_leaves_it_mounted() {
+    for (fs_type, options, fault) in FILESYSTEM_FAILURES {
+        let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
         node.start_pod("pod").await;
         assert_eq!(node.health("pod").await, [""; 0]);
@@ -19,16 +19,16 @@ async fn a_file_system_that_has_failed_is_an_entry() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_that_is_unmounted_frozen_or_meant_to_be_read_only_is_healthy() {
-    for fs_type in FILE_SYSTEMS {
-        let mut node = Node::filled(fs_type).await;
+async fn an_unmounted_frozen_or_intentionally_read_only_volume_is_healthy() {
+    for fs_type in FS_TYPES {
+        let mut node = Node::with_filled_disk(fs_type).await;
         assert_eq!(node.health("pod").await, [""; 0]);
         node.start_pod("pod").await;
         node.sh("fsfreeze --freeze staging");
         let frozen = node.health("pod").await;
         node.sh("fsfreeze --unfreeze staging");
         assert_eq!(frozen, [""; 0]);
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
         node.set_options("ro");
         node.start_pod("pod").await;
         assert_eq!(node.health("pod").await, [""; 0]);
@@ -37,8 +37,8 @@ async fn a_volume_that_is_unmounted_frozen_or_meant_to_be_read_only_is_healthy()
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_raw_volume_without_its_disk_is_an_entry() {
-    let mut node = Node::blank("");
+async fn health_reports_a_published_raw_volume_whose_disk_is_missing() {
+    let mut node = Node::with_blank_disk("");
     node.mount = None;
     node.start_pod("pod").await;
     assert_eq!(node.health("pod").await, [""; 0]);

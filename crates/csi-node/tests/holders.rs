@@ -7,10 +7,10 @@ struct Container(Child);
 
 impl Container {
     fn start(node: &Node, script: &str) -> Self {
-        let script = format!("{script}; touch {}; exec sleep 60", node.text("started"));
+        let script = format!("{script}; touch {}; exec sleep 60", node.path_string("started"));
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation=private", "sh", "-ec", &script]);
-        let container = Self(unshare.current_dir(&node.folder).spawn().unwrap());
+        let container = Self(unshare.current_dir(&node.dir).spawn().unwrap());
         wait_for("the container starts", || fs::remove_file(node.path("started")).is_ok());
         container
     }
@@ -24,13 +24,13 @@ impl Drop for Container {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_unrelated_container_loses_its_copy_of_the_mount() {
-    let node = Node::filled("xfs").await;
+async fn unstaging_removes_the_copy_of_the_mount_from_an_unrelated_container() {
+    let node = Node::with_filled_disk("xfs").await;
     node.start_pod("pod").await;
     let container = Container::start(&node, "true");
-    let file = format!("/proc/{}/root{}", container.0.id(), node.text("staging/file"));
+    let file = format!("/proc/{}/root{}", container.0.id(), node.path_string("staging/file"));
     assert!(Path::new(&file).exists());
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     assert!(!Path::new(&file).exists());
 
     // Its copy would also keep a file system that has failed.
@@ -41,34 +41,34 @@ async fn an_unrelated_container_loses_its_copy_of_the_mount() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_process_that_keeps_the_disk_is_named() {
+async fn unstaging_fails_and_names_the_process_that_still_uses_the_disk() {
     for (fs_type, script, what) in [
         ("ext4", "mkdir kept; mount --bind staging kept", "it mounted at"),
         ("xfs", "exec 3<staging/file", "/file open"),
     ] {
-        let node = Node::filled(fs_type).await;
+        let node = Node::with_filled_disk(fs_type).await;
         node.stage().await.unwrap();
         let container = Container::start(&node, script);
-        let releases = *node.storage.releases.lock();
+        let release_count = *node.storage.release_count.lock();
         let holder = format!("process {} (sleep), which has {what}", container.0.id());
         // The second call finds nothing mounted.
         for _ in 0..2 {
             assert_fails(node.unstage().await, Code::Unavailable, &holder);
         }
-        assert_eq!(*node.storage.releases.lock(), releases);
+        assert_eq!(*node.storage.release_count.lock(), release_count);
         // This node can go on using it.
         node.start_pod("pod").await;
         fs::write(node.path("pod/new"), "text").unwrap();
         drop(container);
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
         node.assert_intact().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_in_use_is_not_released_when_its_link_is_gone() {
-    let mut node = Node::filled("ext4").await;
+async fn a_disk_in_use_is_not_released_after_its_device_symlink_was_removed() {
+    let mut node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();
     let container = Container::start(&node, "exec 3<staging/file");
     node.sh("mv disk gone");
@@ -77,9 +77,9 @@ async fn a_disk_in_use_is_not_released_when_its_link_is_gone() {
         // So the second call sees what it would after a kill.
         assert!(node.mounts().is_empty());
     }
-    node.plug("image");
+    node.attach_loop_device("image");
     assert_fails(node.stage().await, Code::Unavailable, "/file open");
-    assert_eq!(*node.storage.releases.lock(), 1);
+    assert_eq!(*node.storage.release_count.lock(), 1);
     drop(container);
     node.assert_intact().await;
     assert!(!node.path("staging.csi-node-disk").is_symlink());
@@ -89,13 +89,13 @@ async fn a_disk_in_use_is_not_released_when_its_link_is_gone() {
     node.sh("ln -sf image disk");
     assert_fails(node.stage().await, Code::Unavailable, "not a block device");
     assert_fails(node.publish("new", false).await, Code::Unavailable, "not a block device");
-    assert_eq!(*node.storage.releases.lock(), 2);
+    assert_eq!(*node.storage.release_count.lock(), 2);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_lost_disk_is_not_confused_with_a_later_one_of_its_name() {
-    let (node, other) = (Node::filled("ext4").await, Node::blank("ext4"));
+async fn a_disk_remembered_before_a_reboot_is_not_confused_with_a_new_disk_of_the_same_name() {
+    let (node, other) = (Node::with_filled_disk("ext4").await, Node::with_blank_disk("ext4"));
     other.stage().await.unwrap();
     node.sh(&format!("ln -s {}/earlier-boot-1 staging.csi-node-disk", other.devices[0]));
     node.assert_intact().await;
@@ -104,39 +104,39 @@ async fn a_lost_disk_is_not_confused_with_a_later_one_of_its_name() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_busy_mount_is_not_detached_lazily() {
-    let node = Node::filled("ext4").await;
+async fn unpublishing_a_busy_mount_fails_and_names_the_process() {
+    let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     let shell = Command::new("sleep").arg("60").current_dir(node.path("pod")).spawn();
     let shell = Container(shell.unwrap());
     let holder = format!("process {} (", shell.0.id());
     assert_fails(node.unpublish("pod").await, Code::Unavailable, &holder);
     drop(shell);
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_frozen_file_system_is_unstaged() {
-    let node = Node::filled("ext4").await;
+async fn unstaging_a_frozen_filesystem_succeeds_and_keeps_its_data() {
+    let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     node.sh("fsfreeze --freeze pod");
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_mount_inside_the_volume_is_named_and_kept() {
-    let node = Node::filled("ext4").await;
+async fn a_nested_mount_fails_unpublish_and_unstage_and_stays_mounted() {
+    let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     node.sh("mkdir pod/inner; mount -t tmpfs tmpfs pod/inner; touch pod/inner/kept");
-    assert_fails(node.unpublish("pod").await, Code::Unavailable, &node.text("pod/inner"));
+    assert_fails(node.unpublish("pod").await, Code::Unavailable, &node.path_string("pod/inner"));
     node.sh("rm pod/inner/kept; umount pod/inner");
     node.unpublish("pod").await.unwrap();
     node.sh("mount -t tmpfs tmpfs staging/inner");
-    assert_fails(node.unstage().await, Code::Unavailable, &node.text("staging/inner"));
+    assert_fails(node.unstage().await, Code::Unavailable, &node.path_string("staging/inner"));
     node.sh("umount staging/inner");
     node.assert_intact().await;
 }

@@ -7,10 +7,10 @@ use tonic::Request;
 use super::*;
 
 /// Writes the pod's name, and then as many bytes as the attribute `size` says.
-struct Names;
+struct PodNameDriver;
 
 #[tonic::async_trait]
-impl Inline for Names {
+impl Inline for PodNameDriver {
     async fn fill(&self, volume: &InlineVolume, dir: &Path) -> Result<(), Status> {
         assert_eq!((fs::read_dir(dir)?.count(), volume.attributes.len()), (0, 1));
         fs::write(dir.join("name"), &volume.pod["pod.name"]).at("name")?;
@@ -18,12 +18,13 @@ impl Inline for Names {
     }
 }
 
-fn node() -> Node {
+fn inline_node() -> Node {
     Node::new(|dir| Source::directory(dir))
 }
 
 async fn publish(node: &Node, pod: &str, size: usize, readonly: bool) -> Result<(), Status> {
-    publish_with(InlineService::new(Names).size_limit(1 << 20), node, pod, size, readonly).await
+    publish_with(InlineService::new(PodNameDriver).size_limit(1 << 20), node, pod, size, readonly)
+        .await
 }
 
 async fn publish_with(
@@ -36,7 +37,7 @@ async fn publish_with(
     let context = [("csi.storage.k8s.io/pod.name", pod.to_owned()), ("size", size.to_string())];
     let request = NodePublishVolumeRequest {
         volume_id: "volume".into(),
-        target_path: node.text(pod),
+        target_path: node.path_string(pod),
         volume_capability: node.capability(),
         volume_context: context.map(|(key, value)| (key.to_owned(), value)).into(),
         readonly,
@@ -46,15 +47,17 @@ async fn publish_with(
 }
 
 async fn unpublish(node: &Node, pod: &str) {
-    let request =
-        NodeUnpublishVolumeRequest { volume_id: "volume".into(), target_path: node.text(pod) };
-    InlineService::new(Names).node_unpublish_volume(Request::new(request)).await.unwrap();
+    let request = NodeUnpublishVolumeRequest {
+        volume_id: "volume".into(),
+        target_path: node.path_string(pod),
+    };
+    InlineService::new(PodNameDriver).node_unpublish_volume(Request::new(request)).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn each_pod_gets_its_files_once_and_leaves_nothing() {
-    let node = node();
+async fn an_inline_volume_is_filled_once_and_unpublishing_removes_it() {
+    let node = inline_node();
     publish(&node, "writer", 0, false).await.unwrap();
     publish(&node, "reader", 0, true).await.unwrap();
     node.sh("echo more >>writer/name; ! touch reader/name");
@@ -70,8 +73,8 @@ async fn each_pod_gets_its_files_once_and_leaves_nothing() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn no_pod_gets_half_of_its_files() {
-    let node = node();
+async fn a_partly_filled_inline_volume_is_discarded_and_never_published() {
+    let node = inline_node();
     assert_fails(publish(&node, "pod", 2 << 20, false).await, Code::ResourceExhausted, "data");
     assert_eq!((node.mounts().len(), node.sh("ls -A")), (0, String::new()));
 
@@ -87,19 +90,19 @@ async fn no_pod_gets_half_of_its_files() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn neither_an_open_file_nor_a_link_leaves_a_mount() {
-    struct Keeper(Mutex<Option<File>>);
+async fn no_inline_mount_leaks_if_the_driver_keeps_a_file_open_and_the_target_is_a_symlink() {
+    struct DriverWithOpenFile(Mutex<Option<File>>);
     #[tonic::async_trait]
-    impl Inline for Keeper {
+    impl Inline for DriverWithOpenFile {
         async fn fill(&self, _: &InlineVolume, dir: &Path) -> Result<(), Status> {
             *self.0.lock() = Some(File::open(dir)?);
             Ok(())
         }
     }
 
-    let (node, service) = (node(), InlineService::new(Keeper(Mutex::default())));
+    let (node, service) = (inline_node(), InlineService::new(DriverWithOpenFile(Mutex::default())));
     node.sh("mkdir other; ln -s other pod");
-    let (target_path, volume_capability) = (node.text("pod"), node.capability());
+    let (target_path, volume_capability) = (node.path_string("pod"), node.capability());
     let request = NodePublishVolumeRequest { target_path, volume_capability, ..Default::default() };
     service.node_publish_volume(Request::new(request)).await.unwrap();
     assert_eq!(node.mounts(), [Path::new("pod")]);
@@ -110,10 +113,17 @@ async fn neither_an_open_file_nor_a_link_leaves_a_mount() {
 /// Each call gets a new service, as after a restart. The volumes of the other tests count too.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_volumes_of_a_node_have_a_limit() {
-    let node = node();
+async fn a_new_inline_volume_is_rejected_if_it_exceeds_the_memory_limit_of_the_node() {
+    let node = inline_node();
     let publish = async |pod, size| {
-        publish_with(InlineService::new(Names).node_limit(20 << 20), &node, pod, size, false).await
+        publish_with(
+            InlineService::new(PodNameDriver).node_limit(20 << 20),
+            &node,
+            pod,
+            size,
+            false,
+        )
+        .await
     };
     publish("first", 8 << 20).await.unwrap();
     node.sh("mkdir again; mount --bind first again");
@@ -133,8 +143,8 @@ async fn the_volumes_of_a_node_have_a_limit() {
 }
 
 #[tokio::test]
-async fn what_a_tmpfs_cannot_be_is_refused() {
-    let mut node = node();
+async fn an_inline_volume_rejects_filesystem_options_and_raw_block_access() {
+    let mut node = inline_node();
     node.set_options("size=1T");
     assert_fails(publish(&node, "pod", 0, false).await, Code::InvalidArgument, "\"size\"");
     node.mount = None;

@@ -8,14 +8,14 @@ mod serial;
 use super::*;
 
 /// A node for a test that changes the whole machine.
-fn node(source: fn(&Path) -> Source) -> Node {
+fn virtual_machine_node(source: fn(&Path) -> Source) -> Node {
     assert_virtual_machine();
     Node::new(source)
 }
 
 /// A node whose volume is this device, which has to have this serial number or WWID.
 fn node_with_disk(device: &str, serial: &str) -> Node {
-    let node = node(|dir| {
+    let node = virtual_machine_node(|dir| {
         Disk::at(dir.join("disk")).serial(fs::read_to_string(dir.join("serial")).unwrap()).into()
     });
     symlink(device, node.path("disk")).unwrap();
@@ -45,6 +45,6 @@ async fn retry(call: impl AsyncFn() -> Result<(), Status>) {
 }
 
 fn write_synced(file: &Path) {
-    fs::write(file, data()).unwrap();
+    fs::write(file, test_data()).unwrap();
     File::open(file).unwrap().sync_all().unwrap();
 }

@@ -36,22 +36,26 @@ use rustix::mount::{UnmountFlags, unmount};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-const SHUTDOWN: &str = "xfs_io -x -c shutdown staging";
-const EXT4_ERROR: &str = "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
+const SHUTDOWN_COMMAND: &str = "xfs_io -x -c shutdown staging";
+const EXT4_ERROR_COMMAND: &str =
+    "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
 /// A file system, its mount options, and a command that makes it fail.
-const FAILURES: [(&str, &str, &str); 3] =
-    [("xfs", "", SHUTDOWN), ("ext4", "", SHUTDOWN), ("ext4", "errors=remount-ro", EXT4_ERROR)];
+const FILESYSTEM_FAILURES: [(&str, &str, &str); 3] = [
+    ("xfs", "", SHUTDOWN_COMMAND),
+    ("ext4", "", SHUTDOWN_COMMAND),
+    ("ext4", "errors=remount-ro", EXT4_ERROR_COMMAND),
+];
 
-const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
+const FS_TYPES: [&str; 2] = ["ext4", "xfs"];
 
 /// A node with one volume. Each call gets a new service, as after a restart of the driver.
 struct Node {
-    folder: TempDir,
+    dir: TempDir,
     storage: TestStorage,
     /// None for a raw block volume.
     mount: Option<MountVolume>,
     mode: Mode,
-    limit: Duration,
+    timeout: Duration,
     devices: Vec<String>,
 }
 
@@ -62,8 +66,8 @@ struct TestStorage {
     /// The last one is the current one. Without any, it cannot be read.
     records: Arc<Mutex<Vec<Record>>>,
     /// Setting the record to this fails.
-    refused: Option<Record>,
-    releases: Arc<Mutex<usize>>,
+    refused_record: Option<Record>,
+    release_count: Arc<Mutex<usize>>,
     mkfs_options: &'static str,
 }
 
@@ -74,7 +78,7 @@ impl Storage for TestStorage {
     }
 
     async fn release(&self, _: &str) -> Result<(), Status> {
-        *self.releases.lock() += 1;
+        *self.release_count.lock() += 1;
         Ok(())
     }
 
@@ -83,7 +87,7 @@ impl Storage for TestStorage {
     }
 
     async fn set_record(&self, _: &Volume, record: Record) -> Result<(), Status> {
-        if self.refused == Some(record) {
+        if self.refused_record == Some(record) {
             return Err(Status::internal("the cloud is down"));
         }
         self.records.lock().push(record);
@@ -97,70 +101,81 @@ impl Storage for TestStorage {
 
 impl Node {
     fn new(source: fn(&Path) -> Source) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (dir, records) = (folder.path().to_owned(), Arc::new(vec![Record::Blank].into()));
-        let (refused, releases, mkfs_options) = Default::default();
-        let storage = TestStorage { dir, source, records, refused, releases, mkfs_options };
-        let (mount, limit) = (Some(MountVolume::default()), Duration::from_secs(30));
-        Self { folder, storage, mount, mode: Mode::SingleNodeWriter, limit, devices: Vec::new() }
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (dir, records) = (temp_dir.path().to_owned(), Arc::new(vec![Record::Blank].into()));
+        let (refused_record, release_count, mkfs_options) = Default::default();
+        let storage =
+            TestStorage { dir, source, records, refused_record, release_count, mkfs_options };
+        let (mount, timeout) = (Some(MountVolume::default()), Duration::from_secs(30));
+        Self {
+            dir: temp_dir,
+            storage,
+            mount,
+            mode: Mode::SingleNodeWriter,
+            timeout,
+            devices: Vec::new(),
+        }
     }
 
     /// The link `disk` leads to a device, whose content is in `image`.
-    fn blank(fs_type: &str) -> Self {
+    fn with_blank_disk(fs_type: &str) -> Self {
         let mut node = Self::new(|dir| Disk::at(dir.join("disk")).serial("image").into());
         node.mount = Some(MountVolume { fs_type: fs_type.into(), ..MountVolume::default() });
         node.sh("truncate --size=300M image");
-        node.plug("image");
+        node.attach_loop_device("image");
         node
     }
 
     /// A disk with data, not staged.
-    async fn filled(fs_type: &str) -> Self {
-        let node = Self::blank(fs_type);
+    async fn with_filled_disk(fs_type: &str) -> Self {
+        let node = Self::with_blank_disk(fs_type);
         node.fill().await;
         node
     }
 
     async fn fill(&self) {
         self.start_pod("first").await;
-        fs::write(self.path("first/file"), data()).unwrap();
-        self.end_pod("first").await;
+        fs::write(self.path("first/file"), test_data()).unwrap();
+        self.stop_pod("first").await;
     }
 
     /// Ends each test: a new pod has the data, and after it nothing is mounted.
     async fn assert_intact(&self) {
         self.start_pod("last").await;
         self.assert_data("last");
-        self.end_pod("last").await;
+        self.stop_pod("last").await;
         assert_eq!(self.mounts(), Vec::<PathBuf>::new());
     }
 
     fn assert_data(&self, pod: &str) {
-        assert!(fs::read(self.path(pod).join("file")).unwrap() == data(), "the data has changed");
+        assert!(
+            fs::read(self.path(pod).join("file")).unwrap() == test_data(),
+            "the data has changed"
+        );
     }
 
     /// Points `disk` to a new loop device.
-    fn plug(&mut self, arguments: &str) {
+    fn attach_loop_device(&mut self, arguments: &str) {
         let device = self.sh(&format!("rm -f disk; losetup --find --show {arguments}"));
         symlink(&device, self.path("disk")).unwrap();
         self.devices.push(device);
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    fn text(&self, name: &str) -> String {
+    fn path_string(&self, name: &str) -> String {
         self.path(name).display().to_string()
     }
 
     fn sh(&self, script: &str) -> String {
-        csi_node::run(Command::new("sh").args(["-ec", script]).current_dir(&self.folder)).unwrap()
+        csi_node::run(Command::new("sh").args(["-ec", script]).current_dir(&self.dir)).unwrap()
     }
 
     fn mounts(&self) -> Vec<PathBuf> {
         let mounts = Mounts::read().unwrap();
-        let points = mounts.iter().filter_map(|mount| mount.point.strip_prefix(&self.folder).ok());
+        let points = mounts.iter().filter_map(|mount| mount.point.strip_prefix(&self.dir).ok());
         points.map(Path::to_owned).collect()
     }
 
@@ -169,7 +184,7 @@ impl Node {
     }
 
     fn service(&self) -> NodeService {
-        NodeService::new(self.storage.clone()).time_limit(self.limit)
+        NodeService::new(self.storage.clone()).time_limit(self.timeout)
     }
 
     fn capability(&self) -> Option<VolumeCapability> {
@@ -184,7 +199,7 @@ impl Node {
         self.publish(pod, false).await.unwrap();
     }
 
-    async fn end_pod(&self, pod: &str) {
+    async fn stop_pod(&self, pod: &str) {
         self.unpublish(pod).await.unwrap();
         self.unstage().await.unwrap();
     }
@@ -192,7 +207,7 @@ impl Node {
     async fn stage(&self) -> Result<(), Status> {
         let request = NodeStageVolumeRequest {
             volume_id: "volume".into(),
-            staging_target_path: self.text("staging"),
+            staging_target_path: self.path_string("staging"),
             volume_capability: self.capability(),
             ..Default::default()
         };
@@ -202,8 +217,8 @@ impl Node {
     async fn publish(&self, pod: &str, readonly: bool) -> Result<(), Status> {
         let request = NodePublishVolumeRequest {
             volume_id: "volume".into(),
-            staging_target_path: self.text("staging"),
-            target_path: self.text(pod),
+            staging_target_path: self.path_string("staging"),
+            target_path: self.path_string(pod),
             volume_capability: self.capability(),
             readonly,
             ..Default::default()
@@ -212,19 +227,19 @@ impl Node {
     }
 
     async fn unpublish(&self, pod: &str) -> Result<(), Status> {
-        let (volume_id, target_path) = ("volume".into(), self.text(pod));
+        let (volume_id, target_path) = ("volume".into(), self.path_string(pod));
         self.service().unpublish(NodeUnpublishVolumeRequest { volume_id, target_path }).await
     }
 
     async fn unstage(&self) -> Result<(), Status> {
-        let (volume_id, staging_target_path) = ("volume".into(), self.text("staging"));
+        let (volume_id, staging_target_path) = ("volume".into(), self.path_string("staging"));
         self.service().unstage(NodeUnstageVolumeRequest { volume_id, staging_target_path }).await
     }
 
     async fn expand(&self, pod: &str, required_bytes: i64) -> Result<u64, Status> {
         let request = NodeExpandVolumeRequest {
             volume_id: "volume".into(),
-            volume_path: self.text(pod),
+            volume_path: self.path_string(pod),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
             ..Default::default()
         };
@@ -235,15 +250,15 @@ impl Node {
     async fn health(&self, pod: &str) -> Vec<String> {
         let request = NodeGetVolumeHealthRequest {
             volume_id: "volume".into(),
-            volume_publish_path: self.text(pod),
-            staging_target_path: self.text("staging"),
+            volume_publish_path: self.path_string(pod),
+            staging_target_path: self.path_string("staging"),
         };
         let entries = self.service().health(request).await.health_statuses;
         entries.iter().map(|it| format!("{}: {}", it.reason, it.message)).collect()
     }
 
-    async fn size(&self, pod: &str) -> Result<i64, Status> {
-        let (volume_id, volume_path) = ("volume".into(), self.text(pod));
+    async fn total_bytes(&self, pod: &str) -> Result<i64, Status> {
+        let (volume_id, volume_path) = ("volume".into(), self.path_string(pod));
         let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
         Ok(self.service().stats(request).await?[0].total)
     }
@@ -252,7 +267,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         for point in self.mounts().iter().rev() {
-            let _ = unmount(self.folder.path().join(point), UnmountFlags::DETACH);
+            let _ = unmount(self.dir.path().join(point), UnmountFlags::DETACH);
         }
         for device in &self.devices {
             let _ = Command::new("losetup").args(["--detach", device]).status();
@@ -278,7 +293,7 @@ fn take_log() -> String {
     String::from_utf8(LOG.take()).unwrap()
 }
 
-fn data() -> Vec<u8> {
+fn test_data() -> Vec<u8> {
     let mut data = vec![0; 1 << 20];
     fastrand::Rng::with_seed(1).fill(&mut data);
     data

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_wrong_option_is_named() {
+async fn staging_with_an_invalid_mount_option_fails_and_names_the_option() {
     for (fs_type, cases) in [
         (
             "ext4",
@@ -16,7 +16,7 @@ async fn a_wrong_option_is_named() {
         ),
         ("xfs", &[("inode64,logbsize=300k,logbufs=99", r#"option "logbsize", "logbufs" on"#)]),
     ] {
-        let mut node = Node::filled(fs_type).await;
+        let mut node = Node::with_filled_disk(fs_type).await;
         for (options, expected) in cases {
             node.set_options(options);
             assert_fails(node.stage().await, Code::InvalidArgument, expected);
@@ -29,11 +29,11 @@ async fn a_wrong_option_is_named() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_options_of_a_writer_work_for_readers_on_many_nodes() {
+async fn read_only_many_accepts_journal_and_quota_options_and_never_writes_to_the_disk() {
     for (fs_type, options) in
         [("ext4", "commit=30,data=journal,journal_checksum,discard"), ("xfs", "usrquota,discard")]
     {
-        let mut node = Node::filled(fs_type).await;
+        let mut node = Node::with_filled_disk(fs_type).await;
         let before = node.sh("cksum image");
         node.mode = Mode::MultiNodeReaderOnly;
         node.set_options(options);
@@ -49,10 +49,10 @@ async fn the_options_of_a_writer_work_for_readers_on_many_nodes() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_last_option_counts() {
+async fn a_published_mount_has_the_last_of_two_conflicting_options() {
     let directory = Node::new(|dir| Source::directory(dir.join("volume")).options(["ro,noatime"]));
     directory.sh("mkdir volume");
-    for mut node in [directory, Node::blank("ext4")] {
+    for mut node in [directory, Node::with_blank_disk("ext4")] {
         for (options, is_relatime) in [("ro,noatime,strictatime,rw", false), ("rw,relatime", true)]
         {
             node.set_options(options);
@@ -60,15 +60,15 @@ async fn the_last_option_counts() {
             let mount = Mounts::read().unwrap().at(&node.path("pod")).cloned().unwrap();
             let flags = ["rw", "noatime", "relatime"].map(|flag| mount.has_option(flag));
             assert_eq!(flags, [true, false, is_relatime], "{options}");
-            node.end_pod("pod").await;
+            node.stop_pod("pod").await;
         }
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn what_a_helper_repeats_has_no_values() {
-    let mut node = sources::share("echo \"unknown: $*\" >&2; exit 1");
+async fn option_values_are_masked_in_the_error_of_a_mount_helper() {
+    let mut node = sources::node_with_fuse_share("echo \"unknown: $*\" >&2; exit 1");
     node.set_options("password=made-up,tail");
     let error = node.stage().await.unwrap_err();
     assert!(error.message().contains("password=***,***"), "{error}");
@@ -76,8 +76,8 @@ async fn what_a_helper_repeats_has_no_values() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_context_is_not_ignored_in_silence() {
-    let mut node = Node::filled("ext4").await;
+async fn an_ignored_selinux_context_option_logs_a_warning() {
+    let mut node = Node::with_filled_disk("ext4").await;
     node.set_options("context=\"system_u:object_r:container_file_t:s0:c1,c2\"");
     take_log();
     node.stage().await.unwrap();
@@ -87,8 +87,8 @@ async fn a_context_is_not_ignored_in_silence() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_superblock_does_not_choose_what_an_error_does() {
-    let mut node = Node::filled("ext4").await;
+async fn mount_options_override_the_error_behavior_stored_in_the_ext4_superblock() {
+    let mut node = Node::with_filled_disk("ext4").await;
     for (stored, options, expected) in [
         ("-e continue", "", "errors=remount-ro"),
         ("-E mount_opts=errors=continue", "", "errors=remount-ro"),

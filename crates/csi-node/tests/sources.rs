@@ -3,24 +3,25 @@
 use super::*;
 
 /// A volume whose FUSE server is started by this script.
-pub(super) fn share(script: &str) -> Node {
+pub(super) fn node_with_fuse_share(script: &str) -> Node {
     let mut node = Node::new(|dir| Source::mount("fuse", format!("sh#{}/server", dir.display())));
     fs::create_dir(node.path("export")).unwrap();
-    fs::write(node.path("server"), format!("cd {}; {script}", node.text(""))).unwrap();
-    node.limit = Duration::from_secs(3);
+    fs::write(node.path("server"), format!("cd {}; {script}", node.path_string(""))).unwrap();
+    node.timeout = Duration::from_secs(3);
     node
 }
 
-async fn filled_share() -> Node {
-    let node =
-        share("bindfs -f export $1 & echo $! >pid; until mountpoint $1; do sleep 0.01; done");
+async fn node_with_filled_share() -> Node {
+    let node = node_with_fuse_share(
+        "bindfs -f export $1 & echo $! >pid; until mountpoint $1; do sleep 0.01; done",
+    );
     node.fill().await;
     node
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_directory_is_bound_with_its_options() {
+async fn a_directory_volume_is_bind_mounted_with_its_mount_flags() {
     let mut node = Node::new(|dir| Source::directory(dir.join("volume")).options(["nodev"]));
     assert_fails(node.stage().await, Code::Internal, "volume: No such file");
     node.sh("mkdir volume other staging; mount --bind other staging");
@@ -36,16 +37,16 @@ async fn a_directory_is_bound_with_its_options() {
     let mount = Mounts::read().unwrap().at(&node.path("pod")).cloned().unwrap();
     assert!(mount.has_option("noexec") && mount.has_option("nodev"), "{mount:?}");
     assert_fails(node.publish("second", false).await, Code::FailedPrecondition, "in use");
-    node.end_pod("pod").await;
+    node.stop_pod("pod").await;
     node.assert_intact().await;
     node.mount = None;
     assert_fails(node.stage().await, Code::FailedPrecondition, "only a disk");
 }
 
 #[tokio::test]
-async fn an_unknown_volume_has_no_stats() {
+async fn stats_of_an_unknown_volume_return_not_found() {
     let node = Node::new(|_| Source::directory("/proc"));
-    node.size("/proc").await.unwrap();
+    node.total_bytes("/proc").await.unwrap();
     let (volume_id, volume_path) = ("unknown".into(), "/proc".into());
     let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
     assert_fails(node.service().stats(request).await, Code::NotFound, "unknown is not mounted");
@@ -53,19 +54,23 @@ async fn an_unknown_volume_has_no_stats() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_mount_that_does_not_answer_costs_one_thread() {
-    let node = filled_share().await;
+async fn repeated_calls_on_a_hung_mount_time_out_without_leaking_threads() {
+    let node = node_with_filled_share().await;
     node.start_pod("pod").await;
     node.sh("kill -STOP $(cat pid)");
     for _ in 0..200 {
-        assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not responded for 3s");
+        assert_fails(
+            node.total_bytes("pod").await,
+            Code::DeadlineExceeded,
+            "has not responded for 3s",
+        );
     }
     assert!(node.health("pod").await[0].starts_with("NotAnswering: "));
     // Other tests have some too.
     assert!(fs::read_dir("/proc/self/task").unwrap().count() < 100);
     assert_fails(node.publish("new", false).await, Code::DeadlineExceeded, "has not responded");
-    Node::filled("ext4").await.assert_intact().await;
-    node.end_pod("pod").await;
+    Node::with_filled_disk("ext4").await.assert_intact().await;
+    node.stop_pod("pod").await;
     assert!(node.mounts().is_empty());
     node.sh("kill -KILL $(cat pid)");
     node.assert_intact().await;
@@ -73,34 +78,34 @@ async fn a_mount_that_does_not_answer_costs_one_thread() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_dead_mount_is_replaced() {
-    let node = filled_share().await;
+async fn publishing_mounts_the_volume_again_after_its_fuse_server_died() {
+    let node = node_with_filled_share().await;
     node.start_pod("old").await;
     node.sh("kill -KILL $(cat pid)");
     wait_for("the server ends", || rustix::fs::statvfs(node.path("old")).is_err());
     node.publish("new", false).await.unwrap();
     node.assert_data("new");
     node.unpublish("old").await.unwrap();
-    node.end_pod("new").await;
+    node.stop_pod("new").await;
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_mount_helper_is_not_trusted() {
+async fn staging_fails_if_the_mount_helper_hangs_or_mounts_nothing() {
     for (script, code, text) in [
         ("while true; do sleep 0.1; done", Code::DeadlineExceeded, "mount hung for 3s"),
         ("true", Code::Unavailable, "nothing is mounted"),
     ] {
-        assert_fails(share(script).stage().await, code, text);
+        assert_fails(node_with_fuse_share(script).stage().await, code, text);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn the_tools_of_xfs_do_not_wait_for_another_volume() {
-    let other = filled_share().await;
-    let mut node = Node::blank("xfs");
+async fn xfs_is_staged_and_expanded_while_the_mount_of_another_volume_hangs() {
+    let other = node_with_filled_share().await;
+    let mut node = Node::with_blank_disk("xfs");
     other.start_pod("pod").await;
     other.sh("kill -STOP $(cat pid)");
     let steps = async {
@@ -115,11 +120,11 @@ async fn the_tools_of_xfs_do_not_wait_for_another_volume() {
     let result = steps.await;
     other.sh("kill -KILL $(cat pid)");
     result.unwrap();
-    assert!(node.size("staging").await.unwrap() > 400 << 20 && !take_log().contains("WARN"));
+    assert!(node.total_bytes("staging").await.unwrap() > 400 << 20 && !take_log().contains("WARN"));
 }
 
 #[tokio::test]
-async fn an_inline_volume_is_refused_as_such() {
+async fn node_service_rejects_an_inline_volume_and_recommends_a_pvc() {
     let node = Node::new(|_| Source::directory("/proc"));
     let request = NodePublishVolumeRequest {
         volume_capability: node.capability(),
@@ -132,14 +137,14 @@ async fn an_inline_volume_is_refused_as_such() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_disk_that_hangs_does_not_block_the_next_mount() {
-    let server = filled_share().await;
+async fn a_hung_disk_does_not_block_another_volume_that_reuses_its_mount_id() {
+    let server = node_with_filled_share().await;
     server.start_pod("pod").await;
     server.sh("mkfs.ext4 -q export/image 16M");
     let mut node = Node::new(|dir| Disk::at(dir.join("disk")).into());
     node.storage.records.lock().push(Record::Used);
-    (node.mode, node.limit) = (Mode::MultiNodeReaderOnly, server.limit);
-    node.plug(&format!("--direct-io=on {}", server.text("pod/image")));
+    (node.mode, node.timeout) = (Mode::MultiNodeReaderOnly, server.timeout);
+    node.attach_loop_device(&format!("--direct-io=on {}", server.path_string("pod/image")));
     node.stage().await.unwrap();
     let other = Node::new(|dir| Source::directory(dir.join("volume")));
     other.sh("mkdir volume");
@@ -155,7 +160,7 @@ async fn a_disk_that_hangs_does_not_block_the_next_mount() {
 }
 
 #[test]
-fn a_driver_can_test_its_storage_without_a_node() {
+fn getters_of_volume_and_source_return_the_values_they_were_built_from() {
     let mut node = Node::new(|dir| Disk::at(dir).serial("1").into());
     node.mount = Some(MountVolume { fs_type: "xfs".into(), ..Default::default() });
     node.set_options("noatime, discard");
@@ -175,7 +180,7 @@ fn a_driver_can_test_its_storage_without_a_node() {
 }
 
 #[test]
-fn only_a_directory_source_has_a_directory() {
+fn as_directory_returns_a_path_only_for_a_directory_source() {
     assert_eq!(Source::directory("/share/a").as_directory(), Some(Path::new("/share/a")));
     assert_eq!(Source::mount("nfs", "/share/a").as_directory(), None);
     assert_eq!(Source::from(Disk::at("/dev/sda")).as_directory(), None);

@@ -10,60 +10,69 @@ use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use tonic::Status;
 
 use crate::disk::superblock::Superblock;
-use crate::kernel::device::{Device, wait_until};
-use crate::kernel::inspect::ask;
-use crate::kernel::mount_point::{Point, mounts};
-use crate::source::{Kind, Source};
+use crate::kernel::device::{BlockDevice, wait_until};
+use crate::kernel::inspect::call_on_mount;
+use crate::kernel::mount_point::{MountPoint, read_mount_table};
+use crate::source::{Source, SourceKind};
 use crate::storage::Storage;
 
 pub(crate) async fn expand(
     storage: &dyn Storage,
     request: NodeExpandVolumeRequest,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<u64, Status> {
     let (id, path) = (&request.volume_id, Path::new(&request.volume_path));
     let is_block = match request.volume_capability.and_then(|it| it.access_type) {
         // The kubelet follows links in this path, so it may be missing in our container.
         Some(AccessType::Block(_)) => true,
         // The capability is optional.
-        _ => shows_device(id, path, limit)?,
+        _ => is_block_device_at(id, path, timeout)?,
     };
     let size = storage.expand(id, request.capacity_range.unwrap_or_default()).await?;
-    let Some(Source { kind: Kind::Disk(disk), .. }) = storage.find(id).await? else {
+    let Some(Source { kind: SourceKind::Disk(disk), .. }) = storage.find(id).await? else {
         return Ok(size);
     };
-    let device = disk.open(limit)?;
+    let device = disk.open(timeout)?;
     if device.size()? < size {
         // Only SCSI disks have this file, and need it.
-        let _ = fs::write(device.sysfs().join("device/rescan"), "1");
+        let _ = fs::write(device.sysfs_dir().join("device/rescan"), "1");
     }
     // The tools would succeed, and nothing would grow.
-    if !wait_until(limit, || Ok(device.size()? >= size))? {
+    if !wait_until(timeout, || Ok(device.size()? >= size))? {
         let reason =
             format!("{device} has not grown: expected {size} bytes, got {}", device.size()?);
-        if device.sysfs().join("partition").exists() {
+        if device.sysfs_dir().join("partition").exists() {
             let advice = "the device is a partition, which the driver has to grow itself";
-            return Err(stop_trying(&format!("{reason}; {advice}")));
+            return Err(error_that_lets_pods_start(&format!("{reason}; {advice}")));
         }
         return Err(Status::unavailable(reason));
     }
     // What is on a raw block volume belongs to its user, also if that has mounted it.
     if !is_block {
-        grow_if_mounted(&device, limit).map_err(|error| stop_trying(error.message()))?;
+        grow_if_mounted(&device, timeout)
+            .map_err(|error| error_that_lets_pods_start(error.message()))?;
     }
     device.size()
 }
 
 /// Grows the filesystem of a disk, which is mounted for writing at this path.
-pub(crate) fn grow(device: &Device, path: &Path, limit: Duration) -> Result<(), Status> {
+pub(crate) fn grow_mounted_filesystem(
+    device: &BlockDevice,
+    path: &Path,
+    timeout: Duration,
+) -> Result<(), Status> {
     let found = Superblock::read(device)?;
-    if found.is_too_small_for(device.size()?) { found.fs.grow(device, path, limit) } else { Ok(()) }
+    if found.is_too_small_for(device.size()?) {
+        found.fs.grow(device, path, timeout)
+    } else {
+        Ok(())
+    }
 }
 
-fn shows_device(id: &str, path: &Path, limit: Duration) -> Result<bool, Status> {
+fn is_block_device_at(id: &str, path: &Path, timeout: Duration) -> Result<bool, Status> {
     let is_device = |path: &Path| Some(fs::metadata(path).ok()?.file_type().is_block_device());
-    match Point::at(path)? {
-        Some(point) => Ok(ask(&point, limit, is_device)? == Some(true)),
+    match MountPoint::at(path)? {
+        Some(point) => Ok(call_on_mount(&point, timeout, is_device)? == Some(true)),
         None => is_device(path).ok_or_else(|| {
             Status::not_found(format!("{id} is not published at {}", path.display()))
         }),
@@ -71,16 +80,16 @@ fn shows_device(id: &str, path: &Path, limit: Duration) -> Result<bool, Status> 
 }
 
 /// A filesystem that is not mounted grows when it is staged.
-fn grow_if_mounted(device: &Device, limit: Duration) -> Result<(), Status> {
-    let mounts = mounts()?;
+fn grow_if_mounted(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
+    let mounts = read_mount_table()?;
     let own = mounts.iter().filter(|it| it.device == device.number && it.root.parent().is_none());
     let visible = own.filter(|mount| mounts.at(&mount.point) == Some(mount));
     // The mount of the pod in the request may be read-only.
     let mount = visible.min_by_key(|mount| mount.has_option("ro"));
-    mount.map_or(Ok(()), |mount| grow(device, &mount.point, limit))
+    mount.map_or(Ok(()), |mount| grow_mounted_filesystem(device, &mount.point, timeout))
 }
 
 /// After any other code, the kubelet would start no pod with the volume until it has grown.
-fn stop_trying(reason: &str) -> Status {
+fn error_that_lets_pods_start(reason: &str) -> Status {
     Status::failed_precondition(format!("{reason}; the kubelet tries again for the next pod"))
 }

@@ -8,13 +8,13 @@ use tonic::Status;
 
 use crate::disk::superblock::Superblock;
 use crate::error::At;
-use crate::kernel::device::Device;
+use crate::kernel::device::BlockDevice;
 use crate::kernel::inspect::{self, TURNED_READ_ONLY};
-use crate::kernel::mount_point::{Point, View};
-use crate::source::Kind;
+use crate::kernel::mount_point::{MountPoint, PathStat};
+use crate::source::SourceKind;
 
 /// The kernel's numbers for the usual shares, which spare a look at the mount table.
-const SHARES: [(&str, u32); 6] = [
+const SHARE_MAGIC_NUMBERS: [(&str, u32); 6] = [
     ("nfs", 0x6969),
     ("nfs4", 0x6969),
     ("fuse", 0x6573_5546),
@@ -23,69 +23,69 @@ const SHARES: [(&str, u32); 6] = [
     ("ceph", 0x00c3_6400),
 ];
 
-pub(crate) enum Staged {
-    Nothing,
-    Working(View),
+pub(crate) enum StagingState {
+    NotMounted,
+    Working(PathStat),
     /// No pod may get it, for this reason.
     Unusable(String),
 }
 
-impl Staged {
+impl StagingState {
     /// `is_read_only` says whether the volume is meant to be.
     pub(crate) fn read(
-        source: &Kind,
+        source: &SourceKind,
         path: &Path,
         is_read_only: bool,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Self, Status> {
-        let Some(point) = Point::at(path)? else { return Ok(Self::Nothing) };
+        let Some(point) = MountPoint::at(path)? else { return Ok(Self::NotMounted) };
         let other = || {
             let reason =
-                format!("another {} is mounted at the staging path", point.describe()?.fs_type);
+                format!("another {} is mounted at the staging path", point.table_entry()?.fs_type);
             Ok(Self::Unusable(reason))
         };
-        let view = match (inspect::look(&point, limit), source) {
+        let view = match (inspect::stat_mount(&point, timeout), source) {
             (Ok(Ok(view)), _) => view,
             (Ok(Err(reason)), _) => return Ok(Self::Unusable(reason)),
-            (Err(_), Kind::Disk(disk)) if point.describe()?.device != disk.number => {
+            (Err(_), SourceKind::Disk(disk)) if point.table_entry()?.device != disk.number => {
                 return other();
             }
             (Err(error), _) => return Err(error),
         };
         let (is_ours, is_frozen) = match source {
-            Kind::Disk(device) if view.device == device.number => {
-                let found = inspect::ask_disk(device, limit, read_disk)??;
+            SourceKind::Disk(device) if view.device == device.number => {
+                let found = inspect::call_on_disk(device, timeout, read_superblock_with_retry)??;
                 (view.inode == found.root_inode, found.needs_recovery == Some(false))
             }
-            Kind::Disk(_) => (false, false),
-            Kind::Directory(dir) => (View::at(dir).at(dir)?.is_same_file(&view), false),
-            Kind::Share { fs_type, .. } => (has_type(&point, &view, fs_type)?, false),
+            SourceKind::Disk(_) => (false, false),
+            SourceKind::Directory(dir) => (PathStat::at(dir).at(dir)?.is_same_file(&view), false),
+            SourceKind::Share { fs_type, .. } => (has_fs_type(&point, &view, fs_type)?, false),
         };
         if !is_ours {
             return other();
         }
         let has_stopped = if view.is_read_only() {
             // Older kernels make the filesystem read-only, and leave the mount as it is.
-            !is_read_only && point.describe()?.has_option("rw")
+            !is_read_only && point.table_entry()?.has_option("rw")
         } else {
-            !is_frozen && inspect::refuses_writes(&point, &view, limit)?
+            !is_frozen && inspect::refuses_writes(&point, &view, timeout)?
         };
         Ok(if has_stopped { Self::Unusable(TURNED_READ_ONLY.into()) } else { Self::Working(view) })
     }
 }
 
 /// Also shows that the disk still answers. Its mount would not notice before a pod needs it.
-fn read_disk(device: &Device) -> Result<Superblock, Status> {
+fn read_superblock_with_retry(device: &BlockDevice) -> Result<Superblock, Status> {
     // The first read reports an earlier write that has failed.
     Superblock::read(device).or_else(|_| Superblock::read(device))
 }
 
 /// Mount helpers rewrite the address, turn `nfs` into `nfs4`, and have types that the kernel does not
 /// know.
-fn has_type(point: &Point, view: &View, fs_type: &str) -> Result<bool, Status> {
+fn has_fs_type(point: &MountPoint, view: &PathStat, fs_type: &str) -> Result<bool, Status> {
     let name = fs_type.split('.').next().unwrap_or_default();
     let known = || fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    Ok(SHARES.contains(&(name, view.magic))
+    Ok(SHARE_MAGIC_NUMBERS.contains(&(name, view.magic))
         || !known().split_whitespace().any(|it| it == name)
-        || point.describe()?.fs_type.starts_with(name))
+        || point.table_entry()?.fs_type.starts_with(name))
 }

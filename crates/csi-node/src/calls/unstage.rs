@@ -8,31 +8,34 @@ use rustix::mount::{UnmountFlags, unmount};
 use tonic::{Code, Status};
 
 use crate::disk::lost_disk;
-use crate::kernel::device::Device;
+use crate::kernel::device::BlockDevice;
 use crate::kernel::holders::wait_until_free;
-use crate::kernel::mount_point::{Point, mounts};
-use crate::mount::bind::{remove_copies, remove_spare};
-use crate::mount::operations::{check_empty, check_unused, is_on_disk, unmount_all};
-use crate::source::Kind;
+use crate::kernel::mount_point::{MountPoint, read_mount_table};
+use crate::mount::bind::{remove_mount_copies, remove_temporary_mount};
+use crate::mount::operations::{
+    check_no_nested_mount, check_not_mounted_elsewhere, is_on_disk, unmount_all,
+};
+use crate::source::SourceKind;
 use crate::storage::Storage;
-use crate::tool::{Limit, run_with};
+use crate::tool::{ToolTimeout, run_tool};
 
 pub(crate) async fn unstage(
     storage: &dyn Storage,
     id: &str,
     path: &Path,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), Status> {
-    remove_spare(path, limit)?;
+    remove_temporary_mount(path, timeout)?;
     // When this call is repeated, only the driver still knows which disk it is about.
     let disk = match storage.find(id).await.map(|found| Some(found?.kind)) {
-        Ok(Some(Kind::Disk(disk))) => disk.open_if_there(),
-        Ok(Some(_)) => unmount_all(path, limit).map(|()| None),
+        Ok(Some(SourceKind::Disk(disk))) => disk.open_if_present(),
+        Ok(Some(_)) => unmount_all(path, timeout).map(|()| None),
         Err(error) if error.code() != Code::NotFound => Err(error),
         _ => Ok(None),
     };
     // Also after an error, because the mount may be in the way of a repair.
-    let lost = take_down(path, disk.as_ref().ok().and_then(Option::as_ref), limit)?;
+    let lost =
+        unmount_and_wait_for_disk(path, disk.as_ref().ok().and_then(Option::as_ref), timeout)?;
     // Both are closed here, because the driver cannot remove an open device.
     let device = disk?.or(lost).and_then(|device| device.path().ok().map(Path::to_owned));
     storage.release_device(id, device.as_deref()).await?;
@@ -41,36 +44,36 @@ pub(crate) async fn unstage(
 
 /// Unmounts a staging path, and waits until the kernel has let go of the volume's disk. Returns the
 /// disk that was mounted, if that is not the one that the driver finds.
-pub(crate) fn take_down(
+pub(crate) fn unmount_and_wait_for_disk(
     path: &Path,
-    disk: Option<&Device>,
-    limit: Duration,
-) -> Result<Option<Device>, Status> {
-    let (point, mounts) = (Point::at(path)?, mounts()?);
+    disk: Option<&BlockDevice>,
+    timeout: Duration,
+) -> Result<Option<BlockDevice>, Status> {
+    let (point, mounts) = (MountPoint::at(path)?, read_mount_table()?);
     let staged = point.and_then(|point| mounts.iter().find(|mount| mount.id == point.id));
     let staged = staged.filter(|it| is_on_disk(it) && it.root.parent().is_none());
-    check_unused(&mounts, &[path], |mount| {
+    check_not_mounted_elsewhere(&mounts, &[path], |mount| {
         staged.as_ref().is_some_and(|staged| mount.device == staged.device)
             || disk.is_some_and(|disk| mount.device == disk.number || disk.is_bound_by(mount))
     })?;
     if let Some(mount) = &staged {
         if disk.is_none_or(|disk| disk.number != mount.device) {
-            lost_disk::remember(path, mount, limit)?;
+            lost_disk::remember(path, mount, timeout)?;
         }
         // Fails before the thaw: the mounts inside may belong to a backup that has frozen it.
-        check_empty(mount, &mounts)?;
+        check_no_nested_mount(mount, &mounts)?;
         // A frozen filesystem outlives its last mount, and then nothing can thaw it.
         let mut thaw = Command::new("fsfreeze");
-        if run_with(thaw.arg("--unfreeze").arg(path), Limit::Idle(limit)).is_ok() {
+        if run_tool(thaw.arg("--unfreeze").arg(path), ToolTimeout::Idle(timeout)).is_ok() {
             tracing::warn!(path = %path.display(), "frozen filesystem thawed to unmount it");
         }
         // Without a time limit, because it writes all that is cached. A failure is handled below.
         let _ = unmount(path, UnmountFlags::NOFOLLOW);
     }
-    unmount_all(path, limit)?;
+    unmount_all(path, timeout)?;
     // If this fails, the copies are named as holders.
-    let _ = remove_copies(path);
-    let lost = lost_disk::wait_for_release(path, limit)?;
-    disk.map_or(Ok(()), |disk| wait_until_free(disk, limit))?;
+    let _ = remove_mount_copies(path);
+    let lost = lost_disk::wait_and_keep_link(path, timeout)?;
+    disk.map_or(Ok(()), |disk| wait_until_free(disk, timeout))?;
     Ok(lost)
 }

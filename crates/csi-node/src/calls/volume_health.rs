@@ -11,67 +11,73 @@ use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthError
 use rustix::fs::statvfs;
 use tonic::{Code, Status};
 
-use super::staging_state::Staged;
+use super::staging_state::StagingState;
 use crate::disk::superblock::Superblock;
 use crate::error::At;
-use crate::kernel::device::{BLOCK, Device};
-use crate::kernel::inspect::{TURNED_READ_ONLY, ask, ask_disk, look};
-use crate::kernel::mount_point::Point;
-use crate::source::Kind;
+use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
+use crate::kernel::inspect::{TURNED_READ_ONLY, call_on_disk, call_on_mount, stat_mount};
+use crate::kernel::mount_point::MountPoint;
+use crate::source::SourceKind;
 use crate::storage::Storage;
 
 /// The kubelet asks about one volume after the other.
-const LONGEST_WAIT: Duration = Duration::from_secs(20);
+const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The API server refuses the status of a pod with a longer message.
-const MAX_MESSAGE: usize = 1024;
+const MAX_MESSAGE_BYTES: usize = 1024;
 
-const TOO_SMALL: &str = "the filesystem has not grown to the size of its disk";
+const FILESYSTEM_TOO_SMALL: &str = "the filesystem has not grown to the size of its disk";
 
 /// Each reason comes at most once: a duplicate can keep a pod from being deleted.
 pub(crate) async fn volume_health(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
-    limit: Duration,
+    timeout: Duration,
 ) -> Vec<VolumeHealthEntry> {
     use VolumeHealthErrorType::{Degraded, Inaccessible};
     let mut entries = Vec::new();
     match storage.fault(&request.volume_id).await {
         None => {}
-        Some(Fault::Degraded(reason)) => entries.push(entry(Degraded, "StorageDegraded", &reason)),
-        Some(fault) => return vec![entry(Inaccessible, "StorageUnreachable", fault.reason())],
+        Some(Fault::Degraded(reason)) => {
+            entries.push(health_entry(Degraded, "StorageDegraded", &reason));
+        }
+        Some(fault) => {
+            return vec![health_entry(Inaccessible, "StorageUnreachable", fault.reason())];
+        }
     }
-    let mounts = || points(request).ok().map(|points| points.map(|it| Some(it?.id)));
+    let mounts = || find_mount_points(request).ok().map(|points| points.map(|it| Some(it?.id)));
     let before = mounts();
-    entries.extend(match examine(storage, request, limit.min(LONGEST_WAIT)).await {
+    entries.extend(match find_problem(storage, request, timeout.min(MAX_CHECK_TIMEOUT)).await {
         Ok(None) => None,
         // No lock keeps a pod from ending meanwhile.
         _ if mounts() != before => None,
-        Ok(Some(it)) if it == TURNED_READ_ONLY => Some(entry(Degraded, "TurnedReadOnly", &it)),
-        Ok(Some(it)) if it.starts_with(TOO_SMALL) => {
-            Some(entry(Degraded, "FileSystemTooSmall", &it))
+        Ok(Some(it)) if it == TURNED_READ_ONLY => {
+            Some(health_entry(Degraded, "TurnedReadOnly", &it))
         }
-        Ok(Some(reason)) => Some(entry(Inaccessible, "MountUnusable", &reason)),
+        Ok(Some(it)) if it.starts_with(FILESYSTEM_TOO_SMALL) => {
+            Some(health_entry(Degraded, "FileSystemTooSmall", &it))
+        }
+        Ok(Some(reason)) => Some(health_entry(Inaccessible, "MountUnusable", &reason)),
         Err(error) => {
             let reason = match error.code() {
                 Code::DeadlineExceeded => "NotAnswering",
                 Code::NotFound => "NotFound",
                 _ => "CheckFailed",
             };
-            Some(entry(Inaccessible, reason, error.message()))
+            Some(health_entry(Inaccessible, reason, error.message()))
         }
     });
     entries
 }
 
 /// What is wrong with the volume. One that is not mounted yet is healthy.
-async fn examine(
+async fn find_problem(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Option<String>, Status> {
-    let [published, staged] = points(request)?;
+    let [published, staged] = find_mount_points(request)?;
     for point in published.iter().chain(&staged) {
-        if let Err(reason) = look(point, limit)? {
+        if let Err(reason) = stat_mount(point, timeout)? {
             return Ok(Some(reason));
         }
     }
@@ -84,55 +90,60 @@ async fn examine(
     };
     let source = match source.map(|it| it.kind) {
         None => return gone(),
-        Some(Kind::Disk(disk)) => match disk.open_if_there()? {
-            Some(device) => Kind::Disk(device),
+        Some(SourceKind::Disk(disk)) => match disk.open_if_present()? {
+            Some(device) => SourceKind::Disk(device),
             None => return gone(),
         },
         Some(_) if !is_mounted => return Ok(None),
-        Some(other) => other.open(limit)?,
+        Some(other) => other.open(timeout)?,
     };
     match (staged, &source) {
-        (Some(point), _) => match (Staged::read(&source, &point.path, false, limit)?, &source) {
-            (Staged::Unusable(reason), _) => Ok(Some(reason)),
-            (Staged::Working(view), Kind::Disk(device)) if !view.is_read_only() => {
-                missing_growth(device, &point, limit)
+        (Some(point), _) => {
+            match (StagingState::read(&source, &point.path, false, timeout)?, &source) {
+                (StagingState::Unusable(reason), _) => Ok(Some(reason)),
+                (StagingState::Working(view), SourceKind::Disk(device)) if !view.is_read_only() => {
+                    describe_missing_growth(device, &point, timeout)
+                }
+                _ => Ok(None),
             }
-            _ => Ok(None),
-        },
-        // The first read reports an earlier write that has failed.
-        (None, Kind::Disk(device)) => {
-            ask_disk(device, limit, |it| it.read(0, BLOCK).or_else(|_| it.read(0, BLOCK)))?
-                .map(|_| None)
         }
+        // The first read reports an earlier write that has failed.
+        (None, SourceKind::Disk(device)) => call_on_disk(device, timeout, |it| {
+            it.read(0, IO_BLOCK_SIZE).or_else(|_| it.read(0, IO_BLOCK_SIZE))
+        })?
+        .map(|_| None),
         (None, _) => Ok(None),
     }
 }
 
 /// Says by how much the filesystem is smaller than it could be.
-fn missing_growth(
-    device: &Device,
-    point: &Point,
-    limit: Duration,
+fn describe_missing_growth(
+    device: &BlockDevice,
+    point: &MountPoint,
+    timeout: Duration,
 ) -> Result<Option<String>, Status> {
-    let (mut found, expected) = (ask_disk(device, limit, Superblock::read)??, device.size()?);
+    let (mut found, expected) = (call_on_disk(device, timeout, Superblock::read)??, device.size()?);
     if found.is_too_small_for(expected) {
         // XFS writes its new size to the disk late.
-        let mounted = ask(point, limit, |path| statvfs(path))?.at(&point.path)?;
+        let mounted = call_on_mount(point, timeout, |path| statvfs(path))?.at(&point.path)?;
         found.size = found.size.max(mounted.f_blocks * mounted.f_frsize + found.log_size);
     }
     Ok(found.is_too_small_for(expected).then(|| {
         let advice = "if this persists, the driver's log has the reason";
-        format!("{TOO_SMALL}: expected {expected} bytes, got {}; {advice}", found.size)
+        format!("{FILESYSTEM_TOO_SMALL}: expected {expected} bytes, got {}; {advice}", found.size)
     }))
 }
 
 /// The mounts at the publish path and at the staging path.
-fn points(request: &NodeGetVolumeHealthRequest) -> Result<[Option<Point>; 2], Status> {
-    let point = |path: &str| if path.is_empty() { Ok(None) } else { Point::at(Path::new(path)) };
+fn find_mount_points(
+    request: &NodeGetVolumeHealthRequest,
+) -> Result<[Option<MountPoint>; 2], Status> {
+    let point =
+        |path: &str| if path.is_empty() { Ok(None) } else { MountPoint::at(Path::new(path)) };
     Ok([point(&request.volume_publish_path)?, point(&request.staging_target_path)?])
 }
 
-fn entry(status: VolumeHealthErrorType, reason: &str, message: &str) -> VolumeHealthEntry {
-    let message = message[..message.floor_char_boundary(MAX_MESSAGE)].to_owned();
+fn health_entry(status: VolumeHealthErrorType, reason: &str, message: &str) -> VolumeHealthEntry {
+    let message = message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned();
     VolumeHealthEntry { status: status.into(), reason: reason.to_owned(), message }
 }

@@ -6,7 +6,7 @@ use std::{env, fs};
 
 use tonic::Status;
 
-use crate::tool::{Limit, output_with_input};
+use crate::tool::{ToolTimeout, output_with_input};
 
 const CONFIG_VARIABLE: &str = "E2FSCK_CONFIG";
 const DEFAULT_CONFIG_FILE: &str = "/etc/e2fsck.conf";
@@ -30,5 +30,5 @@ pub(super) fn run(e2fsck: &mut Command, idle_timeout: Duration) -> Result<Output
     let mut config = fs::read(config_file).unwrap_or_default();
     config.extend(KEEP_ROOT_DIRECTORY.as_bytes());
     e2fsck.env(CONFIG_VARIABLE, "/proc/self/fd/0");
-    output_with_input(e2fsck, &config, Limit::Idle(idle_timeout))
+    output_with_input(e2fsck, &config, ToolTimeout::Idle(idle_timeout))
 }

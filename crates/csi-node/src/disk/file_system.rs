@@ -7,10 +7,10 @@ use std::time::Duration;
 use tonic::Status;
 
 use super::e2fsck;
-use crate::kernel::device::Device;
+use crate::kernel::device::BlockDevice;
 use crate::mount::operations::mount;
-use crate::mount::options::{Item, Options};
-use crate::tool::{Limit, failure, run_with, run_with_table};
+use crate::mount::options::{MountOption, MountOptions};
+use crate::tool::{ToolTimeout, run_tool, run_with_own_mount_table, tool_error};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
@@ -38,11 +38,11 @@ impl FileSystem {
     }
 
     /// Overwrites whatever the device has.
-    pub(crate) fn make(
+    pub(crate) fn format(
         self,
-        device: &Device,
+        device: &BlockDevice,
         more: &[String],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         // A blank disk has nothing to discard, and that can take minutes.
         let options = match self {
@@ -53,20 +53,20 @@ impl FileSystem {
         let more = if self == Self::Ext4 { without_discard(more) } else { more.to_vec() };
         mkfs.args(options).args(more).arg(device.path()?);
         match self {
-            Self::Ext4 => run_with(&mut mkfs, Limit::Idle(limit))?,
-            Self::Xfs => run_with_table(&mut mkfs, "", Limit::Idle(limit))?,
+            Self::Ext4 => run_tool(&mut mkfs, ToolTimeout::Idle(timeout))?,
+            Self::Xfs => run_with_own_mount_table(&mut mkfs, "", ToolTimeout::Idle(timeout))?,
         };
         device.sync()
     }
 
     /// Repairs what can be repaired without a decision, and fails if more is damaged. XFS does this
     /// when it is mounted.
-    pub(crate) fn repair(self, device: &Device, limit: Duration) -> Result<(), Status> {
+    pub(crate) fn repair(self, device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
         if self == Self::Xfs {
             return Ok(());
         }
         let mut e2fsck = Command::new("e2fsck");
-        let output = e2fsck::run(e2fsck.arg("-p").arg(device.path()?), limit)?;
+        let output = e2fsck::run(e2fsck.arg("-p").arg(device.path()?), timeout)?;
         // The exit code is a sum: 1 errors were repaired, 4 errors are left, 8 and more it could not
         // look, for example because another container still has the filesystem.
         match output.status.code() {
@@ -74,14 +74,14 @@ impl FileSystem {
             Some(code) if code & 4 != 0 => {
                 let found = String::from_utf8_lossy(&output.stdout);
                 let found = found.split_whitespace().collect::<Vec<_>>().join(" ");
-                return Err(damaged(&format!("e2fsck: {found}")));
+                return Err(damaged_filesystem_error(&format!("e2fsck: {found}")));
             }
             Some(..4) => tracing::warn!(%device, "filesystem repaired"),
             Some(_) if device.is_busy()? => {
                 tracing::warn!(%device, "filesystem not checked, because the device is in use");
             }
             // A read has failed, or it was killed in the middle of a repair.
-            _ => return Err(failure(&e2fsck, &output)),
+            _ => return Err(tool_error(&e2fsck, &output)),
         }
         Ok(())
     }
@@ -91,8 +91,8 @@ impl FileSystem {
         self,
         from: &Path,
         target: &Path,
-        options: &Options,
-        limit: Duration,
+        options: &MountOptions,
+        timeout: Duration,
     ) -> Result<(), Status> {
         let own = match self {
             // Otherwise the superblock decides, and its author may have chosen a panic of the node.
@@ -100,52 +100,73 @@ impl FileSystem {
             // A clone has the UUID of its source.
             Self::Xfs => "nouuid",
         };
-        let options = Options::default().with(own).followed_by(options);
-        match mount(self.name(), from.as_os_str(), target, &options, &[], Limit::Idle(limit)) {
+        let options = MountOptions::default().with(own).followed_by(options);
+        match mount(
+            self.name(),
+            from.as_os_str(),
+            target,
+            &options,
+            &[],
+            ToolTimeout::Idle(timeout),
+        ) {
             Err(error) if error.message().contains("Structure needs cleaning") => {
-                Err(damaged(error.message()))
+                Err(damaged_filesystem_error(error.message()))
             }
             mounted => mounted,
         }
     }
 
-    pub(crate) fn skips_journal(self, option: &Item) -> bool {
+    pub(crate) fn skips_journal(self, option: &MountOption) -> bool {
         matches!((self, option.name()), (_, "norecovery") | (Self::Ext4, "noload"))
     }
 
     /// The options for a mount that does not write to the disk at all. The kernel then refuses some
     /// that are only about writing.
-    pub(crate) fn without_journal(self, options: &Options) -> Options {
+    pub(crate) fn without_journal(self, options: &MountOptions) -> MountOptions {
         let rest = options.without(|option| match (self, option.name()) {
             (Self::Ext4, name) => {
                 matches!(name, "commit" | "data" | "data_err") || name.contains("journal_")
             }
             (Self::Xfs, name) => name.ends_with("quota") || name.ends_with("qnoenforce"),
         });
-        Options::default().with("norecovery").followed_by(&rest)
+        MountOptions::default().with("norecovery").followed_by(&rest)
     }
 
     /// Lets the mounted filesystem use the whole device.
-    pub(crate) fn grow(self, device: &Device, point: &Path, limit: Duration) -> Result<(), Status> {
-        let (limit, device) = (Limit::Idle(limit), device.path()?);
+    pub(crate) fn grow(
+        self,
+        device: &BlockDevice,
+        point: &Path,
+        timeout: Duration,
+    ) -> Result<(), Status> {
+        let (timeout, device) = (ToolTimeout::Idle(timeout), device.path()?);
         // Of several mounts, resize2fs would take the first, even if that is read-only.
-        let table = format!("{} {} {} rw 0 0\n", escape(device), escape(point), self.name());
+        let table = format!(
+            "{} {} {} rw 0 0\n",
+            escape_for_mount_table(device),
+            escape_for_mount_table(point),
+            self.name()
+        );
         match self {
-            Self::Ext4 => run_with_table(Command::new("resize2fs").arg(device), &table, limit),
-            Self::Xfs => {
-                run_with_table(Command::new("xfs_growfs").arg("-d").arg(point), &table, limit)
+            Self::Ext4 => {
+                run_with_own_mount_table(Command::new("resize2fs").arg(device), &table, timeout)
             }
+            Self::Xfs => run_with_own_mount_table(
+                Command::new("xfs_growfs").arg("-d").arg(point),
+                &table,
+                timeout,
+            ),
         }
         .map(drop)
     }
 }
 
 /// Whether the log of an XFS is known to have nothing to replay. Its superblock does not say.
-pub(crate) fn has_clean_log(device: &Device, limit: Duration) -> Result<bool, Status> {
+pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Result<bool, Status> {
     let mut print = Command::new("sh");
     // After the state, it would print the whole log.
     print.args(["-c", r#"xfs_logprint -t "$0" | head -c 4096"#]).arg(device.path()?);
-    let log = run_with_table(&mut print, "", Limit::Idle(limit));
+    let log = run_with_own_mount_table(&mut print, "", ToolTimeout::Idle(timeout));
     Ok(log.is_ok_and(|log| log.contains("state: <CLEAN>")))
 }
 
@@ -161,7 +182,7 @@ fn without_discard(arguments: &[String]) -> Vec<String> {
 }
 
 /// A path as the mount table has it.
-fn escape(path: &Path) -> String {
+fn escape_for_mount_table(path: &Path) -> String {
     let escape = |c: char| match c {
         ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(c)),
         _ => c.to_string(),
@@ -169,7 +190,7 @@ fn escape(path: &Path) -> String {
     path.to_string_lossy().chars().map(escape).collect()
 }
 
-pub(crate) fn damaged(reason: &str) -> Status {
+pub(crate) fn damaged_filesystem_error(reason: &str) -> Status {
     let advice = "repair the volume by hand, with e2fsck or xfs_repair";
     Status::data_loss(format!("the filesystem is damaged; {advice}: {reason}"))
 }
@@ -177,7 +198,7 @@ pub(crate) fn damaged(reason: &str) -> Status {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn extended_options_of_the_driver_do_not_discard_the_disk() {
+    fn nodiscard_is_added_to_each_extended_mkfs_option_of_the_driver() {
         let arguments = ["-E", "stride=2", "-i", "4096", "-Ediscard"].map(str::to_owned);
         let expected = "-E nodiscard,stride=2 -i 4096 -Enodiscard,discard";
         assert_eq!(super::without_discard(&arguments).join(" "), expected);

@@ -7,27 +7,27 @@ use tonic::Status;
 
 use super::file_system::FileSystem;
 use super::superblock::{Superblock, is_zero};
-use crate::kernel::device::{BLOCK, Device};
+use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 use crate::kernel::holders::wait_until_free;
 use crate::storage::{Record, Storage};
-use crate::tool::{Limit, run_with};
+use crate::tool::{ToolTimeout, run_tool};
 use crate::volume::NodeVolume;
 
 /// How much is read at each end of a disk.
-const EDGE: u64 = 1 << 20;
+const EDGE_BYTES: u64 = 1 << 20;
 
 /// How much is read at each further place of a disk without a record.
-const SAMPLE: u64 = 64 << 10;
+const SAMPLE_BYTES: u64 = 64 << 10;
 
 /// Formats a blank disk if the volume needs a filesystem. Afterwards the record, if there is one, says
 /// [`Record::Used`], and only then may a pod get the disk.
-pub(crate) async fn prepare(
+pub(crate) async fn format_if_blank(
     storage: &dyn Storage,
     volume: &NodeVolume,
-    device: &Device,
+    device: &BlockDevice,
     has_serial: bool,
     was_staged: bool,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), Status> {
     let failed = |verb: &str, error: Status| {
         let (id, error) = (&volume.id, error.message());
@@ -37,7 +37,9 @@ pub(crate) async fn prepare(
     let has_record = record != Record::Unknown;
     let is_used = match record {
         // The mount says what is wrong if this is not a filesystem.
-        Record::Unknown => was_staged || volume.is_block || !is_zero(&device.read(0, BLOCK)?),
+        Record::Unknown => {
+            was_staged || volume.is_block || !is_zero(&device.read(0, IO_BLOCK_SIZE)?)
+        }
         record => record == Record::Used,
     };
     if is_used {
@@ -58,8 +60,8 @@ pub(crate) async fn prepare(
                 format!("cannot format {}: the driver provides no serial number", volume.id);
             return Err(Status::failed_precondition(reason));
         }
-        wait_until_free(device, limit)?;
-        if let Some(found) = contradiction(device, record, fs, limit)? {
+        wait_until_free(device, timeout)?;
+        if let Some(found) = find_unexpected_content(device, record, fs, timeout)? {
             let claim = if has_record { "is recorded as blank" } else { "has no filesystem" };
             let advice = if has_record { "" } else { "; erase the disk if it was never used" };
             return Err(Status::failed_precondition(format!(
@@ -69,37 +71,37 @@ pub(crate) async fn prepare(
         }
         let options = storage.mkfs_options(volume).await?;
         set_record(Record::Formatting).await?;
-        fs.make(device, &options, limit)?;
+        fs.format(device, &options, timeout)?;
         tracing::info!(volume = volume.id, %device, fs = fs.name(), has_record, "blank disk formatted");
     }
     set_record(Record::Used).await
 }
 
 /// What a disk has, but cannot have if its record is right.
-fn contradiction(
-    device: &Device,
+fn find_unexpected_content(
+    device: &BlockDevice,
     record: Record,
     fs: FileSystem,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Option<String>, Status> {
     let size = device.size()?;
-    let edge = EDGE.min(size);
+    let edge = EDGE_BYTES.min(size);
     let mut has_data = false;
     for offset in [0, size - edge] {
         has_data |= !is_zero(&device.read(offset, edge as usize)?);
     }
     if record == Record::Unknown {
-        for offset in samples(size) {
-            has_data |= !is_zero(&device.read(offset, SAMPLE as usize)?);
+        for offset in sample_offsets(size) {
+            has_data |= !is_zero(&device.read(offset, SAMPLE_BYTES as usize)?);
         }
     }
-    if Superblock::parse(&device.read(0, BLOCK)?).is_ok_and(|found| found.was_mounted) {
+    if Superblock::parse(&device.read(0, IO_BLOCK_SIZE)?).is_ok_and(|found| found.was_mounted) {
         return Ok(Some("a filesystem that was in use".into()));
     }
     // It knows all signatures, but says nothing after a read error. So it can only object.
     let mut wipefs = Command::new("wipefs");
     wipefs.args(["--no-act", "--noheadings", "--output=TYPE"]).arg(device.path()?);
-    let signatures = run_with(&mut wipefs, Limit::Idle(limit))?;
+    let signatures = run_tool(&mut wipefs, ToolTimeout::Idle(timeout))?;
     let is_blank = record != Record::Formatting;
     let signature = signatures.split_whitespace().find(|name| is_blank || *name != fs.name());
     let signature = signature.map(|name| format!("the signature of {name}"));
@@ -107,7 +109,10 @@ fn contradiction(
 }
 
 /// Among them are the places where ext4 and XFS by default keep copies of their superblock.
-fn samples(size: u64) -> impl Iterator<Item = u64> {
-    let parts = (1..32).map(move |part| size / 32 * part / SAMPLE * SAMPLE);
-    (20..64).map(|power| 1 << power).chain(parts).filter(move |offset| offset + SAMPLE <= size)
+fn sample_offsets(size: u64) -> impl Iterator<Item = u64> {
+    let parts = (1..32).map(move |part| size / 32 * part / SAMPLE_BYTES * SAMPLE_BYTES);
+    (20..64)
+        .map(|power| 1 << power)
+        .chain(parts)
+        .filter(move |offset| offset + SAMPLE_BYTES <= size)
 }

@@ -11,28 +11,28 @@ use rustix::mount::{FsOpenFlags, fsconfig_create, fsconfig_set_string, fsopen};
 use tonic::Status;
 
 use super::superblock::Superblock;
-use crate::kernel::device::Device;
+use crate::kernel::device::BlockDevice;
 use crate::kernel::holders::wait_until_free;
-use crate::kernel::inspect::within;
+use crate::kernel::inspect::call_with_timeout;
 use crate::kernel::optional_checks;
 
 /// Whether the filesystem is mounted, or has changes that are only in its journal.
-pub(crate) fn is_pending(device: &Device) -> Result<bool, Status> {
+pub(crate) fn is_pending(device: &BlockDevice) -> Result<bool, Status> {
     Ok(Superblock::read(device)?.needs_recovery == Some(true))
 }
 
 /// Call this before each tool that writes to the unmounted filesystem.
-pub(crate) fn replay(device: &Device, limit: Duration) -> Result<(), Status> {
+pub(crate) fn replay(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     if !is_pending(device)? {
         return Ok(());
     }
-    match within(device.path()?, limit, open_and_close)? {
+    match call_with_timeout(device.path()?, timeout, open_and_close_ext4)? {
         None => {
             Err(Status::unavailable(format!("the journal of {device} is still being replayed")))
         }
-        Some(Ok(())) => wait_until_free(device, limit),
+        Some(Ok(())) => wait_until_free(device, timeout),
         Some(Err(Errno::NOSYS | Errno::PERM)) => {
-            optional_checks::JOURNAL.skip();
+            optional_checks::JOURNAL.log_skipped();
             Ok(())
         }
         // These codes prove damage, which only `e2fsck` can repair. Others may mean full storage.
@@ -48,7 +48,7 @@ pub(crate) fn replay(device: &Device, limit: Duration) -> Result<(), Status> {
 /// Opens and closes the filesystem without a mount point, so that a killed driver leaves nothing.
 ///
 /// With `ro`, the kernel would ignore multi-mount protection, and fail to replay fast commits.
-fn open_and_close(device: &Path) -> Result<(), Errno> {
+fn open_and_close_ext4(device: &Path) -> Result<(), Errno> {
     let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", device)?;
     fsconfig_set_string(&context, "errors", "remount-ro")?;

@@ -5,19 +5,19 @@ use std::time::Duration;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::{Code, Status};
 
-use super::file_system::{FileSystem, has_clean_log};
+use super::file_system::{FileSystem, has_clean_xfs_log};
 use super::superblock::Superblock;
 use super::{journal, offline_resize, option_checks};
-use crate::kernel::device::Device;
-use crate::mount::options::Options;
+use crate::kernel::device::BlockDevice;
+use crate::mount::options::MountOptions;
 use crate::volume::NodeVolume;
 
 pub(crate) fn mount_disk(
-    device: &Device,
+    device: &BlockDevice,
     volume: &NodeVolume,
-    options: &Options,
+    options: &MountOptions,
     is_local: bool,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), Status> {
     let found = Superblock::read(device)?;
     let (fs, path, is_protected) = (found.fs, &volume.staging_path, device.is_write_protected());
@@ -30,14 +30,14 @@ pub(crate) fn mount_disk(
             )));
         }
         if fs == FileSystem::Ext4 {
-            offline_resize::recover(device, limit)?;
+            offline_resize::recover(device, timeout)?;
         }
         // Another container may still have the filesystem mounted.
         if found.needs_recovery == Some(true) && device.is_busy()? {
             tracing::warn!(%device, "filesystem not checked, because the device is in use");
         } else {
-            journal::replay(device, limit)?;
-            fs.repair(device, limit)?;
+            journal::replay(device, timeout)?;
+            fs.repair(device, timeout)?;
         }
     }
     // Each node would replay the journal, also for a read-only mount.
@@ -46,11 +46,11 @@ pub(crate) fn mount_disk(
     let lacks_changes = options.iter().any(|option| fs.skips_journal(option))
         && match fs {
             FileSystem::Ext4 => found.needs_recovery == Some(true),
-            FileSystem::Xfs => !has_clean_log(device, limit)?,
+            FileSystem::Xfs => !has_clean_xfs_log(device, timeout)?,
         };
-    if let Err(error) = fs.mount(device.path()?, path, options, limit) {
+    if let Err(error) = fs.mount(device.path()?, path, options, timeout) {
         if error.code() == Code::Internal {
-            option_checks::try_on(fs, device.path()?, path, options, limit)?;
+            option_checks::check_by_mounting(fs, device.path()?, path, options, timeout)?;
         }
         return Err(error);
     }

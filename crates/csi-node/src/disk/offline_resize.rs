@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use super::file_system::{FileSystem, damaged};
+use super::file_system::{FileSystem, damaged_filesystem_error};
 use super::superblock::{Superblock, is_zero};
 use super::{e2fsck, journal};
-use crate::kernel::device::{BLOCK, Device};
-use crate::tool::{Limit, failure, output, run_with_table};
+use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
+use crate::tool::{ToolTimeout, output, run_with_own_mount_table, tool_error};
 
 /// An ext4 does not use the bytes before its superblock. They take the marker, and then the copy.
 const SUPERBLOCK: Range<usize> = 1024..2048;
@@ -30,20 +30,20 @@ const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
 
 /// Whether an online resize was refused before it began. After an I/O error, an offline resize would
 /// fail too.
-pub(crate) fn is_needed_after(error: &str) -> bool {
+pub(crate) fn is_online_resize_refused(error: &str) -> bool {
     ["Permission denied to resize", "does not support online resizing"]
         .iter()
         .any(|it| error.contains(it))
 }
 
 /// Fails if an interruption could lose data. The filesystem may still be mounted.
-pub(crate) fn check_possible(device: &Device) -> Result<(), Status> {
+pub(crate) fn check_possible(device: &BlockDevice) -> Result<(), Status> {
     let found = Superblock::read(device)?;
     let reason = if found.fs != FileSystem::Ext4 || found.max_size_in_place == 0 {
         "the filesystem has a feature that makes an offline resize unsafe".to_owned()
     } else if device.size()? > found.max_size_in_place {
         format!("beyond {} bytes, resize2fs would have to move data", found.max_size_in_place)
-    } else if !is_zero(&device.read(0, BLOCK)?[..SUPERBLOCK.start]) {
+    } else if !is_zero(&device.read(0, IO_BLOCK_SIZE)?[..SUPERBLOCK.start]) {
         "the boot sectors of the disk are in use".to_owned()
     } else {
         return Ok(());
@@ -52,37 +52,36 @@ pub(crate) fn check_possible(device: &Device) -> Result<(), Status> {
 }
 
 /// Call [`check_possible`] before, and [`recover`] before the next mount.
-pub(crate) fn grow(device: &Device, limit: Duration) -> Result<(), Status> {
+pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     // `e2fsck -n` and `resize2fs -f` both ignore the journal.
     if journal::is_pending(device)? {
         return Err(Status::unavailable(
             "the unmount could not empty the journal; is the storage full?",
         ));
     }
-    let (path, limit) = (device.path()?, Limit::Idle(limit));
+    let (path, timeout) = (device.path()?, ToolTimeout::Idle(timeout));
     // A check that writes could mark the filesystem as damaged, and then it would not be mounted.
-    run_with_table(Command::new("e2fsck").args(["-f", "-n"]).arg(path), "", limit).map_err(
-        |error| {
+    run_with_own_mount_table(Command::new("e2fsck").args(["-f", "-n"]).arg(path), "", timeout)
+        .map_err(|error| {
             Status::new(
                 error.code(),
                 format!("the filesystem fails its check: {}", error.message()),
             )
-        },
-    )?;
-    let mut copy = device.read(0, BLOCK)?[SUPERBLOCK].to_vec();
+        })?;
+    let mut copy = device.read(0, IO_BLOCK_SIZE)?[SUPERBLOCK].to_vec();
     copy.drain(PADDING);
     // In this order, so that the copy is never there without the marker.
     device.write(0, &marker(device)?)?;
     device.write(MARKER_LENGTH as u64, &copy)?;
     // Without -f, it asks for a check that writes. It still refuses a disk that is in use.
-    run_with_table(Command::new("resize2fs").arg("-f").arg(path), "", limit)?;
+    run_with_own_mount_table(Command::new("resize2fs").arg("-f").arg(path), "", timeout)?;
     device.sync()?;
     remove_marker(device)
 }
 
 /// Repairs the filesystem if [`grow`] has failed or was interrupted.
-pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
-    let head = device.read(0, BLOCK)?;
+pub(crate) fn recover(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
+    let head = device.read(0, IO_BLOCK_SIZE)?;
     if !head.starts_with(MARKER_TEXT.as_bytes()) {
         return Ok(());
     }
@@ -94,11 +93,11 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         if !has_valid_checksum(current) && has_valid_checksum(&copy) {
             device.write(SUPERBLOCK.start as u64, &copy)?;
         }
-        journal::replay(device, limit)?;
+        journal::replay(device, timeout)?;
         // With -y, e2fsck overwrites a block that it cannot read.
         let mut trial = Command::new("e2fsck");
         trial.args(["-f", "-n"]).env("LC_ALL", "C").arg(device.path()?);
-        if has_read_error(&output(&mut trial, Limit::Idle(limit))?) {
+        if has_read_error(&output(&mut trial, ToolTimeout::Idle(timeout))?) {
             let reason =
                 format!("{device} returns read errors; not repairing an unfinished resize");
             return Err(Status::unavailable(reason));
@@ -106,12 +105,16 @@ pub(crate) fn recover(device: &Device, limit: Duration) -> Result<(), Status> {
         let mut e2fsck = Command::new("e2fsck");
         // It may be interrupted too, so it must not rewrite the metadata of files.
         e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).env("LC_ALL", "C").arg(device.path()?);
-        let output = e2fsck::run(&mut e2fsck, limit)?;
+        let output = e2fsck::run(&mut e2fsck, timeout)?;
         match output.status.code() {
-            _ if has_read_error(&output) => return Err(damaged("e2fsck reported a read error")),
+            _ if has_read_error(&output) => {
+                return Err(damaged_filesystem_error("e2fsck reported a read error"));
+            }
             Some(..4) => tracing::warn!(%device, "filesystem checked after an unfinished resize"),
-            Some(4..8) => return Err(damaged("e2fsck cannot repair an unfinished resize")),
-            _ => return Err(failure(&e2fsck, &output)),
+            Some(4..8) => {
+                return Err(damaged_filesystem_error("e2fsck cannot repair an unfinished resize"));
+            }
+            _ => return Err(tool_error(&e2fsck, &output)),
         }
         device.sync()?;
     }
@@ -122,13 +125,13 @@ fn has_read_error(e2fsck: &Output) -> bool {
     String::from_utf8_lossy(&e2fsck.stdout).contains("Error reading block")
 }
 
-fn marker(device: &Device) -> Result<Vec<u8>, Status> {
+fn marker(device: &BlockDevice) -> Result<Vec<u8>, Status> {
     let mut marker = format!("{MARKER_TEXT}{}", Superblock::read(device)?.mount_time).into_bytes();
     marker.resize(MARKER_LENGTH, 0);
     Ok(marker)
 }
 
-fn remove_marker(device: &Device) -> Result<(), Status> {
+fn remove_marker(device: &BlockDevice) -> Result<(), Status> {
     device.write(MARKER_LENGTH as u64, &[0; SUPERBLOCK.start - MARKER_LENGTH])?;
     device.write(0, &[0; MARKER_LENGTH])
 }

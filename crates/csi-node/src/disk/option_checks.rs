@@ -12,17 +12,17 @@ use tonic::Status;
 
 use super::file_system::FileSystem;
 use super::superblock::Superblock;
-use crate::kernel::mount_point::{Point, mounts};
+use crate::kernel::mount_point::{MountPoint, read_mount_table};
 use crate::kernel::{mount_flags, namespace, optional_checks};
-use crate::mount::options::{Item, Options};
-use crate::tool::TIME_LIMIT;
+use crate::mount::options::{MountOption, MountOptions};
+use crate::tool::DEFAULT_TIMEOUT;
 
 /// For every filesystem, besides the flags of a mount.
-const COMMON: &str = "async dirsync lazytime loud mand nofail nolazytime nomand silent sync _netdev \
+const COMMON_OPTIONS: &str = "async dirsync lazytime loud mand nofail nolazytime nomand silent sync _netdev \
     auto noauto user nouser users group owner iversion noiversion comment context defcontext \
     fscontext rootcontext";
 
-const EXT4: &str = "acl auto_da_alloc barrier block_validity bsddf bsdgroups commit data \
+const EXT4_OPTIONS: &str = "acl auto_da_alloc barrier block_validity bsddf bsdgroups commit data \
     data_err dax debug delalloc dioread_lock dioread_nolock discard errors grpid grpjquota \
     grpquota i_version init_itable inlinecrypt inode_readahead_blks journal_async_commit \
     journal_checksum journal_ioprio jqfmt max_batch_time max_dir_size_kb mb_optimize_scan \
@@ -31,16 +31,16 @@ const EXT4: &str = "acl auto_da_alloc barrier block_validity bsddf bsdgroups com
     nouser_xattr prjquota quota resgid resuid sb stripe sysvgroups user_xattr usrjquota usrquota \
     warn_on_error nowarn_on_error";
 
-const XFS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce gquota grpid \
+const XFS_OPTIONS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce gquota grpid \
     grpquota ikeep inode32 inode64 largeio logbsize logbufs logdev noalign noattr2 nodiscard \
     nogrpid noikeep nolargeio noquota norecovery nouuid pqnoenforce pquota prjquota qnoenforce \
     quota rtdev sunit swalloc swidth sysvgroups uqnoenforce uquota usrquota wsync";
 
 /// The options that set SELinux labels.
-const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
+const SELINUX_OPTIONS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
 /// They mount, but the result is a stopped filesystem, or only a part of one.
-const USELESS: [&str; 2] = ["abort", "X-mount.subdir"];
+const UNSUPPORTED_OPTIONS: [&str; 2] = ["abort", "X-mount.subdir"];
 
 /// Checks mount options for `ext4` or `xfs`. If the process may mount, the kernel also checks each
 /// value.
@@ -52,7 +52,7 @@ const USELESS: [&str; 2] = ["abort", "X-mount.subdir"];
 ///
 /// INVALID_ARGUMENT for an unknown or invalid option, or for another `fs_type`.
 pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Status> {
-    check(FileSystem::parse(fs_type)?, &Options::parse(options)?)
+    check(FileSystem::parse(fs_type)?, &MountOptions::parse(options)?)
 }
 
 /// Checks mount options by mounting the ext4 or XFS in an image file. If the process may not mount,
@@ -67,30 +67,30 @@ pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Stat
 /// INVALID_ARGUMENT for an option with which the image does not mount on this machine, and
 /// FAILED_PRECONDITION if the image has neither ext4 nor XFS.
 pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status> {
-    let (fs, options) = (Superblock::of_image(image)?.fs, Options::parse(options)?);
+    let (fs, options) = (Superblock::read_from_image(image)?.fs, MountOptions::parse(options)?);
     let dir = image.parent().unwrap_or(image);
-    try_on(fs, image, dir, &options, TIME_LIMIT)?;
-    if !CONTEXTS.iter().any(|context| options.has(context)) {
+    check_by_mounting(fs, image, dir, &options, DEFAULT_TIMEOUT)?;
+    if !SELINUX_OPTIONS.iter().any(|context| options.has(context)) {
         return Ok(());
     }
     let describe = || {
-        fs.mount(image, dir, &options, TIME_LIMIT).ok()?;
-        let mount = Point::at(dir).ok()??.describe().ok();
+        fs.mount(image, dir, &options, DEFAULT_TIMEOUT).ok()?;
+        let mount = MountPoint::at(dir).ok()??.table_entry().ok();
         unmount(dir, UnmountFlags::empty()).ok().and(mount)
     };
-    match namespace::private(describe).ok().flatten() {
-        Some(mount) => ignored_context(&mount, &options).map(drop),
+    match namespace::run_in_private_namespace(describe).ok().flatten() {
+        Some(mount) => find_ignored_selinux_option(&mount, &options).map(drop),
         None => Ok(()),
     }
 }
 
 /// An option for SELinux that `mount` has dropped. That is an error if the node has SELinux.
-pub(crate) fn ignored_context(
+pub(crate) fn find_ignored_selinux_option(
     mount: &Mount,
-    options: &Options,
+    options: &MountOptions,
 ) -> Result<Option<&'static str>, Status> {
-    match CONTEXTS.into_iter().find(|it| options.has(it) && !mount.has_fs_value(it)) {
-        Some(option) if mounts()?.iter().any(|mount| mount.has_fs_option("seclabel")) => {
+    match SELINUX_OPTIONS.into_iter().find(|it| options.has(it) && !mount.has_fs_value(it)) {
+        Some(option) if read_mount_table()?.iter().any(|mount| mount.has_fs_option("seclabel")) => {
             Err(Status::invalid_argument(format!(
                 "mount ignores the option {option:?}; for SELinux, the driver's container needs \
                  /etc/selinux and /sys/fs/selinux of the node"
@@ -101,36 +101,36 @@ pub(crate) fn ignored_context(
 }
 
 /// Fails for an option that the kernel would ignore for a bind mount.
-pub(crate) fn check_bind(options: &Options) -> Result<(), Status> {
+pub(crate) fn check_bind_options(options: &MountOptions) -> Result<(), Status> {
     let Some(option) = options.iter().find(|option| !option.is_flag()) else { return Ok(()) };
-    let (label, known) = (option.label(), mount_flags::names(MountFlags::all()));
+    let (label, known) = (option.label(), mount_flags::option_names(MountFlags::all()));
     let reason = format!("unknown mount option {label} for a directory; expected {known}");
     Err(Status::invalid_argument(reason))
 }
 
 /// Fails if a filesystem mounts without its options, but not with them. `point` is any directory.
-pub(crate) fn try_on(
+pub(crate) fn check_by_mounting(
     fs: FileSystem,
     from: &Path,
     point: &Path,
-    options: &Options,
-    limit: Duration,
+    options: &MountOptions,
+    timeout: Duration,
 ) -> Result<(), Status> {
     check(fs, options)?;
     if fs == FileSystem::Xfs && options.has("norecovery") && !options.is_read_only() {
         return Err(Status::invalid_argument("mount option \"norecovery\" for xfs needs ro"));
     }
     // No attempt may write more than the real mount would.
-    let is_fixed = |option: &Item| option.is_flag() || fs.skips_journal(option);
+    let is_fixed = |option: &MountOption| option.is_flag() || fs.skips_journal(option);
     let suspects: Vec<_> = options.iter().filter(|option| !is_fixed(option)).collect();
     let mounts_without = |is_dropped: &dyn Fn(&str) -> bool| {
         let options = options.without(|option| !is_fixed(option) && is_dropped(option.name()));
         let attempt = || {
-            let is_mounted = fs.mount(from, point, &options, limit).is_ok();
+            let is_mounted = fs.mount(from, point, &options, timeout).is_ok();
             // After `nofail`, there may be no mount.
             is_mounted && unmount(point, UnmountFlags::empty()).is_ok()
         };
-        namespace::private(attempt).unwrap_or(false)
+        namespace::run_in_private_namespace(attempt).unwrap_or(false)
     };
     let works = || mounts_without(&|_| false);
     // The first failure may have had a reason that has passed.
@@ -152,19 +152,19 @@ pub(crate) fn try_on(
     )))
 }
 
-fn check(fs: FileSystem, options: &Options) -> Result<(), Status> {
-    let (name, own) = (fs.name(), if fs == FileSystem::Ext4 { EXT4 } else { XFS });
+fn check(fs: FileSystem, options: &MountOptions) -> Result<(), Status> {
+    let (name, own) = (fs.name(), if fs == FileSystem::Ext4 { EXT4_OPTIONS } else { XFS_OPTIONS });
     for option in options.iter() {
         let is_in = |list: &str| list.split(' ').any(|known| known == option.name());
         // Options for other programs start with x- or X-.
         let is_foreign = ["x-", "X-"].iter().any(|prefix| option.name().starts_with(prefix));
         let label = option.label();
-        let reason = if USELESS.contains(&option.name()) {
+        let reason = if UNSUPPORTED_OPTIONS.contains(&option.name()) {
             format!("mount option {label} does not work for a volume")
-        } else if option.is_flag() || is_foreign || is_in(COMMON) {
+        } else if option.is_flag() || is_foreign || is_in(COMMON_OPTIONS) {
             continue;
         } else {
-            match (ask_kernel(fs, option), is_in(own)) {
+            match (is_accepted_by_kernel(fs, option), is_in(own)) {
                 (Some(true), _) | (None, true) => continue,
                 (Some(false), true) if option.value().is_some() => {
                     format!("invalid value of the mount option {label} for {name}")
@@ -173,8 +173,8 @@ fn check(fs: FileSystem, options: &Options) -> Result<(), Status> {
                     "mount option {label} for {name} needs a value, or this kernel does not have it"
                 ),
                 (_, false) => format!(
-                    "unknown mount option {label} for {name}; expected {own} {COMMON} {}",
-                    mount_flags::names(MountFlags::all()).replace(',', " ")
+                    "unknown mount option {label} for {name}; expected {own} {COMMON_OPTIONS} {}",
+                    mount_flags::option_names(MountFlags::all()).replace(',', " ")
                 ),
             }
         };
@@ -184,12 +184,12 @@ fn check(fs: FileSystem, options: &Options) -> Result<(), Status> {
 }
 
 /// Whether the kernel accepts an option. None if it cannot say.
-fn ask_kernel(fs: FileSystem, option: &Item) -> Option<bool> {
+fn is_accepted_by_kernel(fs: FileSystem, option: &MountOption) -> Option<bool> {
     let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC).ok();
     // Before Linux 5.17, ext4 accepts anything here.
     let context = context.filter(|context| fsconfig_set_flag(context, "no-such-option").is_err());
     let Some(context) = context else {
-        optional_checks::OPTION_VALUES.skip();
+        optional_checks::OPTION_VALUES.log_skipped();
         return None;
     };
     let answer = match option.value() {
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unknown_options_are_refused() {
+    fn known_mount_options_are_accepted_and_unknown_or_unsupported_options_are_rejected() {
         let check = |fs, flags: &str| check_mount_options(fs, &[flags.to_owned()]);
         for flags in ["", "noatime", "noatime,data=journal", "x-systemd.automount", "discard,"] {
             check("ext4", flags).unwrap();

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::file_system::FileSystem;
 use crate::error::At;
-use crate::kernel::device::{BLOCK, Device};
+use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 
 /// Returns the largest sector size, up to 4096, with which the ext4 or XFS in an image file mounts.
 ///
@@ -21,11 +21,11 @@ use crate::kernel::device::{BLOCK, Device};
 ///
 /// FAILED_PRECONDITION if the image has neither ext4 nor XFS, and INTERNAL if it cannot be read.
 pub fn sector_size(image: &Path) -> Result<u32, Status> {
-    Ok(Superblock::of_image(image)?.sector_size)
+    Ok(Superblock::read_from_image(image)?.sector_size)
 }
 
 /// Where Btrfs has its superblock. RAID, bcache and ZFS start before it, also after zeros.
-const BTRFS: usize = 64 << 10;
+const BTRFS_SUPERBLOCK_OFFSET: usize = 64 << 10;
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Superblock {
@@ -37,7 +37,7 @@ pub(crate) struct Superblock {
     pub(crate) size: u64,
     /// How many more bytes its disk can have that it cannot use, because they are too few for a group
     /// of blocks.
-    tail: u64,
+    unusable_tail: u64,
     /// The size up to which an ext4 grows without moving any block that is in use. 0 if that is unknown.
     pub(crate) max_size_in_place: u64,
     /// The bytes of the log of an XFS, which `statfs` leaves out.
@@ -52,12 +52,12 @@ pub(crate) struct Superblock {
 }
 
 impl Superblock {
-    pub(crate) fn read(device: &Device) -> Result<Self, Status> {
-        Self::find(device, |length| device.read(0, length))
+    pub(crate) fn read(device: &BlockDevice) -> Result<Self, Status> {
+        Self::read_with(device, |length| device.read(0, length))
     }
 
-    pub(crate) fn of_image(image: &Path) -> Result<Self, Status> {
-        Self::find(image.display(), |length| {
+    pub(crate) fn read_from_image(image: &Path) -> Result<Self, Status> {
+        Self::read_with(image.display(), |length| {
             let mut head = vec![0; length];
             File::open(image).and_then(|mut file| file.read_exact(&mut head)).at(image)?;
             Ok(head)
@@ -66,18 +66,18 @@ impl Superblock {
 
     /// Whether it would grow on a disk of this size.
     pub(crate) fn is_too_small_for(&self, disk_size: u64) -> bool {
-        disk_size.saturating_sub(self.size) > self.tail
+        disk_size.saturating_sub(self.size) > self.unusable_tail
     }
 
-    fn find(
+    fn read_with(
         disk: impl Display,
         read: impl Fn(usize) -> Result<Vec<u8>, Status>,
     ) -> Result<Self, Status> {
-        Self::parse(&read(BLOCK)?).map_err(|found| {
+        Self::parse(&read(IO_BLOCK_SIZE)?).map_err(|found| {
             // The word "zeros" invites somebody to format it.
-            let more = if found == "zeros" { read(BTRFS + BLOCK).ok() } else { None };
+            let more = if found == "zeros" { read(BTRFS_SUPERBLOCK_OFFSET + IO_BLOCK_SIZE).ok() } else { None };
             let found = match more {
-                Some(more) if more[BTRFS + 64..].starts_with(b"_BHRfS_M") => "Btrfs",
+                Some(more) if more[BTRFS_SUPERBLOCK_OFFSET + 64..].starts_with(b"_BHRfS_M") => "Btrfs",
                 Some(more) if !is_zero(&more) => "unknown data",
                 _ => found,
             };
@@ -100,12 +100,12 @@ impl Superblock {
             return Err("a partition table");
         }
         // An ext4 does not use the first sector, so a restore can leave that of an XFS.
-        let found = Self::ext4(&head[1024..]).or_else(|| Self::xfs(head));
+        let found = Self::parse_ext4(&head[1024..]).or_else(|| Self::parse_xfs(head));
         found.ok_or(if is_zero(head) { "zeros" } else { "unknown data" })
     }
 
     /// Also ext2 and ext3, which the kernel's ext4 mounts.
-    fn ext4(block: &[u8]) -> Option<Self> {
+    fn parse_ext4(block: &[u8]) -> Option<Self> {
         let (block_shift, mount_time, magic) = (block[24], &block[44..48], &block[56..58]);
         // An XFS with small sectors has inode numbers here, which pods can influence.
         let is_ext4 = magic == [0x53, 0xef] && !block.starts_with(b"XAG");
@@ -123,11 +123,11 @@ impl Superblock {
             blocks.saturating_sub(first_block).div_ceil(covered).saturating_add(number(206, 2));
         // resize2fs rounds down to pages and clusters. It adds a group only if that has space for two
         // bitmaps, a superblock, the descriptors, its inode table and 50 more blocks.
-        let mut tail: u64 = 1024 << block[28].clamp(6, 30);
+        let mut unusable_tail: u64 = 1024 << block[28].clamp(6, 30);
         if blocks.saturating_sub(first_block) % group_blocks == 0 {
             let inode_table = (number(40, 4) * number(88, 2).max(128)).div_ceil(block_size);
             let overhead = descriptor_blocks.saturating_add(3 + inode_table + 50);
-            tail = tail.saturating_add(overhead.saturating_mul(block_size));
+            unusable_tail = unusable_tail.saturating_add(overhead.saturating_mul(block_size));
         }
         let in_place = descriptor_blocks.saturating_mul(covered).saturating_mul(block_size);
         is_ext4.then(|| Self {
@@ -135,7 +135,7 @@ impl Superblock {
             sector_size: 1024 << block_shift.min(2),
             was_mounted: !is_zero(mount_time),
             size: blocks.saturating_mul(block_size),
-            tail,
+            unusable_tail,
             max_size_in_place: if has_sparse_super2 || has_bigalloc { 0 } else { in_place },
             log_size: 0,
             mount_time: number(44, 4),
@@ -144,7 +144,7 @@ impl Superblock {
         })
     }
 
-    fn xfs(block: &[u8]) -> Option<Self> {
+    fn parse_xfs(block: &[u8]) -> Option<Self> {
         let (sector_shift, log_sequence) = (block[121], &block[240..248]);
         let block_size = big_endian(&block[4..8]);
         block.starts_with(b"XFSB").then(|| Self {
@@ -153,7 +153,7 @@ impl Superblock {
             was_mounted: !is_zero(log_sequence),
             size: big_endian(&block[8..16]).saturating_mul(block_size),
             // The kernel adds no allocation group of fewer blocks.
-            tail: 64 * block_size,
+            unusable_tail: 64 * block_size,
             max_size_in_place: 0,
             log_size: big_endian(&block[96..100]) * block_size,
             mount_time: 0,
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs mkfs.ext4 and mkfs.xfs"]
-    fn what_mkfs_makes_is_recognised() {
+    fn superblock_of_a_new_filesystem_gives_its_type_size_and_sector_size() {
         for (mkfs, option, fs, sector_size) in [
             ("mkfs.ext4", "-b1024", FileSystem::Ext4, 1024),
             ("mkfs.ext4", "-b4096", FileSystem::Ext4, 4096),
@@ -201,7 +201,7 @@ mod tests {
             let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(300 << 20).unwrap();
             run(Command::new(mkfs).arg(option).arg(image.path())).unwrap();
-            let found = Superblock::of_image(image.path()).unwrap();
+            let found = Superblock::read_from_image(image.path()).unwrap();
             assert_eq!((found.fs, found.sector_size, found.size), (fs, sector_size, 300 << 20));
             assert!(!found.was_mounted && found.needs_recovery != Some(true));
         }
@@ -209,17 +209,17 @@ mod tests {
 
     #[test]
     #[ignore = "needs mkfs.ext4 and resize2fs"]
-    fn an_ext4_is_too_small_only_if_resize2fs_grows_it() {
+    fn ext4_counts_as_too_small_exactly_when_resize2fs_can_grow_it() {
         for option in ["-b1024", "-b4096"] {
             let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(120 << 20).unwrap();
             run(Command::new("mkfs.ext4").arg(option).arg(image.path())).unwrap();
             let mut tails = 0;
             for size in (254..280).map(|half_mebibytes| half_mebibytes << 19) {
-                let before = Superblock::of_image(image.path()).unwrap();
+                let before = Superblock::read_from_image(image.path()).unwrap();
                 image.as_file().set_len(size).unwrap();
                 run(Command::new("resize2fs").arg(image.path())).unwrap();
-                let after = Superblock::of_image(image.path()).unwrap();
+                let after = Superblock::read_from_image(image.path()).unwrap();
                 assert_eq!(
                     before.is_too_small_for(size),
                     after.size > before.size,
@@ -233,21 +233,22 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_only_starts_with_zeros_is_not_called_empty() {
+    fn error_does_not_report_zeros_if_data_follows_the_first_block() {
         for (offset, bytes, expected) in [
             (0, &b""[..], "got zeros;"),
-            (BTRFS + 64, b"_BHRfS_M", "got Btrfs;"),
-            (BLOCK, b"\xfc\x4e\x2b\xa9", "got unknown data;"),
+            (BTRFS_SUPERBLOCK_OFFSET + 64, b"_BHRfS_M", "got Btrfs;"),
+            (IO_BLOCK_SIZE, b"\xfc\x4e\x2b\xa9", "got unknown data;"),
         ] {
             let mut disk = vec![0; 1 << 20];
             disk[offset..][..bytes.len()].copy_from_slice(bytes);
-            let error = Superblock::find("disk", |length| Ok(disk[..length].to_vec())).unwrap_err();
+            let error =
+                Superblock::read_with("disk", |length| Ok(disk[..length].to_vec())).unwrap_err();
             assert!(error.message().contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn leftovers_do_not_mislead() {
+    fn leftover_signatures_do_not_change_the_detected_disk_content() {
         let ext4: (usize, &[u8]) = (1080, b"\x53\xef");
         for (parts, expected) in [
             (vec![], Err("zeros")),
@@ -259,7 +260,7 @@ mod tests {
             (vec![ext4, (0, b"XFSB")], Ok(FileSystem::Ext4)),
             (vec![ext4, (0, b"XFSB"), (1024, b"XAGI")], Ok(FileSystem::Xfs)),
         ] {
-            let mut head = [0; BLOCK];
+            let mut head = [0; IO_BLOCK_SIZE];
             for (offset, bytes) in parts {
                 head[offset..][..bytes.len()].copy_from_slice(bytes);
             }
@@ -271,8 +272,8 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_damaged_superblock_has_a_valid_sector_size(seed: u64, is_xfs: bool) {
-            let mut head = [0; BLOCK];
+        fn parsing_a_random_superblock_gives_a_valid_sector_size(seed: u64, is_xfs: bool) {
+            let mut head = [0; IO_BLOCK_SIZE];
             fastrand::Rng::with_seed(seed).fill(&mut head);
             let (offset, magic) = if is_xfs { (0, &b"XFSB"[..]) } else { (1080, &b"\x53\xef"[..]) };
             head[offset..][..magic.len()].copy_from_slice(magic);

@@ -15,18 +15,18 @@ use tonic::Status;
 use crate::error::At;
 
 /// Direct I/O works with multiples of this on every disk.
-pub(crate) const BLOCK: usize = 4096;
+pub(crate) const IO_BLOCK_SIZE: usize = 4096;
 
 /// The longest wait for a device to appear, grow or become free. The kubelet then repeats its call.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+const MAX_DEVICE_WAIT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Device {
+pub(crate) struct BlockDevice {
     file: File,
     path: PathBuf,
     pub(crate) number: u64,
 }
 
-impl Device {
+impl BlockDevice {
     /// Returns `None` if the path or its disk is missing.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, Status> {
         let device = match open(path, OFlags::CLOEXEC, Mode::empty()) {
@@ -68,8 +68,8 @@ impl Device {
 
     /// Reads from the disk itself. A short read is an error too.
     pub(crate) fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, Status> {
-        let mut buffer = vec![0; length + BLOCK];
-        let start = buffer.as_ptr().align_offset(BLOCK);
+        let mut buffer = vec![0; length + IO_BLOCK_SIZE];
+        let start = buffer.as_ptr().align_offset(IO_BLOCK_SIZE);
         let aligned = &mut buffer[start..start + length];
         match self.file.read_exact_at(aligned, offset) {
             Ok(()) => Ok(aligned.to_vec()),
@@ -98,7 +98,7 @@ impl Device {
     }
 
     pub(crate) fn is_write_protected(&self) -> bool {
-        fs::read(self.sysfs().join("ro")).is_ok_and(|flag| flag == b"1\n")
+        fs::read(self.sysfs_dir().join("ro")).is_ok_and(|flag| flag == b"1\n")
     }
 
     /// Whether a mount shows the device itself. The table has only the filesystem of /dev then.
@@ -107,12 +107,12 @@ impl Device {
             && fs::metadata(&mount.point).is_ok_and(|file| file.rdev() == self.number)
     }
 
-    pub(crate) fn sysfs(&self) -> PathBuf {
+    pub(crate) fn sysfs_dir(&self) -> PathBuf {
         format!("/sys/dev/block/{}:{}", major(self.number), minor(self.number)).into()
     }
 }
 
-impl fmt::Display for Device {
+impl fmt::Display for BlockDevice {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.display().fmt(formatter)
     }
@@ -120,12 +120,12 @@ impl fmt::Display for Device {
 
 /// Gives the kernel a moment to change a device or let go of it. Returns whether it has.
 pub(crate) fn wait_until(
-    limit: Duration,
+    timeout: Duration,
     mut is_done: impl FnMut() -> Result<bool, Status>,
 ) -> Result<bool, Status> {
     let start = Instant::now();
     while !is_done()? {
-        if start.elapsed() >= limit.min(LONGEST_WAIT) {
+        if start.elapsed() >= timeout.min(MAX_DEVICE_WAIT) {
             return Ok(false);
         }
         thread::sleep(Duration::from_millis(20));

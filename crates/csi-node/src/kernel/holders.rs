@@ -9,42 +9,44 @@ use csi_identity::Mounts;
 use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, makedev, statx};
 use tonic::Status;
 
-use super::device::{Device, wait_until};
+use super::device::{BlockDevice, wait_until};
 use super::optional_checks;
 
 /// More would not fit into an event.
-const MOST: usize = 3;
+const MAX_HOLDERS: usize = 3;
 
 /// Fails, with the holders, unless the kernel lets go of a device soon.
-pub(crate) fn wait_until_free(device: &Device, limit: Duration) -> Result<(), Status> {
-    if wait_until(limit, || Ok(!device.is_busy()?))? {
+pub(crate) fn wait_until_free(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
+    if wait_until(timeout, || Ok(!device.is_busy()?))? {
         return Ok(());
     }
-    let devices = entries(&device.sysfs().join("holders"));
+    let devices = readable_entries(&device.sysfs_dir().join("holders"));
     let devices = devices.map(|holder| format!("device {}", holder.file_name().display()));
     let is_on_device =
         |file: Statx| makedev(file.stx_dev_major, file.stx_dev_minor) == device.number;
     let mut namespaces = HashSet::new();
-    let holders = devices.chain(processes(|process| {
+    let holders = devices.chain(describe_processes(|process| {
         let is_new = fs::read_link(process.join("ns/mnt")).is_ok_and(|it| namespaces.insert(it));
-        let mount = is_new.then(|| mount(process, device.number)).flatten();
-        mount.or_else(|| open_file(process, is_on_device))
+        let mount = is_new.then(|| describe_mount(process, device.number)).flatten();
+        mount.or_else(|| describe_open_file(process, is_on_device))
     }));
-    Err(Status::unavailable(format!("{device} is still in use by {}", list(holders))))
+    Err(Status::unavailable(format!("{device} is still in use by {}", join_holders(holders))))
 }
 
 /// Names the processes that have files open through a mount.
-pub(crate) fn with_open_files(mount_id: u64) -> String {
+pub(crate) fn describe_mount_users(mount_id: u64) -> String {
     let has_mount_id = |file: Statx| file.stx_mask & StatxFlags::MNT_ID.bits() != 0;
     if !statx(CWD, "/", AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(has_mount_id) {
-        optional_checks::OPEN_FILES.skip();
+        optional_checks::OPEN_FILES.log_skipped();
         return "a process that the driver cannot identify on Linux before 5.8".into();
     }
-    list(processes(|process| open_file(process, |file| file.stx_mnt_id == mount_id)))
+    join_holders(describe_processes(|process| {
+        describe_open_file(process, |file| file.stx_mnt_id == mount_id)
+    }))
 }
 
-fn list(holders: impl Iterator<Item = String>) -> String {
-    let holders: Vec<_> = holders.take(MOST).collect();
+fn join_holders(holders: impl Iterator<Item = String>) -> String {
+    let holders: Vec<_> = holders.take(MAX_HOLDERS).collect();
     if holders.is_empty() {
         return "a process that the driver cannot see without hostPID".into();
     }
@@ -52,8 +54,10 @@ fn list(holders: impl Iterator<Item = String>) -> String {
 }
 
 /// Describes the other processes for which `holds` finds something.
-fn processes(mut holds: impl FnMut(&Path) -> Option<String>) -> impl Iterator<Item = String> {
-    entries(Path::new("/proc")).filter_map(move |entry| {
+fn describe_processes(
+    mut holds: impl FnMut(&Path) -> Option<String>,
+) -> impl Iterator<Item = String> {
+    readable_entries(Path::new("/proc")).filter_map(move |entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         let what = (pid != std::process::id()).then(|| holds(&entry.path()))??;
         let name = fs::read(entry.path().join("comm")).ok()?;
@@ -61,14 +65,14 @@ fn processes(mut holds: impl FnMut(&Path) -> Option<String>) -> impl Iterator<It
     })
 }
 
-fn mount(process: &Path, device: u64) -> Option<String> {
+fn describe_mount(process: &Path, device: u64) -> Option<String> {
     let mounts = Mounts::parse(&fs::read(process.join("mountinfo")).ok()?);
     let mount = mounts.iter().find(|mount| mount.device == device)?;
     Some(format!("it mounted at {}", mount.point.display()))
 }
 
-fn open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String> {
-    let files = entries(&process.join("fd")).map(|entry| entry.path());
+fn describe_open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String> {
+    let files = readable_entries(&process.join("fd")).map(|entry| entry.path());
     let link = files.chain(["cwd", "exe"].map(|name| process.join(name))).find(|link| {
         // The file may be on a server that does not answer.
         statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(&is_wanted)
@@ -77,6 +81,6 @@ fn open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String
 }
 
 /// Processes end while they are read.
-fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> + use<> {
+fn readable_entries(dir: &Path) -> impl Iterator<Item = DirEntry> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten()
 }

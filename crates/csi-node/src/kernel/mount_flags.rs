@@ -1,86 +1,101 @@
 //! What one mount of a filesystem can have without the others: `ro`, `noexec`, `noatime` and so on.
 
-use rustix::mount::MountFlags as F;
+use rustix::mount::MountFlags;
 
 /// A mount has exactly one of these.
-const ATIME: F = F::NOATIME.union(F::RELATIME).union(F::STRICTATIME);
+const ATIME_FLAGS: MountFlags =
+    MountFlags::NOATIME.union(MountFlags::RELATIME).union(MountFlags::STRICTATIME);
 
 /// Each flag, the option that sets it, and the one that takes it back.
-const FLAGS: [(F, &str, &str); 9] = [
-    (F::RDONLY, "ro", "rw"),
-    (F::NODEV, "nodev", "dev"),
-    (F::NOEXEC, "noexec", "exec"),
-    (F::NOSUID, "nosuid", "suid"),
-    (F::NOSYMFOLLOW, "nosymfollow", "symfollow"),
-    (F::NOATIME, "noatime", "atime"),
-    (F::RELATIME, "relatime", "norelatime"),
-    (F::STRICTATIME, "strictatime", "nostrictatime"),
-    (F::NODIRATIME, "nodiratime", "diratime"),
+const FLAG_OPTIONS: [(MountFlags, &str, &str); 9] = [
+    (MountFlags::RDONLY, "ro", "rw"),
+    (MountFlags::NODEV, "nodev", "dev"),
+    (MountFlags::NOEXEC, "noexec", "exec"),
+    (MountFlags::NOSUID, "nosuid", "suid"),
+    (MountFlags::NOSYMFOLLOW, "nosymfollow", "symfollow"),
+    (MountFlags::NOATIME, "noatime", "atime"),
+    (MountFlags::RELATIME, "relatime", "norelatime"),
+    (MountFlags::STRICTATIME, "strictatime", "nostrictatime"),
+    (MountFlags::NODIRATIME, "nodiratime", "diratime"),
 ];
 
 /// What mount options say about flags. Those that they do not mention stay as they are.
 #[derive(Clone, Copy)]
-pub(crate) struct Flags {
-    set: F,
-    cleared: F,
+pub(crate) struct FlagChanges {
+    set: MountFlags,
+    cleared: MountFlags,
 }
 
-impl Default for Flags {
+impl Default for FlagChanges {
     fn default() -> Self {
-        Self { set: F::empty(), cleared: F::empty() }
+        Self { set: MountFlags::empty(), cleared: MountFlags::empty() }
     }
 }
 
-impl Flags {
+impl FlagChanges {
     /// Applies one more option. Most have no effect.
     pub(crate) fn with(self, option: &str) -> Self {
-        let (set, cleared) = match FLAGS.iter().find(|(_, on, off)| [*on, *off].contains(&option)) {
-            Some(&(flag, on, _)) if option == on && ATIME.contains(flag) => (flag, ATIME - flag),
-            Some(&(flag, on, _)) if option == on => (flag, F::empty()),
-            Some(&(flag, ..)) => (F::empty(), flag),
-            // `mount` adds these.
-            None if matches!(option, "owner" | "group") => (F::NODEV | F::NOSUID, F::empty()),
-            None if matches!(option, "user" | "users") => {
-                (F::NODEV | F::NOSUID | F::NOEXEC, F::empty())
-            }
-            None => return self,
-        };
+        let (set, cleared) =
+            match FLAG_OPTIONS.iter().find(|(_, on, off)| [*on, *off].contains(&option)) {
+                Some(&(flag, on, _)) if option == on && ATIME_FLAGS.contains(flag) => {
+                    (flag, ATIME_FLAGS - flag)
+                }
+                Some(&(flag, on, _)) if option == on => (flag, MountFlags::empty()),
+                Some(&(flag, ..)) => (MountFlags::empty(), flag),
+                // `mount` adds these.
+                None if matches!(option, "owner" | "group") => {
+                    (MountFlags::NODEV | MountFlags::NOSUID, MountFlags::empty())
+                }
+                None if matches!(option, "user" | "users") => (
+                    MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOEXEC,
+                    MountFlags::empty(),
+                ),
+                None => return self,
+            };
         Self { set: (self.set - cleared) | set, cleared: (self.cleared - set) | cleared }
     }
 
-    pub(crate) fn asks_for(self, flag: F) -> bool {
+    pub(crate) fn sets(self, flag: MountFlags) -> bool {
         self.set.contains(flag)
     }
 
     /// Whether an option has lost to a later one, which the kernel would not see for access times.
     pub(crate) fn overrides(self, option: &str) -> bool {
-        FLAGS.iter().any(|&(flag, on, _)| on == option && (ATIME - self.set).contains(flag))
+        FLAG_OPTIONS
+            .iter()
+            .any(|&(flag, on, _)| on == option && (ATIME_FLAGS - self.set).contains(flag))
     }
 
     /// The flags for the copy of a mount that has these. What is read-only stays so.
-    pub(crate) fn apply(self, present: F) -> F {
-        let flags = (present - (self.cleared - F::RDONLY)) | self.set;
-        if flags.intersects(ATIME) { flags } else { flags | F::RELATIME }
+    pub(crate) fn apply(self, present: MountFlags) -> MountFlags {
+        let flags = (present - (self.cleared - MountFlags::RDONLY)) | self.set;
+        if flags.intersects(ATIME_FLAGS) { flags } else { flags | MountFlags::RELATIME }
     }
 }
 
 pub(crate) fn is_flag(option: &str) -> bool {
-    option == "defaults" || FLAGS.iter().any(|(_, on, off)| [*on, *off].contains(&option))
+    option == "defaults" || FLAG_OPTIONS.iter().any(|(_, on, off)| [*on, *off].contains(&option))
 }
 
 /// The options for some flags.
-pub(crate) fn names(flags: F) -> String {
-    let names = FLAGS.iter().filter(|(flag, ..)| flags.contains(*flag)).map(|(_, on, _)| *on);
+pub(crate) fn option_names(flags: MountFlags) -> String {
+    let names =
+        FLAG_OPTIONS.iter().filter(|(flag, ..)| flags.contains(*flag)).map(|(_, on, _)| *on);
     names.collect::<Vec<_>>().join(",")
 }
 
 /// `statfs` has other numbers than `mount` for two flags, and none for `strictatime`.
-pub(crate) fn from_statfs(bits: u32) -> F {
-    let same = F::RDONLY | F::NODEV | F::NOEXEC | F::NOSUID | F::NOATIME | F::NODIRATIME;
-    let mut flags = F::from_bits_retain(bits) & same;
-    flags.set(F::RELATIME, bits & 0x1000 != 0);
-    flags.set(F::NOSYMFOLLOW, bits & 0x2000 != 0);
-    flags.set(F::STRICTATIME, !flags.intersects(ATIME));
+pub(crate) fn from_statfs(bits: u32) -> MountFlags {
+    let same = MountFlags::RDONLY
+        | MountFlags::NODEV
+        | MountFlags::NOEXEC
+        | MountFlags::NOSUID
+        | MountFlags::NOATIME
+        | MountFlags::NODIRATIME;
+    let mut flags = MountFlags::from_bits_retain(bits) & same;
+    flags.set(MountFlags::RELATIME, bits & 0x1000 != 0);
+    flags.set(MountFlags::NOSYMFOLLOW, bits & 0x2000 != 0);
+    flags.set(MountFlags::STRICTATIME, !flags.intersects(ATIME_FLAGS));
     flags
 }
 
@@ -89,17 +104,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_option_counts() {
+    fn the_last_of_two_conflicting_options_decides_the_mount_flag() {
         for (present, options, expected) in [
-            (F::RELATIME, "noexec suid errors=remount-ro exec nosuid", "nosuid,relatime"),
-            (F::RELATIME, "noatime strictatime", "strictatime"),
-            (F::NOATIME | F::NODEV, "atime", "nodev,relatime"),
-            (F::RELATIME, "ro rw", "relatime"),
-            (F::RDONLY | F::RELATIME, "rw", "ro,relatime"),
-            (F::RELATIME, "user exec", "nodev,nosuid,relatime"),
+            (MountFlags::RELATIME, "noexec suid errors=remount-ro exec nosuid", "nosuid,relatime"),
+            (MountFlags::RELATIME, "noatime strictatime", "strictatime"),
+            (MountFlags::NOATIME | MountFlags::NODEV, "atime", "nodev,relatime"),
+            (MountFlags::RELATIME, "ro rw", "relatime"),
+            (MountFlags::RDONLY | MountFlags::RELATIME, "rw", "ro,relatime"),
+            (MountFlags::RELATIME, "user exec", "nodev,nosuid,relatime"),
         ] {
-            let flags = options.split(' ').fold(Flags::default(), Flags::with);
-            assert_eq!(names(flags.apply(present)), expected);
+            let flags = options.split(' ').fold(FlagChanges::default(), FlagChanges::with);
+            assert_eq!(option_names(flags.apply(present)), expected);
         }
     }
 }

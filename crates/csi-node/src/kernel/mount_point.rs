@@ -15,39 +15,39 @@ use super::mount_flags;
 use crate::error::At;
 
 /// A thread can have other mounts than its process.
-const TABLE: &str = "/proc/thread-self/mountinfo";
+const MOUNT_TABLE: &str = "/proc/thread-self/mountinfo";
 
 /// Opens a place, and does not ask its filesystem.
-pub(crate) const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+pub(crate) const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The mount that a process gets at a path. Others may be hidden under it, or under a directory above.
-pub(crate) struct Point {
+pub(crate) struct MountPoint {
     pub(crate) path: PathBuf,
     pub(crate) id: u64,
 }
 
-impl Point {
+impl MountPoint {
     /// What is mounted exactly here. It works for a mount that does not answer.
     pub(crate) fn at(path: &Path) -> Result<Option<Self>, Status> {
         let id = match (mount_id(path, OFlags::NOFOLLOW), path.parent(), path.file_name()) {
             (Err(error), ..) if error.kind() == ErrorKind::NotFound => None,
-            (Ok(id), Some(dir), _) => (id != Self::id_above(dir)?).then_some(id),
+            (Ok(id), Some(dir), _) => (id != Self::id_of_mount_containing(dir)?).then_some(id),
             // NFS refuses even this for a directory that is gone.
-            (Err(_), Some(dir), Some(name)) => {
-                mounts()?.at(&dir.canonicalize().at(path)?.join(name)).map(|mount| mount.id)
-            }
+            (Err(_), Some(dir), Some(name)) => read_mount_table()?
+                .at(&dir.canonicalize().at(path)?.join(name))
+                .map(|mount| mount.id),
             (id, ..) => Some(id.at(path)?),
         };
         Ok(id.map(|id| Self { path: path.to_owned(), id }))
     }
 
     /// The ID of the mount that has this directory.
-    pub(crate) fn id_above(dir: &Path) -> Result<u64, Status> {
+    pub(crate) fn id_of_mount_containing(dir: &Path) -> Result<u64, Status> {
         mount_id(&Path::new(".").join(dir), OFlags::empty()).at(dir)
     }
 
     /// Its line in the mount table.
-    pub(crate) fn describe(&self) -> Result<Mount, Status> {
+    pub(crate) fn table_entry(&self) -> Result<Mount, Status> {
         let gone = || Status::unavailable(format!("{} was just unmounted", self.path.display()));
         find_mount(self.id)?.ok_or_else(gone)
     }
@@ -55,7 +55,7 @@ impl Point {
 
 /// What a process sees at a path.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) struct View {
+pub(crate) struct PathStat {
     pub(crate) device: u64,
     pub(crate) inode: u64,
     /// Whether it is the file of a block device.
@@ -66,13 +66,13 @@ pub(crate) struct View {
     pub(crate) magic: u32,
 }
 
-impl View {
+impl PathStat {
     /// Asks the filesystem, and so may hang.
     pub(crate) fn at(path: &Path) -> Result<Self, Errno> {
-        Self::of(open(path, PLACE | OFlags::NOFOLLOW, Mode::empty())?)
+        Self::from_file(open(path, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty())?)
     }
 
-    pub(crate) fn of(file: impl AsFd) -> Result<Self, Errno> {
+    pub(crate) fn from_file(file: impl AsFd) -> Result<Self, Errno> {
         let fs = fstatfs(&file)?;
         let stat = |fields| statx(&file, "", AtFlags::EMPTY_PATH, fields);
         let stat = match stat(StatxFlags::INO | StatxFlags::TYPE) {
@@ -99,15 +99,15 @@ impl View {
 }
 
 /// All mounts of this process, also hidden ones.
-pub(crate) fn mounts() -> Result<Mounts, Status> {
-    Mounts::read().at(TABLE)
+pub(crate) fn read_mount_table() -> Result<Mounts, Status> {
+    Mounts::read().at(MOUNT_TABLE)
 }
 
 /// Reads the mount table only as far as needed.
 pub(crate) fn find_mount(id: u64) -> Result<Option<Mount>, Status> {
     let start = format!("{id} ");
-    for line in BufReader::new(File::open(TABLE).at(TABLE)?).split(b'\n') {
-        let line = line.at(TABLE)?;
+    for line in BufReader::new(File::open(MOUNT_TABLE).at(MOUNT_TABLE)?).split(b'\n') {
+        let line = line.at(MOUNT_TABLE)?;
         if line.starts_with(start.as_bytes()) {
             return Ok(Mounts::parse(&line).iter().next().cloned());
         }
@@ -117,7 +117,7 @@ pub(crate) fn find_mount(id: u64) -> Result<Option<Mount>, Status> {
 
 /// `statx` has it too, but asks the filesystem.
 fn mount_id(path: &Path, flags: OFlags) -> io::Result<u64> {
-    let file = open(path, PLACE | flags, Mode::empty())?;
+    let file = open(path, PATH_ONLY | flags, Mode::empty())?;
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
     let info = info.map_err(io::Error::other)?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());

@@ -11,7 +11,9 @@ use rustix::thread::UnshareFlags;
 
 /// Tools that the function starts share its mounts. The kernel removes these afterwards, also after
 /// a kill.
-pub(crate) fn private<T: Send>(function: impl FnOnce() -> T + Send) -> io::Result<T> {
+pub(crate) fn run_in_private_namespace<T: Send>(
+    function: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
     let run = || {
         #[expect(deprecated, reason = "only unsound with `FILES`; its successor is unsafe")]
         rustix::thread::unshare(UnshareFlags::NEWNS)?;
@@ -25,10 +27,12 @@ pub(crate) fn private<T: Send>(function: impl FnOnce() -> T + Send) -> io::Resul
 }
 
 /// Leaves only the root filesystem. Files that were opened before still work.
-pub(crate) fn without_mounts<T: Send>(function: impl FnOnce() -> T + Send) -> io::Result<T> {
+pub(crate) fn run_with_only_root_mount<T: Send>(
+    function: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
     let mounts = Mounts::read()?;
     let root = mounts.at(Path::new("/")).map(|root| root.id);
-    private(|| {
+    run_in_private_namespace(|| {
         let on_root = mounts.iter().filter(|it| Some(it.parent) == root && Some(it.id) != root);
         for mount in on_root.rev() {
             while unmount(&mount.point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
@@ -38,11 +42,11 @@ pub(crate) fn without_mounts<T: Send>(function: impl FnOnce() -> T + Send) -> io
 }
 
 /// Replaces `/proc` with one that has nothing but this mount table.
-pub(crate) fn with_table<T: Send>(
+pub(crate) fn run_with_mount_table<T: Send>(
     table: &str,
     function: impl FnOnce() -> T + Send,
 ) -> io::Result<T> {
-    private(|| {
+    run_in_private_namespace(|| {
         mount("tmpfs", "/proc", "tmpfs", MountFlags::empty(), None)?;
         fs::create_dir("/proc/self")?;
         fs::write("/proc/self/mounts", table)?;

@@ -25,7 +25,7 @@ impl OptionalCheck {
         Self { subject, needs, logged: Once::new() }
     }
 
-    pub(crate) fn skip(&self) {
+    pub(crate) fn log_skipped(&self) {
         let Self { subject, needs, logged } = self;
         logged.call_once(|| tracing::warn!(needs, "cannot check {subject} on this node"));
     }

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use tonic::Status;
 
-use super::device::Device;
+use super::device::BlockDevice;
 
-pub(crate) fn check(device: &Device, expected: &str) -> Result<(), Status> {
-    let found = read(&device.sysfs());
-    if found.iter().any(|found| is_same(found, expected)) {
+pub(crate) fn check_serial_number(device: &BlockDevice, expected: &str) -> Result<(), Status> {
+    let found = read(&device.sysfs_dir());
+    if found.iter().any(|found| is_same_identifier(found, expected)) {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
@@ -32,7 +32,7 @@ fn read(sysfs: &Path) -> Vec<String> {
 }
 
 /// The kernel writes a WWID as `naa.6001`, arrays as `6001`, udev as `0x6001` or `36001`.
-fn is_same(found: &str, expected: &str) -> bool {
+fn is_same_identifier(found: &str, expected: &str) -> bool {
     // A multipath device, or a partition of one, has udev's spelling.
     let partition = found.strip_prefix("part").and_then(|rest| Some(rest.split_once('-')?.1));
     if let Some(wwid) = partition.unwrap_or(found).strip_prefix("mpath-") {
@@ -41,7 +41,7 @@ fn is_same(found: &str, expected: &str) -> bool {
             Some(("2", number)) => format!("eui.{number}"),
             _ => wwid.to_owned(),
         };
-        return found == expected || is_same(&kernel, expected);
+        return found == expected || is_same_identifier(&kernel, expected);
     }
     let (kind, digit) = if found.starts_with("eui.") { ("eui.", "2") } else { ("naa.", "3") };
     let Some(number) = found.strip_prefix(kind) else { return found == expected };
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_disk_is_identified() {
+    fn serial_number_is_read_from_sysfs_and_matched_for_each_kind_of_disk() {
         for (file, content, right, wrong) in [
             ("serial", &b"vol-1"[..], "vol-1", "vol-"),
             ("device/serial", b"vol0a1    \n", "vol0a1", "vol0a12"),
@@ -75,7 +75,10 @@ mod tests {
             }
             let found = read(disk.path());
             assert_eq!(found, read(&disk.path().join("part1")));
-            assert!(is_same(&found[0], right) && !is_same(&found[0], wrong), "{found:?}");
+            assert!(
+                is_same_identifier(&found[0], right) && !is_same_identifier(&found[0], wrong),
+                "{found:?}"
+            );
         }
     }
 }

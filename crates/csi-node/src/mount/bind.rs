@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::operations::unmount_all;
 use crate::error::At;
-use crate::kernel::mount_point::{PLACE, View};
+use crate::kernel::mount_point::{PATH_ONLY, PathStat};
 use crate::kernel::namespace;
 
 /// Mounts a directory or device file, which `view` describes, at a second path with these flags.
@@ -23,13 +23,13 @@ use crate::kernel::namespace;
 /// on a spare mount, which is then copied. `mount_setattr` would need Linux 5.12.
 pub(crate) fn bind(
     from: &Path,
-    view: &View,
+    view: &PathStat,
     target: &Path,
     flags: MountFlags,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), Status> {
     let bind = |from: &Path, to: &Path| {
-        remove_link(to)?;
+        remove_symlink(to)?;
         if view.is_device {
             File::options().create(true).append(true).open(to).at(to)?;
         } else {
@@ -40,28 +40,28 @@ pub(crate) fn bind(
     if flags == view.flags {
         return bind(from, target);
     }
-    let spare = spare(target);
-    remove_spare(target, limit)?;
+    let spare = temporary_path(target);
+    remove_temporary_mount(target, timeout)?;
     let bound = bind(from, &spare)
         .and_then(|()| mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare))
         .and_then(|()| bind(&spare, target));
-    bound.and(remove_spare(target, limit))
+    bound.and(remove_temporary_mount(target, timeout))
 }
 
 /// A mount would land on what the link leads to.
-pub(crate) fn remove_link(target: &Path) -> Result<(), Status> {
+pub(crate) fn remove_symlink(target: &Path) -> Result<(), Status> {
     if target.is_symlink() { fs::remove_file(target).at(target) } else { Ok(()) }
 }
 
 /// Removes what a kill during [`bind`] has left.
-pub(crate) fn remove_spare(target: &Path, limit: Duration) -> Result<(), Status> {
-    remove(&spare(target), limit)
+pub(crate) fn remove_temporary_mount(target: &Path, timeout: Duration) -> Result<(), Status> {
+    unmount_and_remove(&temporary_path(target), timeout)
 }
 
 /// Unmounts a path and removes it. What lies under a mount point may be data, so it has to be empty.
-pub(crate) fn remove(path: &Path, limit: Duration) -> Result<(), Status> {
-    unmount_all(path, limit)?;
-    let unlink = |flags| despite_copies(path, |dir, name| unlinkat(dir, name, flags));
+pub(crate) fn unmount_and_remove(path: &Path, timeout: Duration) -> Result<(), Status> {
+    unmount_all(path, timeout)?;
+    let unlink = |flags| change_despite_mount_copies(path, |dir, name| unlinkat(dir, name, flags));
     let removed = match fs::symlink_metadata(path) {
         Ok(file) if file.is_dir() => unlink(AtFlags::REMOVEDIR),
         // A device was mounted on an empty file, or another driver has published it as a link.
@@ -81,32 +81,33 @@ pub(crate) fn remove(path: &Path, limit: Duration) -> Result<(), Status> {
 ///
 /// The kernel does that when the mount point is removed or replaced. The kubelet would remove it too,
 /// but only after the unstage that these copies prevent.
-pub(crate) fn remove_copies(path: &Path) -> io::Result<()> {
-    let (old, new) = (fs::symlink_metadata(path)?, spare(path));
+pub(crate) fn remove_mount_copies(path: &Path) -> io::Result<()> {
+    let (old, new) = (fs::symlink_metadata(path)?, temporary_path(path));
     // The kubelet takes a missing directory for a finished unstage, so a kill must not leave none.
     fs::create_dir_all(&new)?;
     let new_name = new.file_name().unwrap_or_default();
-    let replaced = fs::set_permissions(&new, old.permissions())
-        .and_then(|()| despite_copies(path, |dir, name| renameat(dir, new_name, dir, name)));
+    let replaced = fs::set_permissions(&new, old.permissions()).and_then(|()| {
+        change_despite_mount_copies(path, |dir, name| renameat(dir, new_name, dir, name))
+    });
     replaced.or_else(|error| fs::remove_dir(&new).and(Err(error)))
 }
 
 /// Where a mount is prepared before it appears at `path`.
-pub(crate) fn spare(path: &Path) -> PathBuf {
+pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     path.with_added_extension("csi-node")
 }
 
 /// Removes or replaces a former mount point. The kernel refuses that while our own container has a
 /// copy of the mount, which a hostPath above the kubelet's directory brings. That may be hidden, so
 /// that it cannot be unmounted.
-fn despite_copies(
+fn change_despite_mount_copies(
     path: &Path,
     change: impl Fn(&OwnedFd, &OsStr) -> Result<(), Errno> + Sync,
 ) -> io::Result<()> {
     let (dir, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
-    let dir = open(Path::new(".").join(dir), PLACE, Mode::empty())?;
+    let dir = open(Path::new(".").join(dir), PATH_ONLY, Mode::empty())?;
     Ok(match change(&dir, name) {
-        Err(Errno::BUSY) => namespace::without_mounts(|| change(&dir, name))?,
+        Err(Errno::BUSY) => namespace::run_with_only_root_mount(|| change(&dir, name))?,
         changed => changed,
     }?)
 }

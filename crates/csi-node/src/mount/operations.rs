@@ -13,12 +13,12 @@ use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use tonic::Status;
 
-use super::options::Options;
+use super::options::MountOptions;
 use crate::error::At;
 use crate::kernel::device::wait_until;
-use crate::kernel::mount_point::{Point, mounts};
+use crate::kernel::mount_point::{MountPoint, read_mount_table};
 use crate::kernel::{holders, inspect};
-use crate::tool::{Limit, run_with};
+use crate::tool::{ToolTimeout, run_tool};
 
 /// Whether a mount has a block device, unlike those of NFS and FUSE.
 pub(crate) fn is_on_disk(mount: &Mount) -> bool {
@@ -26,12 +26,13 @@ pub(crate) fn is_on_disk(mount: &Mount) -> bool {
 }
 
 /// Fails if a volume is mounted anywhere but at the allowed places.
-pub(crate) fn check_unused(
+pub(crate) fn check_not_mounted_elsewhere(
     mounts: &Mounts,
     allowed: &[&Path],
     is_of_volume: impl Fn(&Mount) -> bool,
 ) -> Result<(), Status> {
-    let is_allowed = |mount: &Mount| allowed.iter().any(|path| is_same_place(&mount.point, path));
+    let is_allowed =
+        |mount: &Mount| allowed.iter().any(|path| is_same_location(&mount.point, path));
     match mounts.iter().find(|mount| is_of_volume(mount) && !is_allowed(mount)) {
         Some(other) => {
             let reason = format!("the volume is in use at {}", other.point.display());
@@ -42,7 +43,7 @@ pub(crate) fn check_unused(
 }
 
 /// Fails if something is mounted inside a mount. That is not ours to remove.
-pub(crate) fn check_empty(mount: &Mount, mounts: &Mounts) -> Result<(), Status> {
+pub(crate) fn check_no_nested_mount(mount: &Mount, mounts: &Mounts) -> Result<(), Status> {
     let Some(inner) = mounts.iter().find(|it| it.parent == mount.id) else { return Ok(()) };
     let (fs_type, point) = (&inner.fs_type, inner.point.display());
     let reason = format!("the volume has another mount inside; unmount the {fs_type} at {point}");
@@ -54,9 +55,9 @@ pub(crate) fn mount(
     fs_type: &str,
     from: &OsStr,
     target: &Path,
-    options: &Options,
+    options: &MountOptions,
     secrets: &[&str],
-    limit: Limit,
+    timeout: ToolTimeout,
 ) -> Result<(), Status> {
     let mut mount = Command::new("mount");
     // It would note some options in /run, which a container may not be able to write. Helpers get the
@@ -68,31 +69,31 @@ pub(crate) fn mount(
     if !joined.is_empty() {
         mount.args(["-o", &joined]);
     }
-    let mounted = run_with(mount.args(["-t", fs_type, "--"]).arg(from).arg(target), limit);
+    let mounted = run_tool(mount.args(["-t", fs_type, "--"]).arg(from).arg(target), timeout);
     // Mount helpers repeat what they do not understand.
     mounted.map(drop).map_err(|error| {
-        Status::new(error.code(), options.mask(error.message(), secrets.iter().copied()))
+        Status::new(error.code(), options.mask_secrets(error.message(), secrets.iter().copied()))
     })
 }
 
 /// Unmounts everything that is mounted here.
-pub(crate) fn unmount_all(path: &Path, limit: Duration) -> Result<(), Status> {
-    while let Some(point) = Point::at(path)? {
-        if !try_unmount(&point, limit)? {
-            unmount_busy(&point, limit)?;
+pub(crate) fn unmount_all(path: &Path, timeout: Duration) -> Result<(), Status> {
+    while let Some(point) = MountPoint::at(path)? {
+        if !try_unmount(&point, timeout)? {
+            unmount_busy(&point, timeout)?;
         }
     }
     Ok(())
 }
 
 /// Returns false if the mount is busy.
-fn try_unmount(point: &Point, limit: Duration) -> Result<bool, Status> {
+fn try_unmount(point: &MountPoint, timeout: Duration) -> Result<bool, Status> {
     let path = &point.path;
-    match inspect::within(path, limit, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
+    match inspect::call_with_timeout(path, timeout, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
         Some(Err(Errno::BUSY)) => Ok(false),
         Some(unmounted) => unmounted.map(|()| true).at(path),
         // The last unmount of NFS removes the mount, and then waits for the server.
-        None if Point::at(path)?.is_none_or(|left| left.id != point.id) => {
+        None if MountPoint::at(path)?.is_none_or(|left| left.id != point.id) => {
             tracing::warn!(path = %path.display(), "volume unmounted, but its server has not responded");
             Ok(true)
         }
@@ -100,25 +101,25 @@ fn try_unmount(point: &Point, limit: Duration) -> Result<bool, Status> {
     }
 }
 
-fn unmount_busy(point: &Point, limit: Duration) -> Result<(), Status> {
-    let (path, mount) = (&*point.path, point.describe()?);
-    check_empty(&mount, &mounts()?)?;
+fn unmount_busy(point: &MountPoint, timeout: Duration) -> Result<(), Status> {
+    let (path, mount) = (&*point.path, point.table_entry()?);
+    check_no_nested_mount(&mount, &read_mount_table()?)?;
     // Calls that wait for a dead server never end. For a disk, this would only hide its use.
-    if !is_on_disk(&mount) && !matches!(inspect::look(point, limit), Ok(Ok(_))) {
+    if !is_on_disk(&mount) && !matches!(inspect::stat_mount(point, timeout), Ok(Ok(_))) {
         unmount(path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).at(path)?;
         tracing::warn!(path = %path.display(), "dead mount detached lazily");
         return Ok(());
     }
     // A look at a mount, such as for its stats, keeps it busy for a moment.
-    if wait_until(limit, || try_unmount(point, limit))? {
+    if wait_until(timeout, || try_unmount(point, timeout))? {
         return Ok(());
     }
-    let (path, holders) = (path.display(), holders::with_open_files(mount.id));
+    let (path, holders) = (path.display(), holders::describe_mount_users(mount.id));
     Err(Status::unavailable(format!("{path} is still in use by {holders}")))
 }
 
 /// Whether two paths lead to one place, as when a directory is mounted at a second path too.
-fn is_same_place(a: &Path, b: &Path) -> bool {
+fn is_same_location(a: &Path, b: &Path) -> bool {
     let folder = |path: &Path| {
         let folder = fs::metadata(path.parent()?).ok()?;
         Some((folder.dev(), folder.ino()))

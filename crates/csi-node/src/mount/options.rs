@@ -3,43 +3,43 @@
 use rustix::mount::MountFlags;
 use tonic::Status;
 
-use crate::kernel::mount_flags::{Flags, is_flag};
+use crate::kernel::mount_flags::{FlagChanges, is_flag};
 
 /// An option with one of these in its name has a secret.
-const SECRET_NAMES: [&str; 5] = ["pass", "secret", "token", "key", "cred"];
+const SECRET_NAME_PARTS: [&str; 5] = ["pass", "secret", "token", "key", "cred"];
 
 /// A shorter value, as in `vers=4`, is also a part of other words and numbers.
-const SHORTEST_VALUE: usize = 4;
+const MIN_MASKED_LENGTH: usize = 4;
 
 /// Mount options in their order. Of two that contradict each other, the later one counts.
 #[derive(Clone, Default)]
-pub(crate) struct Options(Vec<Item>);
+pub(crate) struct MountOptions(Vec<MountOption>);
 
 /// One option, such as `noatime` or `commit=30`.
 #[derive(Clone)]
-pub(crate) struct Item {
+pub(crate) struct MountOption {
     text: String,
     /// Whether it may be what follows a comma in a password.
     is_secret: bool,
 }
 
-impl Options {
+impl MountOptions {
     /// Each entry may have several options, with commas between them.
     pub(crate) fn parse(entries: &[String]) -> Result<Self, Status> {
-        let (mut items, mut entries) = (Vec::<Item>::new(), entries.iter());
+        let (mut items, mut entries) = (Vec::<MountOption>::new(), entries.iter());
         while let Some(entry) = entries.next() {
             let mut entry = entry.clone();
             // YAML splits `[context="a:b:c1,c2"]` at its comma.
-            while is_open(&entry)
-                && split(&entry).last().is_some_and(|it| it.contains("context=\""))
+            while has_open_quote(&entry)
+                && split_options(&entry).last().is_some_and(|it| it.contains("context=\""))
                 && let Some(rest) = entries.next()
             {
                 entry = format!("{entry},{rest}");
             }
             let mut follows_secret = false;
-            for text in split(&entry) {
+            for text in split_options(&entry) {
                 let is_secret = follows_secret && !is_flag(text);
-                let mut item = Item { text: text.into(), is_secret };
+                let mut item = MountOption { text: text.into(), is_secret };
                 follows_secret |= item.secret().is_some();
                 if !is_secret {
                     item.text = if follows_secret { text.trim_start() } else { text.trim() }.into();
@@ -47,7 +47,7 @@ impl Options {
                 items.push(item);
             }
             // `mount` would ignore all that follows, also our own `ro`.
-            if let Some(last) = items.last().filter(|_| is_open(&entry)) {
+            if let Some(last) = items.last().filter(|_| has_open_quote(&entry)) {
                 let reason =
                     format!("mount option {} has a quote that is not closed", last.label());
                 return Err(Status::invalid_argument(reason));
@@ -57,7 +57,7 @@ impl Options {
     }
 
     /// Empty options are left out here, but not for `mount`: SMB writes a comma as `,,`.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Item> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &MountOption> {
         self.0.iter().filter(|item| !item.text.is_empty())
     }
 
@@ -65,16 +65,16 @@ impl Options {
         self.iter().any(|item| item.name() == name)
     }
 
-    pub(crate) fn flags(&self) -> Flags {
-        self.iter().fold(Flags::default(), |flags, item| flags.with(&item.text))
+    pub(crate) fn flags(&self) -> FlagChanges {
+        self.iter().fold(FlagChanges::default(), |flags, item| flags.with(&item.text))
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.flags().asks_for(MountFlags::RDONLY)
+        self.flags().sets(MountFlags::RDONLY)
     }
 
     pub(crate) fn with(mut self, option: &str) -> Self {
-        self.0.push(Item { text: option.into(), is_secret: false });
+        self.0.push(MountOption { text: option.into(), is_secret: false });
         self
     }
 
@@ -83,7 +83,7 @@ impl Options {
         self
     }
 
-    pub(crate) fn without(&self, is_dropped: impl Fn(&Item) -> bool) -> Self {
+    pub(crate) fn without(&self, is_dropped: impl Fn(&MountOption) -> bool) -> Self {
         Self(self.0.iter().filter(|item| !is_dropped(item)).cloned().collect())
     }
 
@@ -95,15 +95,15 @@ impl Options {
     }
 
     /// Takes the values of these options, and other secrets, out of what a tool has printed.
-    pub(crate) fn mask<'a>(
+    pub(crate) fn mask_secrets<'a>(
         &'a self,
         message: &str,
         secrets: impl Iterator<Item = &'a str>,
     ) -> String {
         let secrets = secrets.flat_map(|secret| secret.split(',').chain([secret]));
-        let mut hidden: Vec<_> = secrets.filter(|it| it.len() >= SHORTEST_VALUE).collect();
+        let mut hidden: Vec<_> = secrets.filter(|it| it.len() >= MIN_MASKED_LENGTH).collect();
         for item in self.iter() {
-            let value = item.value().filter(|value| value.len() >= SHORTEST_VALUE);
+            let value = item.value().filter(|value| value.len() >= MIN_MASKED_LENGTH);
             hidden.extend(item.secret().or(value).map(|value| value.trim_matches('"')));
         }
         // One secret may be a part of another.
@@ -124,7 +124,7 @@ impl Options {
     }
 }
 
-impl Item {
+impl MountOption {
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
@@ -158,7 +158,7 @@ impl Item {
         }
         let word = self.first_word();
         let mut rest = self.text[word.len()..].chars();
-        let is_named = SECRET_NAMES.iter().any(|part| word.to_lowercase().contains(part));
+        let is_named = SECRET_NAME_PARTS.iter().any(|part| word.to_lowercase().contains(part));
         rest.next().filter(|_| is_named).map(|_| rest.as_str())
     }
 
@@ -186,12 +186,12 @@ fn mask_after(message: &str, start: &str) -> String {
     })
 }
 
-fn is_open(options: &str) -> bool {
+fn has_open_quote(options: &str) -> bool {
     options.matches('"').count() % 2 == 1
 }
 
 /// Splits at commas, except in quotes: `context="a:b:c0,c1",noatime`.
-fn split(options: &str) -> impl Iterator<Item = &str> {
+fn split_options(options: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     options.split(move |c| {
         is_quoted ^= c == '"';
@@ -208,12 +208,12 @@ mod tests {
 
     use super::*;
 
-    fn parse(entries: &[&str]) -> Result<Options, Status> {
-        Options::parse(&entries.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>())
+    fn parse(entries: &[&str]) -> Result<MountOptions, Status> {
+        MountOptions::parse(&entries.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>())
     }
 
     #[test]
-    fn options_are_taken_as_people_type_them() {
+    fn mount_options_with_spaces_quotes_and_conflicts_are_parsed_and_joined() {
         for (entries, joined, is_read_only) in [
             (&["noatime, nodev ", " ro"][..], "noatime,nodev,ro", true),
             (&["ro", "rw"], "ro,rw", false),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_quote_is_refused_without_its_value() {
+    fn an_unclosed_quote_is_rejected_and_the_error_hides_the_option_value() {
         for (entries, label) in [
             (&["context=\"a:b", "ro"][..], "\"context\""),
             (&["password=a\"b", "key=c\"d"], "\"password\""),
@@ -242,29 +242,29 @@ mod tests {
     }
 
     #[test]
-    fn values_are_masked() {
+    fn option_values_and_secrets_are_masked_in_error_messages() {
         let options = parse(&["vers=4,pass=x1,y z", "sas=\"long-one\",hardd"]).unwrap();
         let message = "status 4: vers=4 hardd; 'x1', 'y z', long-one, piece";
         assert_eq!(
-            options.mask(message, ["other,piece"].into_iter()),
+            options.mask_secrets(message, ["other,piece"].into_iter()),
             "status 4: vers=*** hardd; '***', '***', ***, ***"
         );
     }
 
     #[test]
-    fn a_password_is_masked_however_it_is_typed() {
+    fn a_password_is_masked_in_any_option_syntax_and_in_addresses() {
         for (option, printed) in [
             (r"password=Top\Secret", "TopSecret"),
             (r"password=Top\101", "password=TopA"),
             ("password:TopSecret", "password:TopSecret"),
             ("--password TopSecret", "--password TopSecret"),
         ] {
-            let masked = parse(&[option]).unwrap().mask(printed, iter::empty());
+            let masked = parse(&[option]).unwrap().mask_secrets(printed, iter::empty());
             assert!(!masked.contains("Top"), "{masked}");
         }
         for address in ["https://u:Top//1@host/x", "https://host/x?a=1&sig=Top1=", "u:Top1@host:/x"]
         {
-            let masked = Options::default().mask(address, secrets_in(address));
+            let masked = MountOptions::default().mask_secrets(address, secrets_in(address));
             assert!(!masked.contains("Top") && masked.contains("host"), "{masked}");
         }
     }
@@ -273,28 +273,28 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn joined_options_are_split_again(
+        fn splitting_joined_mount_options_returns_the_original_options(
             options in prop::collection::vec(r#"[a-z]{1,5}(=[a-z]|="[a-z,:]*")?"#, 1..6),
         ) {
             let joined = options.join(",");
-            prop_assert_eq!(split(&joined).collect::<Vec<_>>(), options);
+            prop_assert_eq!(split_options(&joined).collect::<Vec<_>>(), options);
         }
 
         #[test]
-        fn no_option_swallows_the_next(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
-            if let Ok(options) = Options::parse(&entries) {
+        fn an_appended_ro_stays_a_separate_option_after_any_accepted_options(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
+            if let Ok(options) = MountOptions::parse(&entries) {
                 let joined = options.with("ro").joined();
-                prop_assert_eq!(split(&joined).last(), Some("ro"));
+                prop_assert_eq!(split_options(&joined).last(), Some("ro"));
             }
         }
 
         #[test]
-        fn no_part_of_a_password_is_shown(password in r#"[A-Z]{1,3}([,="/ ]{1,2}[A-Z]{1,3}){0,3}"#) {
-            let shown = match Options::parse(&[format!("password={password}")]) {
+        fn no_part_of_a_password_appears_in_labels_or_error_messages(password in r#"[A-Z]{1,3}([,="/ ]{1,2}[A-Z]{1,3}){0,3}"#) {
+            let shown = match MountOptions::parse(&[format!("password={password}")]) {
                 Ok(options) => {
-                    let labels: String = options.iter().map(Item::label).collect();
+                    let labels: String = options.iter().map(MountOption::label).collect();
                     let printed = options.joined().split_whitespace().collect::<Vec<_>>().join(" ");
-                    options.mask(&printed, iter::empty()) + &labels
+                    options.mask_secrets(&printed, iter::empty()) + &labels
                 }
                 Err(error) => error.message().to_owned(),
             };

@@ -12,15 +12,15 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, WaitId, WaitIdOptions, WaitOptions, getpid, waitid, waitpid};
 
-const INTERVAL: Duration = Duration::from_millis(250);
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The output that daemons have open. None while no thread looks after it.
-static CAPTURES: Mutex<Option<Vec<Capture>>> = Mutex::new(None);
+static DAEMON_OUTPUTS: Mutex<Option<Vec<OutputFile>>> = Mutex::new(None);
 
 /// A file in memory for the output of a tool. With a pipe, a daemon would die with the driver.
-pub(crate) struct Capture(File);
+pub(crate) struct OutputFile(File);
 
-impl Capture {
+impl OutputFile {
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self(memfd_create("output", MemfdFlags::CLOEXEC)?.into()))
     }
@@ -45,36 +45,36 @@ impl Capture {
 
 /// Lets us tell the orphans of a tool from the driver's own children. Others than process 1 get no
 /// orphans, and keep their tools in their group, so that a kill of the group ends them.
-pub(crate) fn prepare(command: &mut Command) {
+pub(crate) fn set_process_group(command: &mut Command) {
     if getpid().is_init() {
         command.process_group(0);
     }
 }
 
 /// Call this when a tool has ended. A thread runs for as long as something is left of any tool.
-pub(crate) fn look_after(captures: [Capture; 2]) {
-    let left: Vec<_> = captures.into_iter().filter(Capture::has_writer).collect();
-    let mut all = CAPTURES.lock();
+pub(crate) fn watch_leftovers(captures: [OutputFile; 2]) {
+    let left: Vec<_> = captures.into_iter().filter(OutputFile::has_writer).collect();
+    let mut all = DAEMON_OUTPUTS.lock();
     if let Some(all) = &mut *all {
         all.extend(left);
     } else if (!left.is_empty() || may_have_orphans())
-        && thread::Builder::new().name("daemons".into()).spawn(sweep).is_ok()
+        && thread::Builder::new().name("daemons".into()).spawn(clean_up_after_daemons).is_ok()
     {
         *all = Some(left);
     }
 }
 
-fn sweep() {
+fn clean_up_after_daemons() {
     let mut earlier = Vec::new();
     loop {
-        thread::sleep(INTERVAL);
+        thread::sleep(CLEANUP_INTERVAL);
         // The second look leaves the driver time for a child that only seems to be an orphan.
         let (old, new) = dead_orphans().into_iter().partition(|pid| earlier.contains(pid));
         earlier = new;
         for pid in old {
             let _ = waitpid(Some(pid), WaitOptions::NOHANG);
         }
-        let mut all = CAPTURES.lock();
+        let mut all = DAEMON_OUTPUTS.lock();
         let captures = all.get_or_insert_default();
         captures.retain(|capture| capture.0.set_len(0).is_ok() && capture.has_writer());
         if captures.is_empty() && !may_have_orphans() {
@@ -95,16 +95,16 @@ fn has_dead_child() -> Option<bool> {
 }
 
 fn dead_orphans() -> Vec<Pid> {
-    let own = has_dead_child().filter(|it| *it).and_then(|_| Process::read("self"));
+    let own = has_dead_child().filter(|it| *it).and_then(|_| ProcessStat::read("self"));
     let Some(own) = own else { return Vec::new() };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all = entries.filter_map(|entry| Process::read(entry.file_name().to_str()?));
+    let all = entries.filter_map(|entry| ProcessStat::read(entry.file_name().to_str()?));
     let orphans = all.filter(|process| process.is_zombie && process.is_orphan_of(&own));
     orphans.filter_map(|process| Pid::from_raw(process.id)).collect()
 }
 
 #[derive(Debug, PartialEq)]
-struct Process {
+struct ProcessStat {
     id: i32,
     is_zombie: bool,
     parent: i32,
@@ -112,7 +112,7 @@ struct Process {
     session: i32,
 }
 
-impl Process {
+impl ProcessStat {
     fn read(name: &str) -> Option<Self> {
         Self::parse(&String::from_utf8_lossy(&fs::read(format!("/proc/{name}/stat")).ok()?))
     }
@@ -141,8 +141,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_children_of_the_driver_are_left_to_it() {
-        let init = Process::parse("1 (driver) S 0 1 1 0").unwrap();
+    fn processes_that_the_driver_started_itself_do_not_count_as_orphans() {
+        let init = ProcessStat::parse("1 (driver) S 0 1 1 0").unwrap();
         for (stat, is_orphan) in [
             ("7 (own) Z 1 1 1 0", false),
             ("7 (own in a group) Z 1 7 1 0", false),
@@ -150,7 +150,7 @@ mod tests {
             ("7 (left by a tool) Z 1 5 1 0", true),
             ("7 (child of a daemon) Z 5 5 5 0", false),
         ] {
-            assert_eq!(Process::parse(stat).unwrap().is_orphan_of(&init), is_orphan, "{stat}");
+            assert_eq!(ProcessStat::parse(stat).unwrap().is_orphan_of(&init), is_orphan, "{stat}");
         }
     }
 
@@ -158,9 +158,9 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_name_cannot_mislead(name in "[() Z1]{0,15}") {
-            let expected = Process { id: 7, is_zombie: false, parent: 2, group: 3, session: 4 };
-            prop_assert_eq!(Process::parse(&format!("7 ({name}) S 2 3 4 0")), Some(expected));
+        fn proc_stat_is_parsed_correctly_for_any_process_name(name in "[() Z1]{0,15}") {
+            let expected = ProcessStat { id: 7, is_zombie: false, parent: 2, group: 3, session: 4 };
+            prop_assert_eq!(ProcessStat::parse(&format!("7 ({name}) S 2 3 4 0")), Some(expected));
         }
     }
 }

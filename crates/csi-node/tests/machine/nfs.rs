@@ -7,12 +7,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use super::*;
 
 /// A server on loopback that exports the directories `a` and `b`.
-struct Server {
+struct NfsServer {
     root: TempDir,
     mountd: Child,
 }
 
-impl Server {
+impl NfsServer {
     fn start(options: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().display();
@@ -40,7 +40,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for NfsServer {
     fn drop(&mut self) {
         let _ = sh("ip link set lo up; rpc.nfsd 0; exportfs -ua");
         let _ = self.mountd.kill().and_then(|()| self.mountd.wait());
@@ -63,8 +63,10 @@ async fn during_outage(calls: impl AsyncFnOnce()) {
     assert!(!hung, "a call hung until the server was back");
 }
 
-fn share(directory: &str) -> Node {
-    let mut node = node(|dir| Source::mount("nfs", fs::read_to_string(dir.join("from")).unwrap()));
+fn node_with_nfs_share(directory: &str) -> Node {
+    let mut node = virtual_machine_node(|dir| {
+        Source::mount("nfs", fs::read_to_string(dir.join("from")).unwrap())
+    });
     fs::write(node.path("from"), format!("127.0.0.1:/{directory}")).unwrap();
     node.mode = Mode::MultiNodeMultiWriter;
     node
@@ -72,22 +74,22 @@ fn share(directory: &str) -> Node {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn two_directories_of_an_export_are_two_volumes() {
-    let server = Server::start("no_root_squash");
-    let (writable, mut read_only) = (share("a"), share("b"));
+async fn two_directories_of_one_nfs_export_are_independent_volumes() {
+    let server = NfsServer::start("no_root_squash");
+    let (writable, mut read_only) = (node_with_nfs_share("a"), node_with_nfs_share("b"));
     read_only.mode = Mode::MultiNodeReaderOnly;
     read_only.start_pod("pod").await;
     writable.start_pod("pod").await;
     write_synced(&writable.path("pod/file"));
-    assert!(writable.size("pod").await.unwrap() > 0);
-    let refused = fs::write(read_only.path("pod/file"), "").unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
+    assert!(writable.total_bytes("pod").await.unwrap() > 0);
+    let refused_record = fs::write(read_only.path("pod/file"), "").unwrap_err();
+    assert_eq!(refused_record.kind(), ErrorKind::ReadOnlyFilesystem);
 
     writable.publish("second", false).await.unwrap();
     writable.assert_data("second");
     writable.unpublish("second").await.unwrap();
     for node in [writable, read_only] {
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
         assert!(node.mounts().is_empty());
     }
     server.sh("test -s a/file; test ! -e b/file");
@@ -95,57 +97,61 @@ async fn two_directories_of_an_export_are_two_volumes() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_directory_that_root_may_not_enter_is_mounted() {
-    let server = Server::start("root_squash");
+async fn an_nfs_directory_that_denies_access_to_root_can_be_published() {
+    let server = NfsServer::start("root_squash");
     server.sh("chown 1000:1000 a; chmod 700 a");
-    let node = share("a");
+    let node = node_with_nfs_share("a");
     node.start_pod("pod").await;
     assert_eq!(fs::read_dir(node.path("pod")).unwrap_err().kind(), ErrorKind::PermissionDenied);
-    node.size("pod").await.unwrap();
-    node.end_pod("pod").await;
+    node.total_bytes("pod").await.unwrap();
+    node.stop_pod("pod").await;
     assert!(node.mounts().is_empty());
 }
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_new_pod_gets_a_directory_that_was_replaced_on_the_server() {
-    let server = Server::start("no_root_squash");
-    let node = share("a");
+async fn a_new_pod_gets_the_new_nfs_directory_after_it_was_replaced_on_the_server() {
+    let server = NfsServer::start("no_root_squash");
+    let node = node_with_nfs_share("a");
     node.start_pod("old").await;
     server.sh("rmdir a; mkdir a");
     write_synced(&server.root.path().join("a/file"));
     retry(async || node.unpublish("old").await).await;
     retry(async || node.publish("new", false).await).await;
     node.assert_data("new");
-    node.end_pod("new").await;
+    node.stop_pod("new").await;
 }
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_pod_can_leave_a_server_that_does_not_answer() {
-    leave_during_outage("", true).await;
+async fn unpublish_and_unstage_succeed_while_the_nfs_server_is_unreachable() {
+    stop_pod_during_outage("", true).await;
 }
 
 /// The kernel's cache of attributes usually expires after a minute, and here at once.
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_pod_can_leave_a_server_that_has_been_gone_unnoticed() {
-    leave_during_outage("actimeo=0", false).await;
+async fn unpublish_and_unstage_succeed_during_an_nfs_outage_without_cached_attributes() {
+    stop_pod_during_outage("actimeo=0", false).await;
 }
 
-async fn leave_during_outage(options: &str, asks_for_stats: bool) {
-    let _server = Server::start("no_root_squash");
-    let mut node = share("a");
+async fn stop_pod_during_outage(options: &str, asks_for_stats: bool) {
+    let _server = NfsServer::start("no_root_squash");
+    let mut node = node_with_nfs_share("a");
     node.set_options(options);
     node.start_pod("pod").await;
     // The unmount will try to return the delegation that the client gets for this file.
     write_synced(&node.path("pod/file"));
-    node.limit = Duration::from_secs(3);
+    node.timeout = Duration::from_secs(3);
     during_outage(async || {
         if asks_for_stats {
-            assert_fails(node.size("pod").await, Code::DeadlineExceeded, "has not responded");
+            assert_fails(
+                node.total_bytes("pod").await,
+                Code::DeadlineExceeded,
+                "has not responded",
+            );
         }
-        node.end_pod("pod").await;
+        node.stop_pod("pod").await;
         assert!(node.mounts().is_empty());
     })
     .await;

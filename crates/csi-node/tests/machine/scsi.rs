@@ -2,14 +2,14 @@
 
 use super::*;
 
-const DRIVER: &str = "/sys/bus/pseudo/drivers/scsi_debug";
+const SCSI_DEBUG_DIR: &str = "/sys/bus/pseudo/drivers/scsi_debug";
 
 /// A disk in the kernel's memory.
-struct Scsi {
+struct ScsiDisk {
     name: String,
 }
 
-impl Scsi {
+impl ScsiDisk {
     /// A new disk, and a node on which the pod `old` has written to it.
     async fn in_use(options: &str) -> (Self, Node) {
         sh(&format!("modprobe --first-time scsi_debug delay=0 {options}")).unwrap();
@@ -30,7 +30,7 @@ impl Scsi {
     }
 }
 
-impl Drop for Scsi {
+impl Drop for ScsiDisk {
     fn drop(&mut self) {
         // The kernel lets go of a disk a moment after its unmount.
         let _ =
@@ -39,7 +39,7 @@ impl Drop for Scsi {
 }
 
 fn find_disk() -> String {
-    let name = || sh(&format!("ls {DRIVER}/adapter*/host*/target*/*/block"));
+    let name = || sh(&format!("ls {SCSI_DEBUG_DIR}/adapter*/host*/target*/*/block"));
     // It can be opened a moment after it is listed.
     wait_for("the kernel finds the disk", || {
         name().is_ok_and(|name| !name.is_empty() && File::open(format!("/dev/{name}")).is_ok())
@@ -49,26 +49,26 @@ fn find_disk() -> String {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_disk_that_has_grown_is_rescanned() {
-    let (_disk, node) = Scsi::in_use("dev_size_mb=1100 virtual_gb=1").await;
-    assert!(node.size("old").await.unwrap() < 1024 << 20);
-    fs::write(format!("{DRIVER}/virtual_gb"), "0").unwrap();
+async fn expansion_rescans_a_scsi_disk_to_detect_its_new_size() {
+    let (_disk, node) = ScsiDisk::in_use("dev_size_mb=1100 virtual_gb=1").await;
+    assert!(node.total_bytes("old").await.unwrap() < 1024 << 20);
+    fs::write(format!("{SCSI_DEBUG_DIR}/virtual_gb"), "0").unwrap();
     let request = NodeExpandVolumeRequest {
         volume_id: "volume".into(),
-        volume_path: node.text("old"),
+        volume_path: node.path_string("old"),
         capacity_range: Some(CapacityRange { required_bytes: 1100 << 20, limit_bytes: 0 }),
         ..Default::default()
     };
     assert_eq!(node.service().expand(request).await.unwrap(), 1100 << 20);
-    assert!(node.size("old").await.unwrap() > 1040 << 20);
-    node.end_pod("old").await;
+    assert!(node.total_bytes("old").await.unwrap() > 1040 << 20);
+    node.stop_pod("old").await;
     node.assert_intact().await;
 }
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_pod_can_leave_a_disk_that_is_offline() {
-    let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+async fn unpublish_and_unstage_succeed_while_the_disk_is_offline() {
+    let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
     disk.set_state("offline");
     retry(async || node.unpublish("old").await).await;
     retry(async || node.unstage().await).await;
@@ -78,8 +78,8 @@ async fn a_pod_can_leave_a_disk_that_is_offline() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_new_pod_does_not_get_a_disk_that_is_offline() {
-    let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+async fn publishing_fails_while_the_disk_is_offline() {
+    let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
     disk.set_state("offline");
     node.publish("new", false).await.unwrap_err();
     assert_eq!(node.mounts(), ["staging", "old"].map(Path::new));
@@ -87,13 +87,13 @@ async fn a_new_pod_does_not_get_a_disk_that_is_offline() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_new_pod_does_not_get_an_ext4_whose_journal_was_aborted() {
+async fn publishing_ext4_with_an_aborted_journal_fails_until_the_old_pod_is_unpublished() {
     // ext4 itself learns of the abort only at the next write.
     for has_noticed in [true, false] {
-        let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+        let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
         node.sh("dmesg --clear; touch old/file");
         disk.set_state("offline");
-        sh(&format!("sync {}", node.text("old/file"))).unwrap_err();
+        sh(&format!("sync {}", node.path_string("old/file"))).unwrap_err();
         wait_for("the journal is aborted", || node.sh("dmesg").contains("Aborting journal"));
         disk.set_state("running");
         if has_noticed {
@@ -102,21 +102,21 @@ async fn a_new_pod_does_not_get_an_ext4_whose_journal_was_aborted() {
 
         let published = node.publish("new", false).await;
         assert!(published.is_err(), "published; has_noticed: {has_noticed}");
-        assert_fails(published, Code::Unavailable, &node.text("old"));
+        assert_fails(published, Code::Unavailable, &node.path_string("old"));
         node.unpublish("old").await.unwrap();
         node.publish("new", false).await.unwrap();
         write_synced(&node.path("new/more"));
-        node.end_pod("new").await;
+        node.stop_pod("new").await;
         node.assert_intact().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_disk_that_comes_back_under_another_name_needs_no_unstage() {
-    let (disk, node) = Scsi::in_use("dev_size_mb=64").await;
+async fn a_disk_that_reappears_under_another_name_is_published_without_an_unstage() {
+    let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
     fs::write(disk.sysfs("delete"), "1").unwrap();
-    node.sh(&format!("echo '- - -' | tee {DRIVER}/adapter*/host*/scsi_host/*/scan"));
+    node.sh(&format!("echo '- - -' | tee {SCSI_DEBUG_DIR}/adapter*/host*/scsi_host/*/scan"));
     let name = find_disk();
     assert_ne!(name, disk.name);
     node.sh(&format!("ln -sf /dev/{name} disk"));
@@ -125,6 +125,6 @@ async fn a_disk_that_comes_back_under_another_name_needs_no_unstage() {
     retry(async || node.publish("new", false).await).await;
     node.assert_data("new");
     write_synced(&node.path("new/more"));
-    node.end_pod("new").await;
+    node.stop_pod("new").await;
     node.assert_intact().await;
 }

@@ -29,7 +29,7 @@ async fn blank_virtio_scsi_and_nvme_disks_are_formatted_once() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_multipath_device_has_the_wwid_of_its_disk() {
+async fn a_multipath_device_is_identified_by_the_wwid_of_its_disk() {
     struct Multipath;
     impl Drop for Multipath {
         fn drop(&mut self) {
